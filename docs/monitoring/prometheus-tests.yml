@@ -88,4 +88,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 9m
         exp_samples:
-          - value: 12
+          - value: 14

@@ -30,11 +30,14 @@ for at = 2, #KEYS do
   end
 end
 if not free then return {0, left} end
-local number = redis.call('INCR', KEYS[1])
-redis.call('SET', free, ARGV[1] .. ' ' .. number, 'PX', ARGV[2])
+local number = math.max((redis.call('GET', KEYS[1]) or 0) + 1, redis.call('TIME')[1] * 1e6)
+local digits = string.format('%.0f', number)
+redis.call('SET', KEYS[1], digits)
+redis.call('SET', free, ARGV[1] .. ' ' .. digits, 'PX', ARGV[2])
 return {number, 0}
 """
-"""The first key counts, the others are places. Done twice it gives the same."""
+"""The first key counts, the others are places. Done twice it gives the same. The count keeps up with the
+clock, so that it does not go back in a cluster that was restored."""
 KEEP = """
 for at = 1, #KEYS do
   local held = redis.call('GET', KEYS[at])

@@ -50,12 +50,27 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "check": ("comity.console.check", "Say what a recorded history of any store guarantees."),
     "lab": ("comity.console.lab", "See what cannot be done, and the ways around it."),
     "import": ("comity.console.importing", "Copy what a Redis holds into a cluster."),
+    "backup": ("comity.console.backup", "Back a cluster up continuously; see how that does, or verify it."),
+    "restore": ("comity.console.restore", "Make a cluster, or a keyspace, from any second of a back-up."),
+    "recover": ("comity.console.recover", "Go on with what survives, where most nodes are lost for good."),
     "bench": ("comity.console.bench", "Put load on a Redis port and measure it."),
     "debug": ("comity.console.debug", "Gather what a report of a fault needs."),
     "demo": ("comity.console.demo", "Kill the leader of three nodes, and check every write."),
 }
 
-GROUPS = ("member", "keyspace", "charter", "certs", "keys", "audit", "user", "token", "debug", "lab")
+GROUPS = (
+    "member",
+    "keyspace",
+    "charter",
+    "certs",
+    "keys",
+    "audit",
+    "user",
+    "token",
+    "debug",
+    "lab",
+    "backup",
+)
 """Commands of commands: alone they show their help, as `comity` does."""
 
 UsageError: Final = cast("type[Exception]", typer.BadParameter.__base__)

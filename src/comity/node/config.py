@@ -42,6 +42,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     commands_waiting: commands of all clients not yet in a batch; beyond it -TRYAGAIN.
     register_bytes: of values and answers that commands on registers make at a time; the next ones wait. For
         peers a keyspace of registers reads and writes twice as much in one turn; the rest is asked for again.
+    backup_bytes: of applied entries that a back-up has not fetched; beyond it that needs a snapshot.
     unwritten_bytes: of what waits for the log; beyond it registers take nothing new.
     connection_commands: commands of one connection not yet answered; beyond it its socket is not
         read. connection_output_bytes, output_patience_ns: answers a client has not taken; beyond it a
@@ -78,6 +79,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     flush_interval_ns: int = 5 * SECOND_NS
     unflushed_bytes: int = 128 << 20
     snapshot_chunk_bytes: int = 256 << 10
+    backup_bytes: int = 256 << 20
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:

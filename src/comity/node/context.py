@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from hashlib import blake2b
 
+from comity.node.backup.tails import Tails
 from comity.node.config import HostConfig
 from comity.node.events import Events
 from comity.node.latency import Spikes
@@ -50,6 +51,9 @@ class Context:
         self.stopping = False
         self.stirred: dict[int, None] = {}
         """Keys of the keyspaces that have something to do this turn, in order."""
+        self.barred: dict[int, None] | None = None
+        """Those that wait at a barrier, while there is one."""
+        self.tails = Tails(config.bounds.backup_bytes)
         self.undecided: dict[int, None] = {}
         """Groups led here that have voted on transactions, and have waited long for the outcome."""
         self.hindered = False

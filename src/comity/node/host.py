@@ -16,6 +16,7 @@ from comity.formats.frames import MAX_MESSAGES
 from comity.keyspaces.choices import AnyProtocol
 from comity.node import messages
 from comity.node.alerts.alarm import Alarm
+from comity.node.backup.commands import BackupCommands
 from comity.node.clients.access import Access
 from comity.node.clients.audit import Audit
 from comity.node.clients.caches import Caches
@@ -190,6 +191,8 @@ class Host:
             self.audit,
             self.across,
             self.alarm,
+            self.backup,
+            self.backup.barrier,
         )
         """Parts that want to be called at a time of theirs."""
 
@@ -217,7 +220,10 @@ class Host:
         users = UserCommands(*given, decisions, logins)
         clients = ClientCommands(*given, self.waiting)
         self.access.denials.describe = clients.describe
+        self.backup = BackupCommands(*given, self.control, self.jobs)
+        self.sights.backup = self.backup.progress
         for commands in (
+            self.backup,
             transactions,
             ConnectionCommands(*given, config.version, logins),
             users,

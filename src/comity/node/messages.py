@@ -6,6 +6,7 @@ from typing import Annotated, Any, TypeVar, cast
 
 import msgspec
 
+from comity.node.backup.messages import Progress
 from comity.placement import NOWHERE, Machine
 
 Natural = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
@@ -323,6 +324,7 @@ class Sight(msgspec.Struct, frozen=True, omit_defaults=True):
     lacked_ns: int = 0
     keys: tuple[KeySight, ...] = ()
     requests: tuple[Span, ...] = ()
+    backup: Progress | None = None
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True):

@@ -170,6 +170,10 @@ SETTINGS = {
         alerts,
         "Alerts that nobody wants to hear of, such as `slow-disk`, or until some time: see `comity alerts`.",
     ),
+    "comity-backup-of": Setting(
+        "", anything, "What the cluster is called in its back-ups; `comity backup` sets it."
+    ),
+    "comity-backup-run": Setting("", anything, "Which back-up runs; `comity backup` sets it."),
     "comity-trace-one-in": Setting(
         "1000",
         number(0, 1 << 31),

@@ -18,6 +18,7 @@ from comity.keyspaces import definition, moves
 from comity.keyspaces.definition import Catalogue
 from comity.node import messages
 from comity.node.alerts.rules import RULES, silences
+from comity.node.backup.messages import Progress
 from comity.node.clients.clients import Clients
 from comity.node.commands.descriptions import begins_at
 from comity.node.config import MILLISECOND_NS
@@ -72,6 +73,7 @@ class Sights:
     health: Callable[[], tuple[bool, str]]
     resources: Callable[[], Resources] = Resources
     """A shell puts its own here."""
+    backup: Callable[[], Progress | None] = lambda: None
     verdicts: dict[str, Verdict] = field(default_factory=dict)
     """By keyspace, what `comity watch` has told this node."""
     _seen: dict[int, tuple[int, Sight]] = field(default_factory=dict)
@@ -108,6 +110,7 @@ class Sights:
             slow=tuple(self._slow()),
             events=tuple(context.events.since(since)[-TOLD_EVENTS:]),
             verdicts=tuple(self.verdicts.values()),
+            backup=self.backup(),
             keys=tuple(self.clients.traced.keys.told()),
             requests=tuple(context.spans.newest(TOLD_REQUESTS)),
             **msgspec.structs.asdict(spent),

@@ -209,6 +209,17 @@ class _Collector:
         for name, verdict in host.sights.verdicts.items():
             holds.add_metric([name], float(verdict.holds))
         yield holds
+        backup = host.backup.progress()
+        yield GaugeMetricFamily(
+            "comity_backup_age_seconds",
+            "Of the newest moment that can be restored whole; 0 where no back-up was started.",
+            value=backup.age_ms / 1000 if backup else 0,
+        )
+        yield GaugeMetricFamily(
+            "comity_backup_unverified",
+            "1 where the last verification of the back-up has failed.",
+            value=bool(backup and backup.refuted),
+        )
         yield GaugeMetricFamily(
             "comity_hottest_key_share",
             "Which part of the commands of this node is about its hottest key, where one is hot.",

@@ -149,6 +149,12 @@ class Core(abc.ABC):
         """(epoch or term, index) of the last durable entry here: who is ahead takes over best."""
         return (0, 0)
 
+    @property
+    def end(self) -> tuple[int, int] | None:
+        """(term, index) of the last entry, durable or not. A back-up needs it to take several logs at one
+        instant; with None it takes what is applied."""
+        return None
+
     def administer(self, now_ns: int, request: RequestId, operation: Any) -> None:
         """Membership change or leader transfer (see `replica.members`). Replies `Done` or `Refused`."""
         self.effects.reply.append(

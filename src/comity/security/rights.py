@@ -18,7 +18,7 @@ COMMAND, KEY, CHANNEL = "command", "key", "channel"
 _LISTENING = {b"SUBSCRIBE": False, b"SSUBSCRIBE": False, b"PSUBSCRIBE": True}
 """Commands that name channels, and whether they name patterns."""
 _PUBLISHING = frozenset({b"PUBLISH", b"SPUBLISH"})
-_EVERY_KEY = {b"FLUSHALL": WRITES, b"FLUSHDB": WRITES, b"RANDOMKEY": 0}
+_EVERY_KEY = {b"FLUSHALL": WRITES, b"FLUSHDB": WRITES, b"RANDOMKEY": 0, b"COMITY.BACKUP": READS}
 """Commands that are about all keys there are."""
 _LISTS_KEYS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."

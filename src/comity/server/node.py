@@ -18,6 +18,7 @@ from comity.formats.errors import CorruptLog, CutLog
 from comity.node import Host, HostConfig, Journal
 from comity.protocols import load as load_protocols
 from comity.replica import ReplicaError, UnusableRecord
+from comity.security.ciphers import Cipher
 from comity.server.atrest import DataKeys, is_sealed, outer_key
 from comity.server.audit import AuditLog
 from comity.server.certificates import NODE, Identity
@@ -100,33 +101,13 @@ class Node:
             cluster_key = secret.text or secrets.token_hex(32)
             config = msgspec.structs.replace(config, cluster_key=cluster_key)
         path = settings.audit_path() if listen else ""
-        audit = (
-            AuditLog(path, cipher=self._keys.cipher() if self._keys is not None else None) if path else None
-        )
+        audit = AuditLog(path, cipher=self.cipher()) if path else None
         config = msgspec.structs.replace(config, entropy=os.urandom(32), audit=audit is not None)
         if listen and settings.insecure:
             self.note(
                 "insecure: whoever reaches a port of this node may do everything, unless there are users"
             )
-        self._engine = self._open_engine(files)
-        self.building = True
-        try:
-            host = Host(
-                config,
-                journal,
-                self._engine,
-                load_protocols(),
-                int.from_bytes(os.urandom(16), "big"),
-                self.note,
-                StoreLimits(cache_bytes=settings.cache_bytes),
-            )
-        except StoreError as error:
-            raise CorruptDataError(str(error)) from error
-        except UnusableRecord as error:
-            raise CorruptDataError(f"{settings.data}: state and log do not fit: {error}", REPLACE) from error
-        except (ReplicaError, ValueError, KeyError) as error:
-            raise SettingsError(f"the node cannot be built: {error}") from error
-        self.building = False
+        host = self._build(config, journal, files)
         host.keyspaces.effort.spent_ns = time.process_time_ns
         path = self._directory.path if self._directory is not None else ""
         host.sights.resources = resources_of(path, lambda: self._tls.ends_s if self._tls is not None else 0)
@@ -148,6 +129,43 @@ class Node:
         if self._keys is not None:
             self._watching = asyncio.get_running_loop().create_task(self._keys.watch(self.note))
         return shell
+
+    def _build(self, config: HostConfig, journal: Journal, files: SegmentFiles | NoFiles) -> Host:
+        settings = self.settings
+        self._engine = self._open_engine(files)
+        self.building = True
+        try:
+            host = Host(
+                config,
+                journal,
+                self._engine,
+                load_protocols(),
+                int.from_bytes(os.urandom(16), "big"),
+                self.note,
+                StoreLimits(cache_bytes=settings.cache_bytes),
+            )
+        except StoreError as error:
+            raise CorruptDataError(str(error)) from error
+        except UnusableRecord as error:
+            raise CorruptDataError(f"{settings.data}: state and log do not fit: {error}", REPLACE) from error
+        except (ReplicaError, ValueError, KeyError) as error:
+            raise SettingsError(f"the node cannot be built: {error}") from error
+        self.building = False
+        return host
+
+    def read(self) -> Host:
+        """What the directory holds, in a host that no shell runs. Raises `StartError`; `close` it, too."""
+        settings = self.settings.since(beginning(self.settings.data, self.settings.node))
+        config = settings.host_config(__version__)
+        files, journal = self._recover(config, settings.beginning(), 0)
+        try:
+            return self._build(config, journal, files)
+        finally:
+            files.close()
+
+    def cipher(self) -> Cipher | None:
+        """Seals what is written to the directory, where that is wanted."""
+        return self._keys.cipher() if self._keys is not None else None
 
     def _check_identity(self, tls: Tls) -> None:
         """Raise `SettingsError` where the certificate is another node's."""
@@ -210,8 +228,7 @@ class Node:
             raise DataDirectoryError(f"{directory.path} is sealed", "say where its key is: --encryption-key")
         try:
             segments = directory.segments()
-            cipher = self._keys.cipher() if self._keys is not None else None
-            journal = Journal.recover(segments, directory.written(), cipher)
+            journal = Journal.recover(segments, directory.written(), self.cipher())
         except CutLog as error:
             raise directory.cut_short(error.name, error.reason) from error
         except CorruptLog as error:

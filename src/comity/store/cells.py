@@ -19,12 +19,13 @@ from comity.store.engines import Engine
 from comity.store.errors import REPLACE, StateError
 from comity.store.flush import FlushJob
 from comity.store.layout import ABSENT
-from comity.store.limits import StoreLimits
+from comity.store.limits import KEY_OVERHEAD_BYTES, StoreLimits
 from comity.store.meta import Meta, decode_meta, encode_meta
 from comity.store.snapshots import SnapshotSender
 from comity.store.working_set import WorkingSet
 
 GENERATION = 2
+UNSAVED_BYTES = 32 << 20
 CLIENT = b"k"
 """The first byte of a client's key, before the key itself."""
 
@@ -59,6 +60,9 @@ class CellStore:
         """What this turn put: of a cell put more than once, what it holds in the end."""
         self.written: dict[bytes, None] | None = None
         """The keys of clients that were written, while somebody wants to know."""
+        self.unsaved: dict[bytes, None] | None = None
+        """The same for a back-up, unless they have become too many."""
+        self._unsaved_bytes = 0
         self._handled = 0
         """Bytes of values that this turn read and put."""
         self._job: FlushJob | None = None
@@ -78,6 +82,11 @@ class CellStore:
         """Store a value, or with None remove it; part of this turn's record."""
         if self.written is not None and key[:1] == CLIENT:
             self.written[key[1:]] = None
+        if self.unsaved is not None and key[:1] == CLIENT and key not in self.unsaved:
+            self.unsaved[key] = None
+            self._unsaved_bytes += len(key) + KEY_OVERHEAD_BYTES
+            if self._unsaved_bytes > UNSAVED_BYTES:
+                self.unsaved = None
         if value is None:
             self._put(key, value)
         else:
@@ -110,6 +119,11 @@ class CellStore:
 
     def __len__(self) -> int:
         return self._keys
+
+    def take_unsaved(self) -> list[bytes] | None:
+        """The keys of clients that were written since this was last asked; None where that is not known."""
+        keys, self.unsaved, self._unsaved_bytes = self.unsaved, {}, 0
+        return None if keys is None else [key[1:] for key in keys]
 
     # -- the log
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from hashlib import blake2b
+from itertools import chain, islice
 
 import msgspec
 
@@ -11,6 +12,8 @@ from comity.store.meta import encode_buckets
 from comity.store.origins import OriginTable
 
 DIGEST_BYTES = 32
+SAMPLED, SAMPLED_BYTES = 100, 1 << 20
+"""Keys in a sample, and elements of each; and what they may hold."""
 
 
 def digest_of(context: Context, origins: OriginTable, stamp_ms: int) -> bytes:
@@ -33,4 +36,19 @@ def digest_of(context: Context, origins: OriginTable, stamp_ms: int) -> bytes:
     for client, record in context.clients.records():
         state.update(encode((client, record)))
     state.update(encode(context.clients.forgotten.periods()))
+    return state.digest()
+
+
+def sample_of(context: Context, index: int) -> bytes:
+    """Of how many keys there are, and of a few of them: others at each index. Takes no time to speak of."""
+    encode = msgspec.msgpack.Encoder().encode
+    state = blake2b(encode((index, context.keys, context.expiry.count)), digest_size=DIGEST_BYTES)
+    room = SAMPLED_BYTES
+    cells = chain(context.walk(int.from_bytes(state.digest()[:8], "big")), context.walk())
+    for place, (value, *stamps) in islice(cells, min(SAMPLED, context.keys)):
+        for part in [value] if value.__class__ is bytes else islice(value.content(), SAMPLED):
+            data = encode((place, stamps, part))
+            state.update(data)
+            if (room := room - len(data)) < 0:
+                return state.digest()
     return state.digest()

@@ -68,6 +68,14 @@ class Semantics:
             return self.meaning.value(value, now_ms) is not None
         return not 0 < expires_ms(value) <= now_ms
 
+    def read(self, payload: Any, value: bytes | None) -> bytes:
+        """The reply of commands that change nothing, as if nothing had expired."""
+        lattice = self.kind == "lattice"
+        reply: bytes = (
+            self.meaning.read(payload, value, 0) if lattice else self.meaning.change(payload, value, 0)[1]
+        )
+        return reply
+
     def refusal(self, atomic: bool, args: Sequence[bytes]) -> str | None:
         """Why a command cannot be carried out here, None where it can. atomic: whether the protocol changes
         a register in one step."""

@@ -26,6 +26,7 @@ HOT_KEY = 0.25
 RESENT_PER_S = 0.2
 DAY_S = 86_400
 MOST_DIGITS = 15
+BACKUP_S = 30
 OLD_S = 3600
 """What was seen so long ago says nothing of now."""
 
@@ -198,6 +199,20 @@ def hot_shard(picture: Picture) -> Found:
     return found
 
 
+def backup_old(picture: Picture) -> Found:
+    """By what the node says that has heard of it last."""
+    told = [(sight.backup.age_ms, sight.backup.trouble) for sight in picture.sights.values() if sight.backup]
+    age_ms, trouble = min(told, default=(0, ""))
+    text = f"nothing of the last {age_ms // 1000} s can be restored whole: {trouble or 'the target is slow'}"
+    return {"cluster": text} if age_ms > 1000 * BACKUP_S else {}
+
+
+def backup_refuted(picture: Picture) -> Found:
+    """It was restored to see whether it can be."""
+    reason = max((sight.backup.refuted for sight in picture.sights.values() if sight.backup), default="")
+    return {"cluster": reason} if reason else {}
+
+
 _BUSY = (
     "(rate(process_cpu_seconds_total{job='comity'}[2m]) + rate(comity_processor_lacked_seconds_total[2m]))"
 )
@@ -305,6 +320,24 @@ RULES = (
         f"comity_hottest_key_share > {HOT_KEY} and on (instance) ({_BUSY} > {BUSY})",
         hot_key,
         60,
+    ),
+    Rule(
+        "backup-old",
+        "The newest moment that can be restored whole is more than half a minute old.",
+        "`comity backup status` says why: its process is gone, the target takes nothing, or a keyspace cannot "
+        "be read ([what then](../how-to/back-up.md#when-something-is-wrong)).",
+        f"min(comity_backup_age_seconds) > {BACKUP_S}",
+        backup_old,
+        0,
+    ),
+    Rule(
+        "backup-unverified",
+        "The back-up was restored into a scratch cluster, and that has failed.",
+        "`comity backup verify` names what is wrong. New snapshots are taken by themselves, so later moments "
+        "do not depend on what is damaged.",
+        "max(comity_backup_unverified) > 0",
+        backup_refuted,
+        0,
     ),
 )
 

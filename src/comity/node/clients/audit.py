@@ -62,6 +62,8 @@ class Audit:
     _news: bool = False
     """Whether there was more than what others have told."""
     _told: int = 0
+    _backing_up: Connection | None = None
+    """It asks many times a second, and gets one line."""
 
     def __post_init__(self) -> None:
         if self.on:
@@ -141,6 +143,10 @@ class Audit:
         if entry is not None and "admin" in entry.flags:
             if self.trouble and self.refuses and command.name != b"CONFIG":
                 return REFUSED
+            if command.name == b"COMITY.BACKUP":
+                if connection is self._backing_up:
+                    return None
+                self._backing_up, args = connection, args[:1]
             self._note_of(connection, ADMINISTRATION, " ".join(_open(name_of(command, args), args)))
         return None
 

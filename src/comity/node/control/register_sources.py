@@ -27,7 +27,7 @@ from comity.node.served.directory import Directory
 from comity.node.served.registers import Registers
 from comity.replica import EVENTUAL, NEVER, Answered, KeyOperation, Outcome
 from comity.store.cells import CLIENT
-from comity.store.commands.moving import GIVE
+from comity.store.commands.moving import given
 
 TOLD_AT_ONCE = 1000
 ASK_AGAIN_NS = 60 * MILLISECOND_NS
@@ -35,8 +35,6 @@ SILENT_NS = 300 * MILLISECOND_NS
 REMEMBERED = 30_000
 WAITING = 10_000
 """While so many keys wait to be read, no holder is asked for more."""
-
-_decode = msgspec.msgpack.Decoder(list[list[bytes]]).decode
 
 
 class Giver:
@@ -251,16 +249,8 @@ class RegisterSource(Source):
         level = served.levels[0]
         # Where reads and writes need not meet, all that hold a key are asked.
         quorum = served.most_holders if level == EVENTUAL and served.protocol.semantics != "lattice" else 0
-        operation = KeyOperation(
-            key=key,
-            payload=served.semantics.payload(2, [[GIVE, key]], key),
-            writes=False,
-            level=level,
-            token=self.token,
-            read_quorum=quorum,
-        )
         self._reading += 1
-        served.ask(operation, partial(self._answered, key))
+        served.give(key, partial(self._answered, key), self.token, quorum)
 
     def _answered(self, key: bytes, outcome: Outcome) -> None:
         self._reading -= 1
@@ -268,7 +258,7 @@ class RegisterSource(Source):
         if not isinstance(outcome, Answered):
             self._keys[key] = None
         elif outcome.reply[:1] == b"$":
-            self._read.append((key, _decode(outcome.reply.partition(b"\r\n")[2][:-2])))
+            self._read.append((key, given(outcome.reply)))
         else:
             self.trouble = outcome.reply[1:].strip().decode("utf-8", "replace")
 

@@ -114,16 +114,8 @@ class CharteredLog(ReplicatedLog):
 
     def carry_out(self, entry: Committed) -> None:
         """Apply a block."""
-        block = read_block(entry.payload) or Block(0, [])
-        batches: list[Batch] = []
-        orders: list[Request] = []
-        for request in block.requests:
-            if request.kind == BATCHES:
-                batches += batches_of(request)
-            elif request.kind == ORDER and (batch := batch_of(request)) is not None:
-                batches.append(batch)
-                orders.append(request)
-        for answer in self.machine.apply_block(entry.index, entry.term, block.stamp_ms, batches):
+        stamp_ms, batches, orders = contents_of(entry.payload)
+        for answer in self.machine.apply_block(entry.index, entry.term, stamp_ms, batches):
             if answer.origin >= SESSIONS:
                 self.orders.done(orders.pop(0), entry.index, answer.replies)
             else:
@@ -180,6 +172,20 @@ class CharteredLog(ReplicatedLog):
         if self.core.votes and reached < charter.quorum:
             return f"needs {charter.quorum} replicas, and {reached} can be reached"
         return "is taking over a snapshot" if self.core.borrower.believed is not None else ""
+
+
+def contents_of(payload: bytes) -> tuple[int, list[Batch], list[Request]]:
+    """(the time, the batches, the orders that some of them are) of a block."""
+    block = read_block(payload) or Block(0, [])
+    batches: list[Batch] = []
+    orders: list[Request] = []
+    for request in block.requests:
+        if request.kind == BATCHES:
+            batches += batches_of(request)
+        elif request.kind == ORDER and (batch := batch_of(request)) is not None:
+            batches.append(batch)
+            orders.append(request)
+    return block.stamp_ms, batches, orders
 
 
 def batches_of(request: Request) -> list[Batch]:

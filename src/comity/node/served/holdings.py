@@ -161,6 +161,7 @@ class Holdings:
                     del directory.by_name[served.name.encode()]
                 served.give_up()
         if replica is not None:
+            self.context.tails.drop(number)
             self.jobs.erase(replica.machine.erase, partial(self.journal.forget, number))
 
     def changed(

@@ -229,12 +229,14 @@ class ReplicatedLog(Served):
         machine = self.machine
         jobs = self.jobs
         self._turns_put_off = 0
-        changes = machine.changes
+        changes, tails = machine.changes, self.context.tails
         size = 0
         while self.committed and size < most and not jobs.full:
             entry = self.committed.popleft()
             size += len(entry.payload)
             self.committed_bytes -= len(entry.payload)
+            if tails.wanted:
+                tails.keep(self.number, machine.applied_term, entry)
             if entry.kind == EntryKind.COMMAND:
                 self.carry_out(entry)
                 if changes.wanted:
@@ -292,6 +294,7 @@ class ReplicatedLog(Served):
             self.reads.history_replaced()
             self.clients.uncover()
         self.machine.lose_departures()
+        self.context.tails.drop(self.number)
         self.context.changes.lose()
         self.peers.members_changed()
         if self.reads.at:

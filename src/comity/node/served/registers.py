@@ -43,6 +43,7 @@ from comity.replica import (
 )
 from comity.store import listing
 from comity.store.cells import CLIENT, CellStore
+from comity.store.commands.moving import GIVE
 from comity.store.registers import reaches
 from comity.store.semantics import Semantics
 from comity.store.table import keys_of, wrong_arity
@@ -311,6 +312,18 @@ class Registers(Served):
         self.asked[request] = answered
         self.core.execute(self.context.now_ns, request, operation)
         self.context.stirred[self.key] = None
+
+    def give(self, key: bytes, then: Callable[[Outcome], None], token: bytes = b"", quorum: int = 0) -> None:
+        """Read a register as surely as can be, as the commands that make it elsewhere."""
+        operation = KeyOperation(
+            key=key,
+            payload=self.semantics.payload(2, [[GIVE, key]], key),
+            writes=False,
+            level=self.levels[0],
+            token=token or self._floor(),
+            read_quorum=quorum,
+        )
+        self.ask(operation, then)
 
     def _told(self, request: int, part: Part, outcome: Outcome) -> None:
         """The core's answer to an operation."""

@@ -182,7 +182,9 @@ class Writes:
         self.gathering.consider(now_ns, self.waiting)
         if self.pending or self.sealed or self.waiting:
             self._close_batches(leader)
-        if leader == self.context.node:
+        if leader == self.context.node and self.context.barred is not None:
+            self.context.barred[self.log.key] = None
+        elif leader == self.context.node:
             self._propose(now_ns)
         elif leader and self.pending:
             self._forward(leader, now_ns)

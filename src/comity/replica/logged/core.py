@@ -48,6 +48,11 @@ class LoggedCore(Core):
     def deadline_ns(self) -> int:  # type: ignore[override]
         """The least of the deadlines of the parts."""
 
+    @property
+    def end(self) -> tuple[int, int]:
+        """(term, index) of the last entry."""
+        return self.log.last_term, self.log.last
+
     def reply(self, request: RequestId, outcome: Outcome) -> None:
         """The outcome of a request of this node."""
         self.effects.reply.append(Reply(request, outcome))

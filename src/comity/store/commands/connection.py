@@ -475,6 +475,10 @@ COMMANDS = (
         "Reply with the steps of a trace at all nodes, as JSON; ask again to have heard from everybody",
     ),
     command(
+        "COMITY.BACKUP [request]", -1, f"{_SESSION} admin", elsewhere, "comity", "7.0.0",
+        "Reply with how the back-up does, as JSON; or with what `comity backup` asks for",
+    ),
+    command(
         "COMITY.VERDICT json", 2, f"{_SESSION} admin", elsewhere, "comity", "7.0.0",
         "Take what `comity watch` has found of a keyspace",
     ),

@@ -52,6 +52,7 @@ class Part(msgspec.Struct, array_like=True):
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Part).decode
 _decode_clients = msgspec.msgpack.Decoder(list[tuple[bytes, ClientRecord]]).decode
+_decode_commands = msgspec.msgpack.Decoder(list[list[bytes]]).decode
 _decode_traces = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
@@ -149,6 +150,11 @@ def take(ctx: Context, args: list[bytes]) -> bytes:
 def give(ctx: Context, args: list[bytes]) -> bytes:
     """COMITY.GIVE key: the commands that have another group hold what the key holds."""
     return bulk(_encode(brought(args[1], ctx.cell(args[1]))))
+
+
+def given(reply: bytes) -> list[list[bytes]]:
+    """The commands in its answer."""
+    return _decode_commands(reply.partition(b"\r\n")[2][:-2])
 
 
 def see(ctx: Context, args: list[bytes]) -> bytes:

@@ -1,0 +1,176 @@
+"""The back-up of one cluster at its target: a label, and packs.
+
+An object is a line that tells its form, its body, and a checksum (XXH3, 128 bits) of its name and both. The
+body is msgpack, compressed by zstd, and where there is a key sealed with AES-GCM under its name.
+"""
+
+from __future__ import annotations
+
+import secrets
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from hashlib import blake2b
+from itertools import pairwise
+from typing import TypeVar
+
+import msgspec
+from xxhash import xxh3_128
+
+from comity.backup.errors import BackupError, DamageError, when
+from comity.backup.packs import DATA, WHOLE, Name, Pack, name_of
+from comity.backup.targets import Target
+from comity.formats.versions import READ
+from comity.security.ciphers import KEY_BYTES, START_BYTES, Cipher, WrongKeyError
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+LABEL = "label"
+PLAIN, SEALED = b"comity back-up 1 plain", b"comity back-up 1 sealed"
+CHECKSUM_BYTES = 16
+MOST_BYTES = 1 << 30
+"""Of a body: one entry or value of any size that a node takes may end a pack."""
+AHEAD = 8
+GAP_MS = 15_000
+"""An idle cluster has moments nearer to one another than that."""
+
+Kept = TypeVar("Kept")
+
+
+def _checksum(name: str, data: bytes | memoryview) -> bytes:
+    state = xxh3_128(name.encode() + b"\n")
+    state.update(data)
+    return state.digest()
+
+
+def is_intact(name: str, data: bytes) -> bool:
+    """Whether an object is as it was written under that name."""
+    return _checksum(name, memoryview(data)[:-CHECKSUM_BYTES]) == data[-CHECKSUM_BYTES:]
+
+
+class Archive:
+    """key: b"" for none. Everything raises `BackupError`."""
+
+    def __init__(self, target: Target, key: bytes = b"") -> None:
+        self.target = target
+        self.url = target.url
+        own = blake2b(key=key, person=b"comity back-up").digest()
+        self._cipher = Cipher({1: own[:KEY_BYTES]}, own, secrets.token_bytes(START_BYTES)) if key else None
+
+    def encode(self, name: str, value: object) -> bytes:
+        """An object of that name."""
+        body = zstd.compress(msgspec.msgpack.encode(value), 1)
+        data = b"\n".join((SEALED, self._cipher.seal(body, name.encode())) if self._cipher else (PLAIN, body))
+        return data + _checksum(name, data)
+
+    def _read(self, name: str, kind: type[Kept]) -> Kept | None:
+        data, place = self.target.get(name), f"{self.url}/{name}"
+        if data is None:
+            return None
+        if not is_intact(name, data):
+            raise DamageError(f"{place} is damaged: its checksum does not hold")
+        form, _, body = data[:-CHECKSUM_BYTES].partition(b"\n")
+        if form != (SEALED if self._cipher else PLAIN):
+            reasons = {
+                SEALED: "is encrypted: say where its key is, with --encryption-key",
+                PLAIN: "is not encrypted, and a key was given: leave --encryption-key out, if you trust it",
+            }
+            raise BackupError(f"{place} {reasons.get(form, 'was written by a newer version of comity')}")
+        try:
+            body = self._cipher.open(body, name.encode()) if self._cipher else body
+            return msgspec.msgpack.decode(zstd.ZstdDecompressor().decompress(body, MOST_BYTES), type=kind)
+        except WrongKeyError:
+            raise BackupError(f"{place} was encrypted with another key, or changed on purpose") from None
+        except (zstd.ZstdError, msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise DamageError(f"{place} cannot be read: {error}") from None
+
+    def claim(self, cluster: str) -> None:
+        """Begin to be the back-up of a cluster, or go on with that."""
+        if self._read(LABEL, str) not in (None, cluster):
+            raise BackupError(
+                f"{self.url} has the back-up of another cluster, and one that was restored is another too: "
+                "choose a new place"
+            )
+        self.target.put(LABEL, self.encode(LABEL, cluster))
+
+    def listing(self) -> dict[Name, int]:
+        """All packs, in order, with their sizes."""
+        label = self._read(LABEL, str)
+        found = {name: size for text, size in self.target.sizes().items() if (name := name_of(text))}
+        if label is None and not found:
+            raise BackupError(f"there is no back-up at {self.url}; `comity backup start` begins one")
+        return dict(sorted(found.items()))
+
+    def pack(self, name: Name) -> Pack:
+        """One of the listing."""
+        pack = self._read(str(name), Pack)
+        if pack is None:
+            raise DamageError(f"{self.url}/{name} is missing")
+        if objection := READ.objection(pack.format, f"{self.url}/{name}"):
+            raise BackupError(objection)
+        return pack
+
+    def packs(self, names: Sequence[Name]) -> Iterator[Pack]:
+        """In their order; some are fetched ahead."""
+        with ThreadPoolExecutor(AHEAD) as pool:
+            coming: deque[Future[Pack]] = deque()
+            for name in names:
+                coming.append(pool.submit(self.pack, name))
+                if len(coming) >= AHEAD:
+                    yield coming.popleft().result()
+            yield from (each.result() for each in coming)
+
+    def check(self, names: Sequence[Name], advance: Callable[[int, int], None]) -> None:
+        """Read all of a listing, in which none may be missing."""
+        for before, name in pairwise(names):
+            if before.run == name.run and before.number + 1 != name.number:
+                raise DamageError(f"{self.url}/{name.run}-{before.number + 1:010d}-* is missing")
+        for done, _ in enumerate(self.packs(names), 1):
+            advance(done, len(names))
+
+    def needed(self, names: Iterable[Name], moment: Name, first: int) -> list[Name]:
+        """The packs from a number up to that of a moment."""
+        known = {name.number: name for name in names if name.run == moment.run}
+        for number in range(first, moment.number):
+            if number not in known:
+                old = ", or older than what is kept" if number < min(known) else ""
+                raise DamageError(
+                    f"{self.url}/{moment.run}-{number:010d}-* is missing{old}, and {when(moment.at_ms)} needs "
+                    f"it; `comity backup status {self.url}` says what can be restored"
+                )
+        return [*(known[number] for number in range(first, moment.number)), moment]
+
+
+def newest(names: Iterable[Name], at_ms: int, *kinds: str) -> Name | None:
+    """The last moment of these kinds that is not after a time."""
+    fitting = (name for name in names if name.kind in kinds and name.at_ms <= at_ms)
+    return max(fitting, key=lambda name: name.at_ms, default=None)
+
+
+def spans(names: Iterable[Name]) -> list[tuple[int, int]]:
+    """From when to when whole moments can be restored, as far as names in their order tell."""
+    found: list[tuple[int, int]] = []
+    last, unbroken = ("", 0), 0
+    for name in names:
+        if last != (name.run, name.number - 1):
+            unbroken = name.number
+        last = name.run, name.number
+        if name.kind == WHOLE and name.first >= unbroken:
+            near = found and 0 <= name.at_ms - found[-1][1] < GAP_MS
+            found.append((found.pop()[0] if near else name.at_ms, name.at_ms))
+    return found
+
+
+def expired(names: Sequence[Name], horizon_ms: int, run: str) -> list[Name]:
+    """The packs without which every time since the horizon can still be restored. run: the one of now."""
+    oldest = newest(names, horizon_ms, WHOLE)
+    firsts: dict[str, int] = {}
+    for name in names:
+        if name == oldest or (name.kind != DATA and (name.at_ms > horizon_ms or oldest is None)):
+            firsts[name.run] = min(name.first, firsts.get(name.run, name.first))
+    firsts.setdefault(run, 0)
+    return [name for name in names if name.run not in firsts or name.number < firsts[name.run]]

@@ -1,0 +1,68 @@
+"""From an image to a new keyspace of a live cluster, by the commands of any client."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from comity.backup.errors import BackupError
+from comity.backup.image import Image
+from comity.keyspaces.definition import DEFAULT
+from comity.placement import HASH as SLOTS
+from comity.placement import WHOLE
+from comity.store.commands.moving import TAKE, element_by_element, parts
+from comity.store.layout import Cell
+from comity.store.machine import StateMachine
+from comity.store.types.elements import HASH_BYTES
+from comity.store.values.value import HASH, LIST, STREAM
+
+STRING_BYTES = 15 << 20
+"""A request has at most 16 MB."""
+
+
+def definition_of(image: Image, keyspace: str) -> list[str]:
+    """The words with which KEYSPACE CREATE makes one like it."""
+    shards, words = image.placed[keyspace], []
+    for group in image.catalogue.groups_of(keyspace)[:1]:
+        words += ["REPLICATION", group.replication, "CONSISTENCY", group.level]
+        words += [
+            word for name, value in group.options.items() for word in ("OPTION", name, str(value).lower())
+        ]
+    if shards.partition != WHOLE:
+        words += ["PARTITION", shards.partition]
+    return [*words, "SHARDS", str(len(shards.groups))] if shards.partition == SLOTS else words
+
+
+def renamed(image: Image, keyspace: str, name: str) -> Iterator[list[list[bytes]]]:
+    """For each key, the commands that make it under another name. Raises `BackupError`."""
+    old = 0 if keyspace == DEFAULT else len(keyspace.encode()) + 1
+    for machine, key, cell in image.cells(keyspace):
+        yield list(_commands(machine, key, b"%b:%b" % (name.encode(), key[old:]), cell))
+
+
+def _commands(machine: StateMachine, old: bytes, key: bytes, cell: Cell) -> Iterator[list[bytes]]:
+    value, _, expires_ms = cell
+    if value.__class__ is bytes and len(value) <= STRING_BYTES:
+        yield [b"SET", key, value, *((b"PXAT", b"%d" % expires_ms) if expires_ms else ())]
+        return
+    if value.__class__ is bytes:
+        yield from (
+            [b"APPEND", key, value[at : at + STRING_BYTES]] for at in range(0, len(value), STRING_BYTES)
+        )
+    elif value.kind is STREAM:
+        (dump,) = machine.read([[b"DUMP", old]], 2)
+        if dump[:1] != b"$":
+            raise BackupError(f"the stream {old!r} is too large for --as; restore a cluster with --data")
+        yield [b"RESTORE", key, b"0", dump.partition(b"\r\n")[2][:-2]]
+    elif value.kind is LIST:
+        yield from ([b"RPUSH", key, *values] for _, values in value.trees[0].spans() if values)
+    else:
+        for part in parts(value):
+            part.trees = [each for each in part.trees if not each[0]]
+            yield from element_by_element([TAKE, key, b"0", msgspec.msgpack.encode(part)])
+        for places, times in value.trees[1].spans() if value.kind is HASH and value.trees[1:] else ():
+            for place, at_ms in zip(places, times, strict=True):
+                yield [b"HPEXPIREAT", key, b"%d" % at_ms, b"FIELDS", b"1", place[HASH_BYTES:]]
+    if expires_ms:
+        yield [b"PEXPIREAT", key, b"%d" % expires_ms]

@@ -1,0 +1,43 @@
+"""Whether a cluster that was founded has what it was made from."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from itertools import zip_longest
+
+import msgspec
+
+from comity.backup.image import Image
+from comity.store.values.deadlines import deadline_of
+from comity.store.values.value import HASH
+
+
+def _contents(image: Image, keyspace: str, now_ms: int) -> Iterator[tuple[bytes, object]]:
+    """Without what has expired since."""
+    for _, key, (value, _, expires_ms) in image.cells(keyspace):
+        if 0 < expires_ms <= now_ms:
+            continue
+        if value.__class__ is bytes:
+            yield key, (expires_ms, value)
+            continue
+        if value.kind is not HASH:
+            yield key, (value.kind.number, msgspec.msgpack.encode(value.facts))
+        for tree in value.trees[:1] if value.kind is HASH else value.trees:
+            for places, values in tree.spans():
+                for place, held in zip_longest(places, values):
+                    until_ms = deadline_of(value, place) if value.kind is HASH else 0
+                    if not 0 < until_ms <= now_ms:
+                        yield key, msgspec.msgpack.encode((expires_ms, place, held, until_ms))
+
+
+def difference(wanted: Image, found: Image) -> str:
+    """The first, in words; "" for none. Both have the same shards, so their keys come in the same order."""
+    now_ms = time.time_ns() // 1_000_000
+    if wanted.placed.keys() != found.placed.keys():
+        return f"it has the keyspaces {sorted(found.placed)}, not {sorted(wanted.placed)}"
+    for name in wanted.placed:
+        for one, other in zip_longest(_contents(wanted, name, now_ms), _contents(found, name, now_ms)):
+            if one != other:
+                return f"keyspace {name} differs at key {(one or other)[0][:100]!r}"
+    return ""

@@ -1,0 +1,182 @@
+"""From an image to the data directory of a new cluster of one node.
+
+It has the keyspaces, users, settings and functions of the old one, and nothing of its identity: another key,
+so that old nodes are refused, and numbers above all that the old one can have given out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import uvloop
+from msgspec.structs import replace
+
+from comity.backup.errors import BackupError
+from comity.backup.image import Image
+from comity.backup.replay import Advance
+from comity.formats.versions import READ
+from comity.keyspaces import definition
+from comity.keyspaces.choices import is_lattice
+from comity.keyspaces.definition import Catalogue, Wanted, decided, with_groups
+from comity.node.backup.messages import OF, RUN
+from comity.node.served.importing import asker, bring
+from comity.node.served.served import Served
+from comity.replica import LINEARIZABLE, View
+from comity.security.chain import Line
+from comity.server.audit import AuditLog
+from comity.server.node import Node
+from comity.server.secret import Secret
+from comity.server.settings import Settings
+from comity.server.shell import Shell
+from comity.store import layout
+from comity.store.commands.moving import brought, element_by_element
+from comity.store.meta import EMPTY, encode_meta
+
+SKIPPED_GROUPS = 1 << 20
+INDEXES_PER_S = 1 << 12
+"""No log grows faster over its life: one that begins at so many for each second since 1970 is ahead."""
+AT_ONCE, AT_ONCE_BYTES = 1000, 512 << 10
+PATIENCE_NS = 600 * 10**9
+
+
+def successor(image: Image, node: int, version: int) -> Catalogue:
+    """The catalogue of the new cluster: no move is under way, and one node has everything. Groups keep how
+    many replicas they want, and get them as members are added."""
+    old, alone = image.catalogue, (node,)
+    used = {number for shards in old.placed().values() for number in shards.groups}
+    shift = (
+        old.numbers
+        + SKIPPED_GROUPS
+        - (min(used - {0}, default=definition.FIRST_NUMBER) - definition.FIRST_NUMBER)
+    )
+    groups = {
+        name: replace(
+            group,
+            number=group.number + shift,
+            nodes=alone,
+            founders=alone,
+            view=View(1, alone),
+            altered=0,
+            floor=(),
+        )
+        for name, group in old.keyspaces.items()
+        if group.number in used
+    }
+    catalogue = Catalogue(
+        version=version,
+        numbers=old.numbers + (shift if groups else SKIPPED_GROUPS),
+        keyspaces=groups,
+        cluster_key=secrets.token_hex(32),
+        format=READ.newest,
+        settings={name: value for name, value in old.settings.items() if name not in (OF, RUN)},
+        libraries=old.libraries,
+        users=old.users,
+        guarded=bool(old.users),
+        shards={
+            name: replace(shards, groups=tuple(number and number + shift for number in shards.groups))
+            for name, shards in old.placed().items()
+        },
+        kept=old.kept,
+        asked=old.asked,
+    )
+    for name in [group.name for number, group in image.groups.items() if number and group.fixed]:
+        wanted = Wanted(replication="raft", level=LINEARIZABLE, replicas=1)
+        catalogue, numbers = with_groups(catalogue, name, wanted, [alone])
+        shards = {**catalogue.shards, name: replace(image.placed[name], groups=numbers)}
+        catalogue = definition.changed(replace(catalogue, shards=shards), name, replicas=3)
+    return catalogue
+
+
+def found(
+    image: Image, settings: Settings, record: list[Line], advance: Advance = lambda *_: None
+) -> dict[str, int]:
+    """Make the directory of these settings, which must be new; how many keys each keyspace was given. record:
+    how it came about, for its audit log. Raises `BackupError`, `StartError`, `OSError`."""
+    settings = replace(settings, admin="", bounds={"request_deadline_ns": PATIENCE_NS})
+    return uvloop.run(_found(image, settings, record, advance))
+
+
+async def _found(image: Image, settings: Settings, record: list[Line], advance: Advance) -> dict[str, int]:
+    node = Node(settings, lambda *_, **__: None)
+    try:
+        _begin(node, image, record)
+    finally:
+        await node.close()
+    node = Node(settings, lambda *_, **__: None)
+    try:
+        shell = await node.open(listen=False)
+        await node.serving()
+        counts, total = dict.fromkeys(image.placed, 0), sum(map(image.count, image.placed))
+        for name in image.placed:
+            for keys, commands in _portions(image, name):
+                await _bring(shell, shell.host.directory.of_key(commands[0][1]), commands)
+                counts[name] += keys
+                advance(sum(counts.values()), total)
+        await node.stop()
+    finally:
+        await node.close()
+    return counts
+
+
+def _begin(node: Node, image: Image, record: list[Line]) -> None:
+    """Write the state with which the control group begins."""
+    host, control = node.read(), image.machines[0]
+    index = max(int(time.time()) * INDEXES_PER_S, control.applied + (1 << 32))
+    catalogue = decided(successor(image, node.settings.node, index), record[0].at_ms, record[0].what)
+    meta = replace(
+        EMPTY,
+        version=READ.newest,
+        applied=index,
+        term=1,
+        catalogue_version=index,
+        catalogue=definition.encode(catalogue),
+    )
+    host.jobs.engine.write([(layout.meta_key(0), encode_meta(meta))])
+    host.jobs.engine.sync()
+    secret = Secret()
+    secret.keep_in(node.settings.data)
+    secret.write(catalogue.cluster_key)
+    audit = AuditLog(str(Path(node.settings.data, "audit")), cipher=node.cipher())
+    audit.append(record)
+    audit.close()
+
+
+def _portions(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[bytes]]]]:
+    """(how many keys begin in them, commands for one group)."""
+    commands: list[list[bytes]] = []
+    keys, size, last = 0, 0, None
+    for machine, key, cell in image.cells(keyspace):
+        keys += 1
+        for args in brought(key, cell):
+            if commands and (machine is not last or len(commands) >= AT_ONCE or size >= AT_ONCE_BYTES):
+                yield keys, commands
+                commands, keys, size = [], 0, 0
+            commands.append(args)
+            size, last = size + sum(map(len, args)), machine
+    if commands:
+        yield keys, commands
+
+
+async def _bring(shell: Shell, served: Served, commands: list[list[bytes]]) -> None:
+    if is_lattice(served.protocol):
+        commands = [each for args in commands for each in element_by_element(args)]
+    replies: list[bytes] = []
+    answered = asyncio.Event()
+
+    def told(some: list[bytes]) -> None:
+        replies.extend(some)
+        if len(replies) >= len(commands):
+            answered.set()
+
+    refusal = shell.tell(bring, served, asker(served.context), commands, told)
+    while not (refusal or answered.is_set()):
+        refusal = (shell.fatal or shell.host.disk.reason).encode()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(answered.wait(), 1.0)
+    if refusal := refusal or next((reply for reply in replies if reply[:1] == b"-"), b""):
+        raise BackupError(f"{served.name} does not take its keys: {refusal.decode(errors='replace').strip()}")

@@ -1,0 +1,111 @@
+"""What a cluster held at some time: a state machine for each of its groups, in this process."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from comity.keyspaces.definition import DEFAULT, Catalogue, Reader
+from comity.keyspaces.moves import CONTROL
+from comity.node.backup.messages import Group
+from comity.node.served.chartered import contents_of
+from comity.placement import WHOLE, Shards
+from comity.replica import Committed, EntryKind
+from comity.store.batches import encode_batch, encode_proposal
+from comity.store.commands.voting import encode_decide
+from comity.store.layout import HASH_BYTES, Cell
+from comity.store.machine import StateMachine
+from comity.store.witnessed import WitnessedMachine
+
+NOBODY = (0, 0)
+"""For whom a replay answers."""
+FLUSH_BYTES = 32 << 20
+
+
+def apply(machine: StateMachine, entry: Committed) -> None:
+    """An entry, as a node does."""
+    if entry.kind != EntryKind.COMMAND:
+        machine.advance(entry.index, entry.term)
+    elif isinstance(machine, WitnessedMachine):
+        machine.apply_block(entry.index, entry.term, *contents_of(entry.payload)[:2])
+    else:
+        machine.apply(entry.index, entry.term, entry.payload)
+
+
+def carry_out(machine: StateMachine, commands: list[list[bytes]]) -> None:
+    """Commands that are in no log, as its next entry. No node has the number 0."""
+    index = machine.applied + 1
+    batch = encode_batch(0, 1, index, 0, 2, commands, machine.sealed)
+    machine.apply(index, machine.applied_term, encode_proposal(0, [batch]))
+
+
+def flush(machine: StateMachine) -> None:
+    """Free the memory that changes take."""
+    if (job := machine.begin_flush()) is not None:
+        job.run()
+        machine.end_flush(job)
+
+
+@dataclass(eq=False)
+class Image:
+    """A group without a machine has nothing. undecided: transactions that were between votes and outcome.
+    samples: of live replicas, which were found again."""
+
+    groups: dict[int, Group]
+    machines: dict[int, StateMachine] = field(default_factory=dict)
+    undecided: int = 0
+    samples: int = 0
+
+    @cached_property
+    def catalogue(self) -> Catalogue:
+        """As the control group had it."""
+        return Reader().read(self.machines[0].catalogue[1])[0]
+
+    @cached_property
+    def placed(self) -> dict[str, Shards]:
+        """By keyspace, who had its keys."""
+        fixed = {
+            group.name: Shards(WHOLE, (b"",), (number,))
+            for number, group in self.groups.items()
+            if number and group.fixed
+        }
+        return {DEFAULT: CONTROL, **self.catalogue.placed(), **fixed}
+
+    def keyspace_of(self, key: bytes) -> str:
+        """To which a key belonged."""
+        prefix, colon, _ = key.partition(b":")
+        name = prefix.decode("utf-8", "surrogateescape")
+        return name if colon and name in self.placed else DEFAULT
+
+    def decide(self) -> None:
+        """End open transactions as the nodes would have: done where all have voted yes, else undone."""
+        ledgers = {number: machine.context.ledger for number, machine in self.machines.items()}
+        votes = {
+            name: vote.participants for ledger in ledgers.values() for name, vote in ledger.votes.items()
+        }
+        self.undecided = len(votes)
+        for name, participants in votes.items():
+            known = [number for number in participants if number in ledgers]
+            voted = [number for number in known if name in ledgers[number].votes]
+            outcomes = [ledgers[number].outcomes.get(name) for number in known]
+            committed = len(voted) == len(participants) or any(each and each.committed for each in outcomes)
+            for number in voted:
+                carry_out(self.machines[number], [encode_decide(name, participants, committed, 0)])
+
+    def cells(self, keyspace: str) -> Iterator[tuple[StateMachine, bytes, Cell]]:
+        """Its keys. Those that a move had copied and not switched, or switched and not cleared, come once."""
+        for number in self.placed[keyspace].groups:
+            if (machine := self.machines.get(number)) is None:
+                continue
+            context = machine.context
+            for place, cell in context.live():
+                if self.keyspace_of(key := place[HASH_BYTES:]) == keyspace:
+                    yield machine, key, cell
+                if context.rows.hot_bytes > context.cache_bytes:
+                    context.rotate()
+
+    def count(self, keyspace: str) -> int:
+        """About how many keys it had."""
+        machines = (self.machines.get(number) for number in self.placed[keyspace].groups)
+        return sum(machine.context.keys for machine in machines if machine is not None)

@@ -1,0 +1,146 @@
+"""The copy of one log: its entries as they come, and now and then a snapshot, after which older ones can
+go."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from comity.backup.nodes import Nodes
+from comity.backup.packs import Base, Chunk, Entries, Packer, Sampled
+from comity.node.backup.messages import Group, Lend, Position, Sample, Standing
+from comity.replica import Committed
+from comity.store.snapshots import SnapshotChunkData
+
+START = (0, 0)
+SAMPLE_S = 10.0
+STUCK_S = 5.0
+
+
+def instant(group: Group, standings: Mapping[int, Standing], *, alone: bool) -> Position | None:
+    """Where a log ended at a barrier, by what nodes say that stood at it; None where that cannot be told.
+
+    They must be so many that one has whatever was committed before, and the longest log among them must have
+    nothing that was proposed afterwards. alone: there is no other log, so any instant will do.
+    """
+    if not standings:
+        return None
+    best = max(standings.values(), key=lambda each: (each.end, each.still))
+    majorities = [2 * len(standings.keys() & set(voters)) > len(voters) for voters in best.voters]
+    enough = all(majorities) if majorities else any(node in standings for node in group.nodes)
+    return best.end if enough and (best.still or alone) else None
+
+
+@dataclass(slots=True)
+class Renewal:
+    """A snapshot that is being taken. first: the pack with the entries after `least`, the index that it must
+    have at least. index: that it has."""
+
+    first: int
+    least: int
+    lender: str = ""
+    cursor: bytes = b""
+    index: int = 0
+    done: bool = False
+    stuck_s: float = 0.0
+
+
+class LogCopy:
+    """position: of the last entry that was packed. goal: up to where entries are wanted now."""
+
+    def __init__(self, number: int, nodes: Nodes, packer: Packer) -> None:
+        self.number, self.nodes, self.packer = number, nodes, packer
+        self.base: Base | None = Base(packer.fresh())
+        self.renewal: Renewal | None = None
+        self.position: Position = START
+        self.goal: Position = START
+        self.sources: list[str] = []
+        """Who may have the next entries, the best first."""
+        self._holders: list[str] = []
+        self._applied: Position = START
+        self._instant: Position | None = None
+        self._serial = 0
+        self._sampled_s = -SAMPLE_S
+
+    @property
+    def exact(self) -> bool:
+        """Whether it is as of the last barrier."""
+        return self.base is not None and self.position == self._instant
+
+    def aim(self, end: Position | None, standings: Mapping[str, Standing]) -> None:
+        """Follow it up to that entry; without one, as far as anybody has applied it."""
+        self._holders = sorted(standings, key=lambda at: (standings[at].leads, -standings[at].applied[1]))
+        self.sources = list(self._holders)
+        self._applied = max((each.applied for each in standings.values()), default=self.position)
+        self._instant, self.goal = end, end or self._applied
+        if end is not None and end[0] > self.position[0] and end[1] <= self.position[1]:
+            self._lose()  # An asynchronous primary has gone, with entries that are packed.
+        self._settle()
+
+    @property
+    def behind(self) -> bool:
+        """Whether there is something to fetch."""
+        return self.position[1] < self.goal[1] and bool(self.sources)
+
+    def take(self, entries: list[Committed] | None) -> None:
+        """What the first source has answered: see `Fetch`."""
+        if entries is None:
+            del self.sources[0]
+            if not self.sources:
+                self._lose()
+        elif entries:
+            self.packer.add(Entries(self.number, entries), sum([len(each.payload) for each in entries]))
+            self.position = entries[-1].term, entries[-1].index
+            self._settle()
+
+    def sample(self) -> bool:
+        """Pack what a replica has now, unless that was done lately; whether it was asked."""
+        if not self.behind or self.nodes.now_s() < self._sampled_s + SAMPLE_S:
+            return False
+        self._sampled_s = self.nodes.now_s()
+        for told in self.nodes.ask({self.sources[0]: Sample(self.number)}, tuple[int, bytes]).values():
+            self.packer.add(Sampled(self.number, *told), 0)
+        return True
+
+    def _lose(self) -> None:
+        """Nobody has the next entries any more."""
+        self.base, self.renewal, self.position = None, None, self._applied
+        self.sources = list(self._holders)
+        self.renew()
+
+    def renew(self) -> None:
+        """Have a snapshot taken."""
+        if self.position == START:
+            self.base = Base(self.packer.fresh())
+        elif self.renewal is None:
+            self.renewal = Renewal(self.packer.fresh(), self.position[1])
+
+    def _settle(self) -> None:
+        renewal = self.renewal
+        if renewal is not None and renewal.done and renewal.index <= self.position[1]:
+            self.base, self.renewal = Base(renewal.first, self._serial), None
+
+    @property
+    def renews(self) -> bool:
+        """Whether `step` has something to do."""
+        return self.renewal is not None and not self.renewal.done and bool(self._holders)
+
+    def step(self) -> int:
+        """Fetch a piece of the snapshot; how many bytes that were."""
+        renewal, now_s = self.renewal, self.nodes.now_s()
+        assert renewal is not None
+        if not renewal.lender or (renewal.stuck_s and now_s > renewal.stuck_s + STUCK_S):
+            renewal.lender = next((at for at in self._holders if at != renewal.lender), renewal.lender)
+            renewal.cursor, renewal.stuck_s = b"", 0.0
+        request = Lend(self.number, renewal.cursor, renewal.index if renewal.cursor else renewal.least)
+        answers = self.nodes.ask({renewal.lender: request}, SnapshotChunkData | None)
+        chunk = answers.get(renewal.lender)
+        if chunk is None:
+            renewal.stuck_s = renewal.stuck_s or now_s
+            renewal.cursor = b"" if answers else renewal.cursor
+            return 0
+        self._serial += not renewal.cursor
+        self.packer.add(Chunk(self.number, self._serial, renewal.cursor, chunk), len(chunk.data))
+        renewal.cursor, renewal.index, renewal.stuck_s = chunk.next_cursor, chunk.index, 0.0
+        renewal.done = not chunk.next_cursor
+        return len(chunk.data)

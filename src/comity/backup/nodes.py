@@ -1,0 +1,134 @@
+"""The nodes of a cluster as a back-up asks them. One that is slow or dead holds up nobody."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Protocol
+
+import msgspec
+import redis
+
+from comity.node.backup.messages import Request, encode
+
+ANSWER_S = 1.0
+GIVEN_UP_S = 10.0
+
+
+class Nodes(Protocol):
+    """By their addresses; and the time, for a test may let that pass in its own way."""
+
+    trouble: str
+    """What has gone wrong last."""
+
+    def reach(self, addresses: Collection[str]) -> list[str]:
+        """Those of them that can be asked now. No others will be."""
+
+    def ask(self, requests: Mapping[str, Request], kind: Any, within_s: float = ANSWER_S) -> dict[str, Any]:
+        """All at once; the answers of that type which have come in time."""
+
+    def wall_ms(self) -> int:
+        """Unix time."""
+
+    def now_s(self) -> float:
+        """A time that never jumps."""
+
+    def rest(self, seconds: float) -> None:
+        """Let time pass."""
+
+
+def alike(addresses: Iterable[str], request: Request) -> dict[str, Request]:
+    """The same request for each."""
+    return dict.fromkeys(addresses, request)
+
+
+class Link(msgspec.Struct):
+    """owed: answers that were not read."""
+
+    connection: Any
+    owed: int = 0
+    asked_s: float = 0.0
+
+
+class Ports:
+    """`Nodes` at their Redis ports. connect: gives a connection of redis-py to an address."""
+
+    def __init__(self, connect: Callable[[str], Any]) -> None:
+        self.trouble = ""
+        self._connect = connect
+        self._links: dict[str, Link] = {}
+        self._dialling: set[str] = set()
+
+    def reach(self, addresses: Collection[str]) -> list[str]:
+        """Those that owe no answer; the others are dialled meanwhile."""
+        for address, link in list(self._links.items()):
+            self._receive(address, 0.0)
+            if address not in addresses or (link.owed and self.now_s() > link.asked_s + GIVEN_UP_S):
+                self._lose(address, "no answer")
+        for address in set(addresses) - self._dialling - set(self._links):
+            self._dialling.add(address)
+            threading.Thread(target=self._dial, args=(address,), daemon=True).start()
+        return [address for address, link in list(self._links.items()) if not link.owed]
+
+    def _dial(self, address: str) -> None:
+        try:
+            self._links[address] = Link(self._connect(address))
+        except (redis.RedisError, OSError, ValueError) as error:
+            self.trouble = f"{address}: {error}"
+        finally:
+            self._dialling.remove(address)
+
+    def _lose(self, address: str, reason: object) -> None:
+        if (link := self._links.pop(address, None)) is not None:
+            self.trouble = f"{address}: {reason}"
+            link.connection.disconnect()
+
+    def ask(self, requests: Mapping[str, Request], kind: Any, within_s: float = ANSWER_S) -> dict[str, Any]:
+        """Who owes an earlier answer is asked too, and not waited for."""
+        deadlines = {}
+        for address, request in requests.items():
+            if (link := self._links.get(address)) is not None:
+                self._receive(address, 0.0)
+            if link is None or address not in self._links:
+                continue
+            try:
+                link.connection.send_command("COMITY.BACKUP", encode(request))
+            except (redis.RedisError, OSError) as error:
+                self._lose(address, error)
+                continue
+            deadlines[address] = 0.0 if link.owed else self.now_s() + within_s
+            link.owed, link.asked_s = link.owed + 1, self.now_s()
+        found = {}
+        for address, deadline_s in deadlines.items():
+            try:
+                if (data := self._receive(address, deadline_s)) is not None:
+                    found[address] = msgspec.msgpack.decode(data, type=kind)
+            except (msgspec.MsgspecError, TypeError, ValueError) as error:
+                self._lose(address, error)
+        return found
+
+    def _receive(self, address: str, deadline_s: float) -> bytes | None:
+        """The answer to the last request; None for an error, or for none."""
+        link, answer = self._links[address], None
+        try:
+            while link.owed and link.connection.can_read(max(0.0, deadline_s - self.now_s())):
+                link.owed -= 1
+                try:
+                    answer = link.connection.read_response(disable_decoding=True)
+                except redis.ResponseError as error:
+                    answer, self.trouble = None, f"{address}: {error}"
+        except (redis.RedisError, OSError) as error:
+            self._lose(address, error)
+            return None
+        return None if link.owed else answer
+
+    def wall_ms(self) -> int:
+        """Of this machine."""
+        return time.time_ns() // 1_000_000
+
+    now_s = staticmethod(time.monotonic)
+
+    def rest(self, seconds: float) -> None:
+        """Sleep."""
+        time.sleep(max(0.0, seconds))

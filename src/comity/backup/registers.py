@@ -1,0 +1,103 @@
+"""The copy of a keyspace without a log: all holders say which keys were written, and these are read as a
+client would. Now and then all keys are, after which older packs can go."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from comity.backup.nodes import Nodes, alike
+from comity.backup.packs import Base, Keys, Packer
+from comity.node.backup.messages import MOST_KEYS, Changed, Group, Read, Values, Walk, Walked
+from comity.replica import LINEARIZABLE
+
+MOST_WANTED = 1_000_000
+KEY_BYTES = 1024
+"""To read a register takes a node as long as to lend so much of a snapshot."""
+
+
+@dataclass(slots=True)
+class Renewal:
+    """A walk over all keys. position: the next hash, None at the end."""
+
+    first: int
+    position: bytes | None = bytes(8)
+
+
+class RegisterCopy:
+    """exact: whether all that was acknowledged before the last `follow` is packed."""
+
+    position = (0, 0)
+
+    def __init__(self, number: int, nodes: Nodes, packer: Packer) -> None:
+        self.number, self.nodes, self.packer = number, nodes, packer
+        self.base: Base | None = None
+        self.renewal: Renewal | None = None
+        self.exact = False
+        self._asked: Counter[str] = Counter()
+        self._holders: list[str] = []
+        self._needed = 1
+        """So many have to answer, so that a majority of the holders of each key does."""
+        self._reader = ""
+        self._wanted: dict[bytes, None] = {}
+
+    def follow(self, group: Group, holders: Sequence[str], until_s: float) -> None:
+        """Pack what has changed."""
+        self._asked.update(holders)
+        told = self.nodes.ask(
+            {at: Changed(self.number, self._asked[at]) for at in holders}, list[bytes] | None
+        )
+        known = [keys for keys in told.values() if keys is not None]
+        for keys in known:
+            self._wanted.update(dict.fromkeys(keys))
+        self._needed = len(group.nodes) - (min(group.holders, len(group.nodes)) - 1) // 2
+        self._holders = list(told) if len(told) >= self._needed else []
+        if (self._holders and len(known) < self._needed) or len(self._wanted) > MOST_WANTED:
+            self.base, self.renewal, self._wanted = None, Renewal(self.packer.fresh()), {}
+        if told and (self._reader not in told or len(known) < len(told)):
+            self._reader = self._reader if self._reader in told else max(told)
+            if group.level != LINEARIZABLE:  # What was read may have been stale, and nobody will say so.
+                self.renewal = Renewal(self.packer.fresh())
+        while self._holders and self._wanted and self._read() and self.nodes.now_s() < until_s:
+            pass
+        if self.renewal is not None and self.renewal.position is None and not self._wanted:
+            self.base, self.renewal = Base(self.renewal.first), None
+        self.exact = self.base is not None and bool(self._holders) and not self._wanted
+
+    def _read(self) -> int:
+        request = Read(self.number, list(islice(self._wanted, MOST_KEYS)))
+        values: Values = self.nodes.ask({self._reader: request}, Values).get(self._reader, {})
+        if not values:
+            others = [at for at in self._holders if at < self._reader]
+            self._reader, self._holders = max(others or self._holders), []
+            return 0
+        size = sum([len(word) for commands in values.values() for args in commands for word in args])
+        self.packer.add(Keys(self.number, values), size)
+        for key in values:
+            self._wanted.pop(key, None)
+        return size + KEY_BYTES * len(values)
+
+    def renew(self) -> None:
+        """Have all keys read."""
+        self.renewal = self.renewal or Renewal(self.packer.fresh())
+
+    @property
+    def renews(self) -> bool:
+        """Whether `step` has something to do."""
+        return self.renewal is not None and self.renewal.position is not None and bool(self._holders)
+
+    def step(self) -> int:
+        """Go on with the walk; how many bytes that was worth."""
+        if self._wanted:
+            return self._read()
+        assert self.renewal is not None
+        request = Walk(self.number, self.renewal.position or bytes(8))
+        told: list[Walked] = list(self.nodes.ask(alike(self._holders, request), Walked).values())
+        if len(told) < self._needed:
+            self._holders = []
+            return 0
+        end = self.renewal.position = min((end for _, end in told if end is not None), default=None)
+        self._wanted = {key: None for keys, _ in told for place, key in keys if end is None or place < end}
+        return KEY_BYTES

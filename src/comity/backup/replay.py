@@ -1,0 +1,146 @@
+"""From packs to an image: snapshots are installed, and the entries after them applied."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from typing import IO
+
+import msgspec
+
+from comity.backup.archive import Archive
+from comity.backup.errors import DamageError
+from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
+from comity.backup.packs import AnyPiece, Chunk, Entries, Keys, Moment, Name, Sampled
+from comity.store.changes import UNWATCHED
+from comity.store.digest import sample_of
+from comity.store.engines import Engine
+from comity.store.errors import SnapshotError, StateError
+from comity.store.limits import StoreLimits
+from comity.store.machine import StateMachine
+from comity.store.witnessed import WitnessedMachine
+
+CACHE_BYTES = 128 << 20
+"""Of all groups together."""
+
+Advance = Callable[[int, int], None]
+"""Told how much is done, of how much."""
+
+
+class Replay:
+    """Of one moment. aside: a file for what has to wait until the last snapshot is whole."""
+
+    def __init__(self, moment: Moment, engine: Engine, aside: IO[bytes]) -> None:
+        self.image = Image({number: share.group for number, share in moment.shares.items()})
+        self.bases = {number: share.base for number, share in moment.shares.items() if share.base}
+        self._awaited = {number for number, base in self.bases.items() if base.serial}
+        self._aside = aside
+        self._samples: dict[tuple[int, int], bytes] = {}
+        self._size = 0
+        limits = StoreLimits(cache_bytes=CACHE_BYTES // len(moment.shares))
+        for number in self.bases:
+            group = self.image.groups[number]
+            self.image.machines[number] = (
+                WitnessedMachine(number, engine, limits, NOBODY, UNWATCHED)
+                if group.replication == "byzantine"
+                else StateMachine(number, engine, limits, NOBODY, ordered=group.ordered)
+            )
+
+    def take(self, pack: int, piece: AnyPiece) -> None:
+        """The next piece."""
+        base = self.bases.get(piece.group)
+        if base is None or pack < base.first:
+            return
+        if isinstance(piece, Chunk):
+            if piece.serial == base.serial:
+                self._stage(piece)
+        elif self._awaited:
+            data = msgspec.msgpack.encode(piece)
+            self._aside.write(len(data).to_bytes(8, "big") + data)
+        else:
+            self._apply(piece)
+
+    def _stage(self, piece: Chunk) -> None:
+        machine, chunk = self.image.machines[piece.group], piece.chunk
+        machine.stage_chunk(
+            chunk.index, chunk.term, chunk.members, piece.cursor, chunk.next_cursor, chunk.data
+        )
+        if not chunk.next_cursor:
+            machine.install_staged()
+            self._awaited.discard(piece.group)
+            for waiting in () if self._awaited else self._set_aside():
+                self._apply(waiting)
+
+    def _set_aside(self) -> Iterator[AnyPiece]:
+        self._aside.seek(0)
+        while size := int.from_bytes(self._aside.read(8), "big"):
+            yield msgspec.msgpack.decode(self._aside.read(size), type=AnyPiece)
+
+    def _apply(self, piece: AnyPiece) -> None:
+        machine = self.image.machines[piece.group]
+        match piece:
+            case Sampled():
+                self._samples[piece.group, piece.index] = piece.digest
+                self._compare(machine)
+            case Keys():
+                carry_out(machine, [args for commands in piece.values.values() for args in commands])
+                self._spend(FLUSH_BYTES // 32)
+            case Entries():
+                for entry in piece.entries:
+                    if entry.index > machine.applied:
+                        apply(machine, entry)
+                        self._compare(machine)
+                        self._spend(len(entry.payload) + machine.made)
+
+    def _compare(self, machine: StateMachine) -> None:
+        digest = self._samples.pop((machine.group, machine.applied), None)
+        if digest is not None and digest != sample_of(machine.context, machine.applied):
+            name = self.image.groups[machine.group].name
+            raise StateError(f"at entry {machine.applied}, {name} is not what a live replica had")
+        self.image.samples += digest is not None
+
+    def _spend(self, size: int) -> None:
+        self._size += size
+        if self._size > FLUSH_BYTES:
+            self._size = 0
+            for machine in self.image.machines.values():
+                flush(machine)
+
+
+def moment_in(archive: Archive, name: Name) -> Moment:
+    """With which a pack ends."""
+    moment = archive.pack(name).moment
+    if moment is None or 0 not in moment.shares or moment.shares[0].base is None:
+        raise DamageError(f"{archive.url}/{name} has no moment")
+    return moment
+
+
+def replay(
+    archive: Archive,
+    listing: Mapping[Name, int],
+    name: Name,
+    engine: Engine,
+    advance: Advance = lambda *_: None,
+    scratch: str | None = None,
+) -> Image:
+    """The moment of a pack, in an empty engine. scratch: a directory. Raises `BackupError`."""
+    moment = moment_in(archive, name)
+    with tempfile.TemporaryFile(dir=scratch) as aside:
+        replaying = Replay(moment, engine, aside)
+        names = archive.needed(listing, name, min(base.first for base in replaying.bases.values()))
+        for done, (each, pack) in enumerate(zip(names, archive.packs(names), strict=True), 1):
+            try:
+                for piece in pack.pieces:
+                    replaying.take(each.number, piece)
+            except (SnapshotError, StateError) as error:
+                raise DamageError(f"{archive.url}/{each} does not fit what is before it: {error}") from None
+            advance(done, len(names))
+    image = replaying.image
+    for number, machine in image.machines.items():
+        share = moment.shares[number]
+        if not share.group.holders and (machine.applied_term, machine.applied) != share.position:
+            raise DamageError(
+                f"{archive.url}/{name}: {share.group.name} does not reach entry {share.position[1]}"
+            )
+    image.decide()
+    return image

@@ -1,0 +1,139 @@
+"""The process of a back-up: a moment each second, and beside that delivery, retention and verification."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Collection
+from typing import NamedTuple
+
+from comity.backup.archive import expired
+from comity.backup.errors import BackupError
+from comity.backup.nodes import Nodes
+from comity.backup.packs import PACK_BYTES, Packer
+from comity.backup.spool import Spool
+from comity.backup.taker import PAUSE_S, Taker
+from comity.node.backup.messages import Progress
+
+EARLY_MS = 100
+"""So long before each full second a moment is begun: `--at` takes the last one before its time."""
+AGAIN_S = 0.15
+DISMISSED_S = 2.0
+LAST_S = 15.0
+"""So long the target is waited for in the end."""
+HOUR_S = 3600
+TEXT = 1000
+
+
+class Plan(NamedTuple):
+    """rate: bytes of snapshots a second. verify_s: 0 for never."""
+
+    keep_s: int
+    snapshot_s: int
+    verify_s: int
+    rate: int
+
+
+class Service:
+    """verify: restores the newest moment, and says what was wrong."""
+
+    def __init__(
+        self,
+        nodes: Nodes,
+        seeds: Collection[str],
+        run: str,
+        spool: Spool,
+        plan: Plan,
+        verify: Callable[[], str],
+        say: Callable[[str], None],
+    ) -> None:
+        self.nodes, self.spool, self.plan, self.verify, self.say = nodes, spool, plan, verify, say
+        self.taker = Taker(nodes, seeds, Packer(run, spool.add), self.progress)
+        self.stopping = False
+        self._renew_s = time.monotonic() + plan.snapshot_s
+        self._rested_s = 0.0
+        self._newest_ms = self._verified_ms = 0
+        self._refuted = ""
+
+    def progress(self) -> Progress:
+        """How it goes."""
+        spool, taker = self.spool, self.taker
+        delivered = spool.newest_ms == taker.written_ms
+        newest_ms = self._newest_ms = max(self._newest_ms, taker.whole_ms if delivered else spool.newest_ms)
+        full = f"{spool.path} is full, so nothing is fetched; " if spool.full else ""
+        return Progress(
+            target=spool.archive.url[:TEXT],
+            process=f"{os.getpid()} on {socket.gethostname()}",
+            newest_ms=newest_ms,
+            age_ms=max(0, self.nodes.wall_ms() - newest_ms),
+            waiting_bytes=spool.size,
+            trouble=(full + (spool.trouble or taker.trouble))[:TEXT],
+            verified_ms=self._verified_ms,
+            refuted=self._refuted[:TEXT],
+        )
+
+    def run(self, each_time: Callable[[Progress], None]) -> None:
+        """Until `stopping`, or until the cluster wants it no more. Raises `BackupError`."""
+        spool, taker = self.spool, self.taker
+        for work in (spool.keep_delivering, self._retain, self._verify):
+            threading.Thread(target=work, daemon=True).start()
+        wanted_s = time.monotonic()
+        try:
+            while not self.stopping and not (taker.dismissed and time.monotonic() > wanted_s + DISMISSED_S):
+                if taker.packer.run in spool.torn:
+                    raise BackupError(
+                        f"a pack was damaged or removed in {spool.path}; start the back-up again"
+                    )
+                taken = bool(taker.greet()) if spool.full else taker.take()
+                wanted_s = wanted_s if taker.dismissed else time.monotonic()
+                pause_s = (-self.nodes.wall_ms() - EARLY_MS) % 1000 / 1000 if taken else 0.0
+                self._meanwhile(time.monotonic() + max(AGAIN_S, pause_s))
+                each_time(self.progress())
+            if self.stopping and not spool.full:
+                taker.take()
+            until_s = time.monotonic() + LAST_S
+            while spool.size and time.monotonic() < until_s:
+                time.sleep(PAUSE_S)
+            if spool.size:
+                self.say(f"{spool.size:,} bytes stay in {spool.path}; the next start delivers them")
+        finally:
+            spool.close()
+
+    def _meanwhile(self, until_s: float) -> None:
+        """Fetch snapshots, no faster than the plan says and than the target takes them."""
+        if time.monotonic() >= self._renew_s:
+            self._renew_s = time.monotonic() + self.plan.snapshot_s
+            self.taker.renew()
+        while max(time.monotonic(), self._rested_s) < until_s:
+            self.nodes.rest(self._rested_s - time.monotonic())
+            began_s = time.monotonic()
+            if self.spool.size >= PACK_BYTES or self.spool.full or (size := self.taker.step()) is None:
+                break
+            self._rested_s = began_s + (size / self.plan.rate or PAUSE_S)
+        self.nodes.rest(until_s - time.monotonic())
+
+    def _retain(self) -> None:
+        archive = self.spool.archive
+        while True:
+            time.sleep(min(HOUR_S, self.plan.keep_s / 2))
+            horizon_ms = self.nodes.wall_ms() - 1000 * self.plan.keep_s
+            try:
+                if old := expired(list(archive.listing()), horizon_ms, self.taker.packer.run):
+                    archive.target.delete([str(name) for name in old])
+                    self.say(f"{len(old):,} old packs removed")
+            except BackupError as error:
+                self.say(f"old packs stay for now: {error}")
+
+    def _verify(self) -> None:
+        while self.plan.verify_s:
+            time.sleep(min(HOUR_S, self.plan.verify_s) if self._refuted else self.plan.verify_s)
+            if not self._newest_ms:
+                continue
+            self._refuted = self.verify()
+            self.say(self._refuted or "verified")
+            if self._refuted:
+                self._renew_s = 0.0
+            else:
+                self._verified_ms = self.nodes.wall_ms()

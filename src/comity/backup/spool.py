@@ -1,0 +1,99 @@
+"""Packs on their way to the target, in order. They wait on the local disk for as long as that takes."""
+
+from __future__ import annotations
+
+import fcntl
+import threading
+from collections import deque
+from contextlib import suppress
+from pathlib import Path
+
+from comity.backup.archive import Archive, is_intact
+from comity.backup.errors import BackupError, TargetError
+from comity.backup.packs import WHOLE, Name, Pack, name_of
+
+AGAIN_S = 1.0
+
+
+class Spool:
+    """One thread adds, another delivers. What an earlier process has left goes first."""
+
+    def __init__(self, archive: Archive, path: Path, most_bytes: int) -> None:
+        self.archive, self.path, self.most_bytes = archive, path, most_bytes
+        try:
+            path.mkdir(0o700, parents=True, exist_ok=True)
+            self._lock = (path / "lock").open("w")
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise BackupError(
+                "a back-up of this cluster to that place runs already on this machine"
+            ) from None
+        except OSError as error:
+            raise BackupError(f"{path} cannot be used: {error.strerror}; choose another --spool") from None
+        left = {name: file.stat().st_size for file in path.iterdir() if (name := name_of(file.name))}
+        self._waiting = deque(sorted(left.items()))
+        self._unwritten: dict[Name, bytes] = {}
+        """Those for which the local disk had no room."""
+        self._added, self._delivered = sum(left.values()), 0
+        self._news = threading.Event()
+        self._closed = threading.Event()
+        self.newest_ms = 0
+        """Of the whole moments that were delivered."""
+        self.trouble = ""
+        self.torn: set[str] = set()
+        """Runs of which a pack was lost here: what follows it is of no use."""
+
+    @property
+    def size(self) -> int:
+        """Of all that waits."""
+        return self._added - self._delivered
+
+    @property
+    def full(self) -> bool:
+        """Whether nothing more should be added."""
+        return self.size >= self.most_bytes or bool(self._unwritten)
+
+    def add(self, name: Name, pack: Pack) -> None:
+        """Have a pack delivered."""
+        data = self.archive.encode(str(name), pack)
+        try:
+            (self.path / str(name)).write_bytes(data)
+        except OSError:
+            self._unwritten[name] = data
+        self._added += len(data)
+        self._waiting.append((name, len(data)))
+        self._news.set()
+
+    def deliver(self) -> bool:
+        """All that waits; False where the target does not take it."""
+        while self._waiting and not self._closed.is_set():
+            name, size = self._waiting[0]
+            file, data = self.path / str(name), b""
+            with suppress(OSError):
+                data = self._unwritten.get(name) or file.read_bytes()
+            if not is_intact(str(name), data):
+                self.torn.add(name.run)
+            if name.run not in self.torn:
+                try:
+                    self.archive.target.put(str(name), data)
+                except TargetError as error:
+                    self.trouble = str(error)
+                    return False
+                self.newest_ms, self.trouble = name.at_ms if name.kind == WHOLE else self.newest_ms, ""
+            with suppress(OSError):
+                file.unlink()
+            self._unwritten.pop(name, None)
+            self._waiting.popleft()
+            self._delivered += size
+        return True
+
+    def keep_delivering(self) -> None:
+        """Until it is closed."""
+        while not self._closed.is_set():
+            self._news.clear()
+            (self._news if self.deliver() else self._closed).wait(AGAIN_S)
+
+    def close(self) -> None:
+        """What waits stays for the next process."""
+        self._closed.set()
+        self._lock.close()

@@ -1,0 +1,121 @@
+"""From the data directories of stopped nodes to an image: of each log the longest, with all its entries.
+
+Also those count of which a node did not know that they are committed: they may have been acknowledged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple, cast
+
+from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
+from comity.keyspaces.definition import FIRST_NUMBER
+from comity.node import Host
+from comity.node.served.registers import Registers
+from comity.node.served.served import Served
+from comity.replica import Committed
+from comity.server.node import Node
+from comity.server.settings import Settings
+from comity.store.cells import CLIENT
+from comity.store.commands.moving import GIVE, given
+from comity.store.engines import Engine
+from comity.store.machine import StateMachine
+
+
+class Remains(NamedTuple):
+    """What is left of a group. nodes: from which it is taken. last_index, stamp_ms: of the last entry of a log.
+    lost: what may be, in words."""
+
+    name: str
+    replication: str
+    nodes: tuple[int, ...]
+    last_index: int
+    stamp_ms: int
+    lost: str
+
+
+@contextmanager
+def opened(settings: Settings) -> Iterator[Host]:
+    """A node with all of its logs applied, in memory only. Raises `StartError`, `StoreError`."""
+    node = Node(settings, lambda *_, **__: None)
+    try:
+        host = node.read()
+        host.at(0, time.time_ns() // 1_000_000)
+        _apply_all(host.default)
+        host.holdings.watch = _apply_all
+        for served in host.directory.replicas.values():
+            _apply_all(served)
+        host.start()
+        yield host
+    finally:
+        asyncio.run(node.close())
+
+
+def _apply_all(served: Served) -> None:
+    if served.logged:
+        log, machine = served.core.log, served.machine
+        for index, entry in enumerate(log.entries, log.base + 1):
+            if index > machine.applied:
+                apply(machine, Committed(index, entry.term, entry.kind, entry.payload))
+
+
+def _length(served: Served) -> tuple[int, int]:
+    return served.machine.applied_term, served.machine.applied
+
+
+def foremost(hosts: Sequence[Host]) -> Host:
+    """Who knows most of the cluster itself."""
+    return max(hosts, key=lambda host: _length(host.default))
+
+
+def has_others(host: Host) -> bool:
+    """Whether it holds keyspaces that only its settings name: those of --keyspaces, and of charters."""
+    catalogued = range(FIRST_NUMBER, FIRST_NUMBER + host.control.catalogue.numbers)
+    return any(number not in catalogued for number in host.journal.unclaimed())
+
+
+def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Remains]]:
+    """What these nodes have. engine: an empty one, for registers."""
+    first = foremost(hosts)
+    image = Image(first.backup.groups(), {0: first.default.machine})
+    floors = {group.number: max(group.floor, default=b"") for group in image.catalogue.keyspaces.values()}
+    remains = []
+    for number in dict.fromkeys([0, *(each for shards in image.placed.values() for each in shards.groups)]):
+        group = image.groups[number]
+        replicas = [host.directory.replicas[number] for host in hosts if number in host.directory.replicas]
+        if group.holders:
+            replicas = [served for served in replicas if served.context.node in group.nodes]
+        index = stamp_ms = 0
+        if not replicas:
+            lost = "ALL of it: no survivor has a replica"
+        elif group.holders:
+            image.machines[number] = _registers(number, replicas, engine)
+            lost = "writes that had not reached the first of these nodes which has their key"
+            lost += "; keys that none of them holds" if group.holders < len(group.nodes) else ""
+        else:
+            replicas = [max(replicas, key=_length)]
+            machine = image.machines[number] = replicas[0].machine
+            index, stamp_ms = machine.applied, machine.stamp_ms
+            filled = index and index >= int.from_bytes(floors.get(number, b""), "big")
+            lost = "writes after that entry" if filled else "ANY of it: this replica was still being filled"
+        nodes = tuple(served.context.node for served in replicas)
+        remains.append(Remains(group.name, group.replication, nodes, index, stamp_ms, lost))
+    image.decide()
+    return image, remains
+
+
+def _registers(number: int, replicas: Sequence[Served], engine: Engine) -> StateMachine:
+    machine = StateMachine(number, engine, answers_for=NOBODY)
+    for served in cast("list[Registers]", list(reversed(replicas))):
+        semantics = served.semantics
+        for _, name, cell in served.machine.look():
+            if name[:1] == CLIENT:
+                payload = semantics.payload(2, [[GIVE, name[1:]]], name[1:])
+                carry_out(machine, given(semantics.read(payload, served.core.client_value(cell))))
+            if machine.dirty_bytes() > FLUSH_BYTES:
+                flush(machine)
+    flush(machine)
+    return machine

@@ -1,0 +1,193 @@
+"""Takes moments of a cluster: a barrier, then everything up to it. Between moments it fetches snapshots."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection
+
+from comity.backup.logs import LogCopy, instant
+from comity.backup.nodes import Nodes, alike
+from comity.backup.packs import Moment, Packer, Share
+from comity.backup.registers import RegisterCopy
+from comity.node.backup.messages import (
+    Fetch,
+    Fetched,
+    Greet,
+    Greeting,
+    Group,
+    Hold,
+    Position,
+    Progress,
+    Release,
+    Standing,
+)
+
+GREETING_S = 0.3
+HOLD_S = 0.035
+"""Who is not at the barrier by then is done without: the others go on after 50 ms in any case."""
+PAUSE_S, PAUSES = 0.01, 50
+"""Between two looks for entries that are not committed yet, and how many of these there are."""
+REGISTERS_S = 2.0
+PARTIAL_S = 3.0
+"""After so long without a whole moment, those are kept in which some group is behind."""
+IDLE_S = 10.0
+"""Where nothing changes, only so often a moment is written."""
+SAMPLES = 4
+
+
+class Taker:
+    """Of one run. seeds: addresses of some nodes. progress: what to tell them."""
+
+    def __init__(
+        self, nodes: Nodes, seeds: Collection[str], packer: Packer, progress: Callable[[], Progress]
+    ) -> None:
+        self.nodes, self.seeds, self.packer, self.progress = nodes, seeds, packer, progress
+        self.dismissed = False
+        """Whether the nodes that answer want another back-up, or none."""
+        self.trouble = ""
+        """Why the last moment was not whole."""
+        self.written_ms = self.whole_ms = 0
+        """The last whole moment that was packed, and up to when nothing is known to have changed since."""
+        self._whole_s = nodes.now_s()
+        self._written_s = -IDLE_S
+        self._shares: dict[int, Share] = {}
+        self._version = -1
+        self._addresses: dict[int, str] = {}
+        self._known: dict[str, int] = {}
+        self._groups: dict[int, Group] = {}
+        self._logs: dict[int, LogCopy] = {}
+        self._registers: dict[int, RegisterCopy] = {}
+        self._renewing: LogCopy | RegisterCopy | None = None
+
+    @property
+    def _copies(self) -> dict[int, LogCopy | RegisterCopy]:
+        return {**self._logs, **self._registers}
+
+    def greet(self) -> dict[str, Greeting]:
+        """Tell all nodes how it goes; those that take part, each under one address."""
+        seeded = {self._known.get(seed, seed): seed for seed in self.seeds}
+        addresses = {
+            *seeded.values(),
+            *(at for node, at in self._addresses.items() if at and node not in seeded),
+        }
+        fetched = {number: log.position[1] for number, log in self._logs.items()}
+        request = Greet(self.packer.run, self._version + 1, fetched, self.progress())
+        told: dict[str, Greeting] = self.nodes.ask(
+            alike(self.nodes.reach(addresses), request), Greeting, GREETING_S
+        )
+        self._known |= {at: each.node for at, each in told.items()}
+        ours = {at: each for at, each in told.items() if each.run == self.packer.run}
+        self.dismissed = bool(told) and not ours
+        return ours
+
+    def _adopt(self, newest: Greeting) -> None:
+        self._addresses = newest.addresses
+        if newest.groups is None:
+            return
+        self._version, self._groups = newest.version, newest.groups
+        self._logs = {
+            number: self._logs.get(number) or LogCopy(number, self.nodes, self.packer)
+            for number, group in newest.groups.items()
+            if not group.holders
+        }
+        self._registers = {
+            number: self._registers.get(number) or RegisterCopy(number, self.nodes, self.packer)
+            for number, group in newest.groups.items()
+            if group.holders
+        }
+
+    def take(self) -> bool:
+        """Try for a moment; False where the next try should be soon."""
+        nodes, present = self.nodes, self.greet()
+        if not present:
+            self.trouble = f"no node takes part ({nodes.trouble})"
+            return False
+        self._adopt(max(present.values(), key=lambda each: each.version))
+        since_ms = nodes.wall_ms()
+        standings = self._barrier(present)
+        cut_ms = nodes.wall_ms() + 1
+        for number, log in self._logs.items():
+            of_group = {at: told[number] for at, told in standings.items() if number in told}
+            by_node = {present[at].node: standing for at, standing in of_group.items()}
+            log.aim(instant(self._groups[number], by_node, alone=len(self._logs) == 1), of_group)
+        until_s = nodes.now_s() + REGISTERS_S
+        for number, copy in self._registers.items():
+            group = self._groups[number]
+            copy.follow(group, [at for at, each in present.items() if each.node in group.nodes], until_s)
+        at_ms = nodes.wall_ms() + 1 if self._registers else cut_ms
+        self._fetch()
+        # A node that was started anew may have given an index to another entry; a new group may have keys.
+        after = self.greet()
+        lives = all(at in after and after[at].incarnation == present[at].incarnation for at in standings)
+        if not (standings and lives) or any(told.keys() - self._logs.keys() for told in standings.values()):
+            self.trouble = "nodes do not answer in time, or keyspaces come and go"
+            return False
+        if any((each.groups or {}).keys() - self._groups.keys() for each in after.values()):
+            return False
+        shares = {
+            number: Share(self._groups[number], copy.base, copy.position, copy.exact)
+            for number, copy in self._copies.items()
+        }
+        return self._pack(Moment(since_ms, cut_ms, at_ms, shares))
+
+    def _barrier(self, present: Collection[str]) -> dict[str, dict[int, Standing]]:
+        held = dict.fromkeys(present, True)
+        if len(self._logs) > 1:
+            held = self.nodes.ask(alike(present, Hold()), bool, HOLD_S)
+        told = self.nodes.ask(alike(present, Release()), dict[int, Standing], GREETING_S)
+        return {at: standings for at, standings in told.items() if held.get(at)}
+
+    def _fetch(self) -> None:
+        """Bring all logs to their goals, as far as they get there soon."""
+        sampled = pauses = 0
+        for log in self._logs.values():
+            sampled += sampled < SAMPLES and log.sample()
+        while pauses < PAUSES and (behind := [log for log in self._logs.values() if log.behind]):
+            wanted: dict[str, dict[int, tuple[Position, int]]] = defaultdict(dict)
+            for log in behind:
+                wanted[log.sources[0]][log.number] = log.position, log.goal[1]
+            told: dict[str, Fetched] = self.nodes.ask(
+                {at: Fetch(each) for at, each in wanted.items()}, Fetched
+            )
+            answers = [told.get(log.sources[0], {}).get(log.number, []) for log in behind]
+            for log, entries in zip(behind, answers, strict=True):
+                log.take(entries)
+            if all(entries == [] for entries in answers):
+                pauses += 1
+                for log in behind:  # Followers hear late that the last entries are committed.
+                    log.sources.append(log.sources.pop(0))
+                self.nodes.rest(PAUSE_S)
+
+    def _pack(self, moment: Moment) -> bool:
+        now_s = self.nodes.now_s()
+        behind = sorted(
+            {share.group.name.partition(":")[0] for share in moment.shares.values() if not share.exact}
+        )
+        copying = any(copy.base is None and copy.renews for copy in self._copies.values())
+        why = "snapshots are being taken" if copying else "too few nodes answer in time"
+        self.trouble = f"{why}: keyspace {', '.join(behind[:10])}" if behind else ""
+        if behind and (now_s < self._whole_s + PARTIAL_S or moment.shares[0].base is None):
+            return False
+        if self.packer.news or moment.shares != self._shares or now_s >= self._written_s + IDLE_S:
+            starts = [copy.base or copy.renewal for copy in self._copies.values()]
+            self.packer.end_with(moment, min(start.first for start in starts if start is not None))
+            self._shares, self._written_s = moment.shares, now_s
+            self.written_ms = self.written_ms if behind else moment.at_ms
+        if not behind:
+            self.whole_ms, self._whole_s = moment.at_ms, now_s
+        return True
+
+    def renew(self) -> None:
+        """Have new snapshots taken of all groups."""
+        for copy in self._copies.values():
+            copy.renew()
+
+    def step(self) -> int | None:
+        """Go on with a snapshot, one after the other; how many bytes that were, None where none is wanted."""
+        copy = self._renewing
+        if copy is None or not copy.renews or copy.number not in self._groups:
+            waiting = [each for each in self._copies.values() if each.renews]
+            copy = self._renewing = min(waiting, key=lambda each: each.base is not None, default=None)
+        # A node lends one snapshot at a time, and can walk over registers beside that.
+        copy = next((each for each in self._registers.values() if each.base is None and each.renews), copy)
+        return None if copy is None else copy.step()

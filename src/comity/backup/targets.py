@@ -1,0 +1,143 @@
+"""Where a back-up lies: named objects, each there as a whole or not at all."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Protocol
+from urllib.parse import unquote, urlsplit
+
+from comity.backup.errors import BackupError, TargetError
+from comity.server.keeping import write
+
+
+class Target(Protocol):
+    """All errors are `TargetError`."""
+
+    url: str
+
+    def put(self, name: str, data: bytes) -> None:
+        """Keep an object, durably."""
+
+    def get(self, name: str) -> bytes | None:
+        """An object, None where there is none."""
+
+    def sizes(self) -> dict[str, int]:
+        """Of all objects, by name."""
+
+    def delete(self, names: Sequence[str]) -> None:
+        """Remove objects."""
+
+
+@contextmanager
+def _trying(url: str, *errors: type[Exception]) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, *errors) as error:
+        reason = getattr(error, "strerror", None) or str(error).partition("\n")[0]
+        raise TargetError(f"{url} cannot be used: {reason[:500]}") from error
+
+
+class Folder:
+    """A directory. It is made for the first object only: one that is gone later is a disk that is not
+    mounted."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path.absolute()
+        self.url = self.path.as_uri()
+        self._seen = False
+
+    def put(self, name: str, data: bytes) -> None:
+        """As a file."""
+        with _trying(self.url):
+            if not self._seen:
+                self.path.mkdir(0o700, parents=True, exist_ok=True)
+                self._seen = True
+            write(self.path / name, data)
+            sync_directory(self.path)
+
+    def get(self, name: str) -> bytes | None:
+        """What a file holds."""
+        with _trying(self.url):
+            return (self.path / name).read_bytes() if (self.path / name).exists() else None
+
+    def sizes(self) -> dict[str, int]:
+        """Of files that are written to their end."""
+        with _trying(self.url):
+            names = os.listdir(self.path) if self.path.exists() else ()
+            return {name: (self.path / name).stat().st_size for name in names if not name.endswith(".new")}
+
+    def delete(self, names: Sequence[str]) -> None:
+        """Remove files."""
+        with _trying(self.url):
+            for name in names:
+                (self.path / name).unlink(missing_ok=True)
+
+
+def sync_directory(path: Path) -> None:
+    """Have the names in it survive a crash."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+class Bucket:
+    """S3, Google Cloud Storage or Azure, by obstore; credentials are where their own tools look for them."""
+
+    def __init__(self, url: str) -> None:
+        try:
+            from obstore.exceptions import BaseError
+            from obstore.store import from_url
+        except ImportError:
+            raise BackupError(f"{url} needs the extra 'backup' of comity: pip install obstore") from None
+        self.url, self._errors = url, (BaseError, ValueError)
+        endpoint = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")
+        with _trying(url, *self._errors):
+            self._store: Any = from_url(
+                url,
+                client_options={"allow_http": endpoint.startswith("http://"), "timeout": "2m"},
+                retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=10)},
+            )
+
+    def put(self, name: str, data: bytes) -> None:
+        """In one request."""
+        with _trying(self.url, *self._errors):
+            self._store.put(name, data, use_multipart=False)
+
+    def get(self, name: str) -> bytes | None:
+        """All of it."""
+        with _trying(self.url, *self._errors):
+            try:
+                return bytes(self._store.get(name).bytes())
+            except FileNotFoundError:
+                return None
+
+    def sizes(self) -> dict[str, int]:
+        """Of what is below the prefix."""
+        with _trying(self.url, *self._errors):
+            return {each["path"]: each["size"] for page in self._store.list(chunk_size=1000) for each in page}
+
+    def delete(self, names: Sequence[str]) -> None:
+        """Many at a time."""
+        with _trying(self.url, *self._errors):
+            self._store.delete(list(names))
+
+
+def target_at(url: str) -> Target:
+    """Raises `BackupError`."""
+    try:
+        parts = urlsplit(url)
+    except ValueError as error:
+        raise BackupError(f"{url} is no URL: {error}") from None
+    if parts.password or parts.query:
+        raise BackupError("credentials and endpoints belong in the environment, such as AWS_ENDPOINT_URL")
+    if parts.scheme in ("s3", "gs", "az", "abfs", "abfss"):
+        return Bucket(url.rstrip("/"))
+    if parts.scheme not in ("", "file") or parts.netloc not in ("", "localhost") or not parts.path:
+        raise BackupError(f"{url!r} is none of file:///PATH, s3://BUCKET/PREFIX, gs://..., az://...")
+    return Folder(Path(unquote(parts.path) if parts.scheme else url))

@@ -1,0 +1,288 @@
+"""`comity backup`: start and stop a continuous back-up, see how it does, and prove that it can be restored."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import time
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from comity.backup.archive import spans
+from comity.backup.errors import BackupError, DamageError, when
+from comity.backup.nodes import Ports
+from comity.backup.service import Plan, Service
+from comity.backup.spool import Spool
+from comity.console.detached import detach
+from comity.console.options import AsJson, Url, seconds_of
+from comity.console.port import ask, connect, fail, nodes_at
+from comity.console.restoring import At, Key, Place, archive_at, bar, chosen, record_of, scratch, told
+from comity.node.alerts.rules import BACKUP_S
+from comity.node.backup.messages import OF, RUN, Progress
+from comity.node.settings import SettingError, memory
+
+FIRST_S = 20.0
+"""So long `start` waits for the first moment, and `stop` for the last."""
+ALIVE_MS = 5000
+
+app = typer.Typer(add_completion=False)
+
+
+def _seconds(option: str, text: str) -> int:
+    if not (found := seconds_of(text)):
+        raise BackupError(f"{option} {text!r} must be a number above 0 with s, m, h or d, such as 6h")
+    return found
+
+
+def _bytes(option: str, text: str) -> int:
+    try:
+        if found := int(memory(text)):
+            return found
+    except SettingError:
+        pass
+    raise BackupError(f"{option} {text!r} must be a size above 0, such as 8mb or 2gb")
+
+
+def _say(text: str) -> None:
+    typer.echo(f"{when(time.time_ns() // 1_000_000)} {text}", err=True)
+
+
+def _progress(command: str, url: str) -> Progress | None:
+    found: Progress | None = msgspec.json.decode(ask(command, url, "COMITY.BACKUP"), type=Progress | None)
+    return found
+
+
+@app.command("start", help="Back the cluster up from now on, in the background. Returns once that runs.")
+@app.command("run", help="The same in the foreground, for systemd or a container.")
+def start(
+    context: typer.Context,
+    place: Place,
+    url: Url = "",
+    encryption_key: Key = "",
+    keep: Annotated[str, typer.Option(help="How far back any second can be restored.")] = "7d",
+    snapshot_every: Annotated[str, typer.Option(help="A restore applies the logs since the last.")] = "6h",
+    verify_every: Annotated[str, typer.Option(help="How often it is restored to see; or 'never'.")] = "1d",
+    rate: Annotated[str, typer.Option(help="Bytes of snapshots a second.")] = "8mb",
+    spool: Annotated[
+        Path | None,
+        typer.Option(
+            help="Where packs wait for the target, and the log is.", show_default="~/.local/state/comity"
+        ),
+    ] = None,
+    spool_bytes: Annotated[str, typer.Option(help="How much may wait there.")] = "8gb",
+) -> None:
+    """Both are one: `start` has another process do `run`."""
+    command = f"backup {context.info_name}"
+    with told(command):
+        verify_s = 0 if verify_every == "never" else _seconds("--verify-every", verify_every)
+        plan = Plan(
+            _seconds("--keep", keep),
+            _seconds("--snapshot-every", snapshot_every),
+            verify_s,
+            _bytes("--rate", rate),
+        )
+        most_bytes, archive = _bytes("--spool-bytes", spool_bytes), archive_at(place, encryption_key)
+        before = _progress(command, url)
+        if before is not None and before.target not in ("", archive.url):
+            raise BackupError(f"the cluster is backed up to {before.target}: `comity backup stop` that first")
+        cluster = ask(command, url, "CONFIG", "GET", OF)[1] or secrets.token_hex(16)
+        ask(command, url, "CONFIG", "SET", OF, cluster)
+        archive.claim(cluster)
+        spool = spool or Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comity")
+        own = spool / f"backup-{blake2b(f'{cluster} {archive.url}'.encode(), digest_size=6).hexdigest()}"
+        if context.info_name == "start":
+            given = {
+                name: value
+                for name, value in context.params.items()
+                if value and name not in ("place", "url")
+            }
+            words = [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
+            # A password is not for the list of processes.
+            raise typer.Exit(
+                detach(["backup", "run", archive.url, *words], own.with_suffix(".log"), {"COMITY_URL": url})
+            )
+        waiting = Spool(archive, own, most_bytes)
+        run = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}_{secrets.token_hex(4)}"
+        ask(command, url, "CONFIG", "SET", RUN, run)
+        if not encryption_key:
+            _say("not encrypted: who reads the back-up has all data, users and keys; see --encryption-key")
+        verifying = partial(_verified, archive.url, encryption_key, own)
+        _serve(Service(Ports(_connection), nodes_at(url), run, waiting, plan, verifying, _say))
+
+
+def _connection(address: str) -> Any:
+    connection = connect(address, 2.0).connection_pool.make_connection()
+    connection.connect()
+    return connection
+
+
+def _verified(place: str, key: str, within: Path) -> str:
+    """In a process of its own, which gives way to others."""
+    words = [
+        "nice",
+        sys.executable,
+        "-m",
+        "comity.console.main",
+        "backup",
+        "verify",
+        place,
+        "--needed",
+        "--encryption-key",
+        key,
+    ]
+    try:
+        done = subprocess.run(
+            words, env={**os.environ, "TMPDIR": str(within)}, capture_output=True, text=True, check=False
+        )
+    except OSError as error:
+        return f"it cannot be verified: {error}"
+    return (
+        (done.stderr.strip().rpartition("\n")[2] or "the verification was killed") if done.returncode else ""
+    )
+
+
+def _serve(service: Service) -> None:
+    began_s, ready, said = time.monotonic(), False, ""
+
+    def each_time(progress: Progress) -> None:
+        nonlocal ready, said
+        trouble = progress.trouble if progress.age_ms > ALIVE_MS else ""
+        if not ready and (progress.age_ms <= ALIVE_MS or time.monotonic() > began_s + FIRST_S):
+            ready = True
+            service.taker.greet()
+            state = (
+                f"nothing can be restored yet: {trouble}"
+                if progress.age_ms > ALIVE_MS
+                else f"can be restored from {when(progress.newest_ms)} UTC on"
+            )
+            typer.echo(f"ready: process {os.getpid()} backs up to {progress.target}; {state}")
+        if ready and trouble[:40] != said[:40]:
+            _say(trouble or "the back-up is up to date")
+            said = trouble
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: setattr(service, "stopping", True))
+    service.run(each_time)
+    _say("stopped" if service.stopping else "the cluster wants this back-up no more")
+
+
+@app.command()
+def stop(url: Url = "") -> None:
+    """End the back-up, once it has all that was written until now. What it has written stays."""
+    began_s, progress = time.monotonic(), _progress("backup stop", url)
+    if progress is None:
+        fail("backup stop", "no back-up was started", 2)
+    while (
+        not (whole := progress.age_ms / 1000 + 1 < time.monotonic() - began_s)
+        and progress.age_ms < 1000 * FIRST_S
+    ):
+        time.sleep(0.1)
+        progress = _progress("backup stop", url) or Progress()
+    ask("backup stop", url, "CONFIG", "SET", RUN, "")
+    newest = (
+        f"its newest moment is {when(progress.newest_ms)} UTC" if progress.newest_ms else "it has no moment"
+    )
+    typer.echo(
+        f"stopped; {newest}" + ("" if whole else f", and later writes are missing: {progress.trouble}")
+    )
+
+
+@app.command()
+def status(place: Place = "", url: Url = "", encryption_key: Key = "", as_json: AsJson = False) -> None:
+    """Say how old the newest moment is that can be restored; exit status 1 where it is old, or there is none.
+
+    With a URL, say what can be restored from there: that needs no cluster.
+    """
+    if place:
+        _status_at(place, encryption_key, as_json)
+        return
+    progress = _progress("backup status", url)
+    if as_json:
+        typer.echo(json.dumps({"started": progress is not None, **(msgspec.to_builtins(progress) or {})}))
+    elif progress is None:
+        typer.echo("no back-up was started: comity backup start URL")
+    else:
+        newest = f"{when(progress.newest_ms)} UTC, {progress.age_ms / 1000:.1f} s old"
+        verified = f"{when(progress.verified_ms)} UTC" if progress.verified_ms else "not yet by this process"
+        rows = {
+            "target": progress.target,
+            "process": progress.process,
+            "newest": newest if progress.newest_ms else "no whole moment is known",
+            "waiting": f"{progress.waiting_bytes:,} bytes",
+            "verified": f"FAILED: {progress.refuted}" if progress.refuted else verified,
+            "trouble": progress.trouble,
+        }
+        typer.echo("\n".join(f"{name:9} {text}" for name, text in rows.items() if text))
+    well = progress and progress.newest_ms and progress.age_ms < 1000 * BACKUP_S and not progress.refuted
+    raise typer.Exit(0 if well else 1)
+
+
+def _status_at(place: str, key: str, as_json: bool) -> None:
+    with told("backup status"):
+        listing = archive_at(place, key).listing()
+    found, size = spans(listing), sum(listing.values())
+    if as_json:
+        typer.echo(json.dumps({"packs": len(listing), "bytes": size, "spans_ms": found}))
+    else:
+        typer.echo(f"{len(listing):,} packs, {size:,} bytes" + ("" if found else "; no whole moment"))
+        for first_ms, last_ms in found:
+            typer.echo(f"can be restored from {when(first_ms)} to {when(last_ms)} UTC")
+    raise typer.Exit(0 if found else 1)
+
+
+@app.command()
+def verify(
+    place: Place = "",
+    url: Url = "",
+    encryption_key: Key = "",
+    at: At = "",
+    everything: Annotated[
+        bool, typer.Option("--all/--needed", help="Check every pack, or only those of that moment.")
+    ] = True,
+    as_json: AsJson = False,
+) -> None:
+    """Restore a moment into a scratch cluster in TMPDIR, and compare. Exit status 1 where anything is wrong.
+
+    Without a URL, the back-up that the cluster has now.
+    """
+    from comity.backup.comparing import difference
+    from comity.backup.founding import found
+    from comity.backup.replay import replay
+    from comity.backup.survivors import opened, salvage
+    from comity.server.settings import Settings
+
+    place = place or (_progress("backup verify", url) or Progress()).target
+    if not place:
+        fail("backup verify", "the cluster knows of no back-up: say where it is", 2)
+    with told("backup verify"), scratch() as (path, engine), scratch() as (_, other):
+        archive = archive_at(place, encryption_key)
+        listing = archive.listing()
+        name = chosen(listing, at)
+        with bar("replaying") as advance:
+            image = replay(archive, listing, name, engine, advance)
+        if everything:
+            with bar("checking") as advance:
+                archive.check(list(listing), advance)
+        settings = Settings(data=str(path / "node-1"))
+        with bar("restoring") as advance:
+            keys = found(image, settings, record_of(["verification"]), advance)
+        with opened(settings) as host:
+            if wrong := difference(image, salvage([host], other)[0]):
+                raise DamageError(f"the scratch cluster is not what {archive.url}/{name} says: {wrong}")
+    if as_json:
+        typer.echo(json.dumps({"at_ms": name.at_ms, "keys": keys, "samples": image.samples}))
+    else:
+        typer.echo(
+            f"verified {when(name.at_ms)} UTC: {sum(keys.values()):,} keys are the same in a scratch cluster, "
+            f"{image.samples:,} samples of live replicas agree"
+            + (f", all {len(listing):,} packs are intact" if everything else "")
+        )

@@ -1,0 +1,190 @@
+"""`comity recover`: most nodes are lost for good, and a new cluster is made of what the others have."""
+
+from __future__ import annotations
+
+import json
+import socket
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+
+from comity.backup.errors import BackupError, when
+from comity.backup.founding import found
+from comity.backup.survivors import Remains, foremost, has_others, opened, salvage
+from comity.backup.targets import sync_directory
+from comity.console.options import AsJson, RaftLogs
+from comity.console.port import CONNECT_TIMEOUT_S, fail
+from comity.console.restoring import bar, disk_key, record_of, scratch, told
+from comity.node import Host
+from comity.observe.tables import aligned
+from comity.replica import ReplicaError
+from comity.server.datadir import user_of
+from comity.server.errors import StartError
+from comity.server.settings import Settings
+from comity.store.errors import StoreError
+
+ACROSS = (
+    "Each log ends by itself: a transaction over several of them may be there in part, if it was made near "
+    "the end of one."
+)
+OTHERS = "Keyspaces of --keyspaces or of charters are NOT taken along: name the first with --keyspaces."
+
+
+class Identity(msgspec.Struct):
+    """What is needed of identity.json."""
+
+    cluster: str
+    node: int
+
+
+def recover(
+    data: Annotated[
+        list[Path] | None,
+        typer.Option(
+            help="The data directory of a surviving node, stopped; may be given several times. Or that of "
+            "`comity up`.",
+            show_default="comity-data",
+        ),
+    ] = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="The others are lost for good: do it without asking.")
+    ] = False,
+    encryption_key: Annotated[str, typer.Option(metavar="SOURCE", help="As the nodes have it.")] = "",
+    keyspaces: RaftLogs = None,
+    as_json: AsJson = False,
+) -> None:
+    """Say what may be lost; then, if you agree, make the first survivor a new cluster of one node.
+
+    The old directories are kept beside it. Exit status 1 where nothing was done.
+    """
+    with told("recover"), ExitStack() as stack:
+        paths = _directories(data or [Path("comity-data")])
+        key = disk_key(paths[0].parent, encryption_key)
+        hosts = _open(paths, Settings(encryption_key=key, keyspaces=keyspaces or ""), stack)
+        lost = _lost(hosts)
+        home, host = next(iter(hosts.items()))
+        room, engine = stack.enter_context(scratch(home))
+        image, remains = salvage(list(hosts.values()), engine)
+        notes = [ACROSS] * (sum(bool(each.last_index) for each in remains) > 1)
+        notes += [OTHERS] * any(map(has_others, hosts.values()))
+        gone = f"nodes {', '.join(map(str, lost))}"
+        typer.echo("\n".join([f"Without {gone}:", "", *_table(remains), "", *notes]), err=as_json)
+        question = f"Are {gone} lost for good, with their disks, and do you accept that?"
+        agreed = yes or (sys.stdin.isatty() and typer.confirm(question, err=True))
+        report = {"recovered": agreed, "lost_nodes": lost, "groups": [each._asdict() for each in remains]}
+        if agreed:
+            config = host.config
+            settings = Settings(
+                data=str(room / "node"), cluster=config.cluster, node=config.node, encryption_key=key
+            )
+            with bar("recovering") as advance:
+                record = record_of([f"recovered without {gone}", *_table(remains), *notes])
+                report["keys"] = found(image, settings, record, advance)
+            ending = f"before-recovery-{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}"
+            (room / "node").rename(home / f"new-{ending}")
+            stack.close()
+            _replace(home, home / f"new-{ending}", home / ending, paths)
+    if as_json:
+        typer.echo(json.dumps(report))
+    if not agreed:
+        fail("recover", f"nothing was done. If {gone} are lost for good, say --yes", 1)
+    if not as_json:
+        typer.echo(
+            f"recovered: node {config.node} is a cluster of its own. Start it as before, then add members.\n"
+            f"What was there is in {home / ending}; the record: comity audit show {home / 'audit'}"
+        )
+
+
+def _directories(given: Sequence[Path]) -> list[Path]:
+    found = []
+    for path in given:
+        inner = [each for each in sorted(path.glob("node-*")) if each.is_dir() and each.name[5:].isdigit()]
+        if not inner and not (path / "identity.json").exists():
+            raise BackupError(f"{path} has no data of a node; say where a survivor's are with --data")
+        found += [each.resolve() for each in inner or [path]]
+    for path in found:
+        if process := user_of(str(path)):
+            raise BackupError(f"{path} is in use by process {process}: stop the survivors first")
+    return list(dict.fromkeys(found))
+
+
+def _open(paths: Sequence[Path], settings: Settings, stack: ExitStack) -> dict[Path, Host]:
+    """Those that can be read, and have ever been part of a cluster."""
+    hosts = {}
+    for path in paths:
+        try:
+            who = msgspec.json.decode((path / "identity.json").read_bytes(), type=Identity)
+            own = msgspec.structs.replace(settings, data=str(path), cluster=who.cluster, node=who.node)
+            host = stack.enter_context(opened(own))
+        except (OSError, msgspec.MsgspecError, StartError, StoreError, ReplicaError) as error:
+            typer.echo(f"{path} counts as lost: {error}", err=True)
+            continue
+        if host.default.machine.applied:
+            hosts[path] = host
+    if not hosts:
+        raise BackupError("no survivor can be read; what is left is a back-up: comity restore")
+    if len({(host.config.cluster, host.control.catalogue.cluster_key) for host in hosts.values()}) > 1:
+        raise BackupError(
+            f"{', '.join(map(str, hosts))} are not of one cluster: nodes that were started with empty "
+            "directories may have begun another. Move those away"
+        )
+    return hosts
+
+
+def _lost(hosts: Mapping[Path, Host]) -> list[int]:
+    """The other members. Raises `BackupError` where they are not lost, or not needed."""
+    members = foremost(list(hosts.values())).default.core.members
+    here = {host.config.node for host in hosts.values()}
+    answering = {each.node for each in members.known if each.node not in here and _answers(each.peer)}
+    if members.quorum(here | answering):
+        raise BackupError(
+            f"refused: nodes {', '.join(map(str, sorted(here | answering)))} are a quorum. Start them, and nothing "
+            "is lost; then replace the others (comity rebuild, comity member)"
+        )
+    if answering:
+        raise BackupError(
+            f"refused: node {min(answering)} answers, and may have more: stop it, and give a copy of its "
+            "directory with --data too"
+        )
+    return [node for node in members.everyone() if node not in here]
+
+
+def _answers(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
+    except (OSError, ValueError):
+        return False
+    return True
+
+
+def _table(remains: Sequence[Remains]) -> list[str]:
+    rows: list[tuple[object, ...]] = [
+        ("group", "replication", "from node", "last entry", "made (UTC)", "may be lost")
+    ]
+    for each in remains:
+        nodes, made = ",".join(map(str, each.nodes)) or "-", when(each.stamp_ms) if each.stamp_ms else "-"
+        rows.append((each.name, each.replication, nodes, each.last_index or "-", made, each.lost))
+    return list(aligned(rows))
+
+
+def _replace(home: Path, new: Path, aside: Path, paths: Sequence[Path]) -> None:
+    """Within the directory, which may be a mount point. Its identity leaves first and comes last: no node
+    starts on half of each."""
+    for other in paths:
+        if other != home and other.parent == home.parent and not other.is_mount():
+            other.rename(other.with_name(f"{other.name}.{aside.name}"))
+    old = [each for each in home.iterdir() if each != new and each.name != "lost+found"]
+    aside.mkdir(0o700)
+    for each in sorted(old, key=lambda each: each.name != "identity.json"):
+        each.rename(aside / each.name)
+    for each in sorted(new.iterdir(), key=lambda each: each.name == "identity.json"):
+        each.rename(home / each.name)
+    new.rmdir()
+    sync_directory(home)

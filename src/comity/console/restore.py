@@ -1,0 +1,187 @@
+"""`comity restore`: a new cluster from a moment of a back-up, or one keyspace of it beside the live data."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Annotated, Any
+
+import redis
+import typer
+
+from comity.backup.archive import GAP_MS, newest
+from comity.backup.beside import definition_of, renamed
+from comity.backup.errors import BackupError, when
+from comity.backup.founding import AT_ONCE, AT_ONCE_BYTES, found
+from comity.backup.image import Image
+from comity.backup.packs import WHOLE, Moment, Name
+from comity.backup.replay import moment_in, replay
+from comity.backup.targets import sync_directory
+from comity.console.nodes import survey
+from comity.console.options import AsJson, Url
+from comity.console.port import ask, connect, fail
+from comity.console.restoring import (
+    At,
+    Key,
+    Place,
+    archive_at,
+    bar,
+    chosen,
+    disk_key,
+    record_of,
+    scratch,
+    time_of,
+    told,
+)
+from comity.keyspaces.definition import KeyspaceError, check_name
+from comity.server.settings import Settings
+
+
+def restore(
+    place: Place,
+    at: At = "",
+    data: Annotated[
+        Path | None, typer.Option(help="Make a cluster of one node here, as DATA/node-1.")
+    ] = None,
+    keyspace: Annotated[str, typer.Option(help="Only this keyspace, into the cluster at --url.")] = "",
+    name: Annotated[
+        str, typer.Option("--as", help="What that keyspace is called there; it must be new.")
+    ] = "",
+    url: Url = "",
+    encryption_key: Key = "",
+    data_key: Annotated[
+        str, typer.Option(metavar="SOURCE", help="Seal the new node's data: its --encryption-key.")
+    ] = "",
+    cluster: Annotated[
+        str, typer.Option(help="The name of the new cluster: its nodes' --cluster.")
+    ] = "comity",
+    partial: Annotated[
+        bool, typer.Option("--partial", help="Also a moment in which some keyspace is behind the others.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Restore the last moment of a back-up that is not after --at. Nothing that exists is overwritten."""
+    if bool(keyspace) != bool(name) or (data is None) != bool(keyspace):
+        fail("restore", "say --data DIR for a new cluster, or --keyspace NAME --as NEW for one keyspace", 2)
+    with told("restore"):
+        archive = archive_at(place, encryption_key)
+        listing = archive.listing()
+        pack = chosen(listing, at)
+        moment = moment_in(archive, pack)
+        if data is None:
+            _check_name(name, url)
+        elif (data / "identity.json").exists() or any(each.is_dir() for each in data.glob("node-*")):
+            raise BackupError(f"{data} has nodes already; choose a new directory with --data")
+        else:
+            data.mkdir(parents=True, exist_ok=True)
+        with scratch(data) as (path, engine):
+            with bar("replaying") as advance:
+                image = replay(archive, listing, pack, engine, advance, str(path))
+            if keyspace and keyspace not in image.placed:
+                raise BackupError(
+                    f"there was no keyspace {keyspace!r} then; there were {', '.join(image.placed)}"
+                )
+            notes = _notes(image, moment, [keyspace] if keyspace else image.placed, listing, partial)
+            if at and time_of(at) - pack.at_ms > GAP_MS:
+                notes.append(
+                    f"that is {(time_of(at) - pack.at_ms) // 1000:,} s before --at: the back-up has nothing nearer"
+                )
+            if data is None:
+                keys = {name: _beside(image, keyspace, name, url)}
+            else:
+                settings = Settings(
+                    data=str(path / "node"), cluster=cluster, encryption_key=disk_key(data, data_key)
+                )
+                record = record_of([f"restored from {archive.url} as of {when(pack.at_ms)}", *notes])
+                with bar("restoring") as advance:
+                    keys = found(image, settings, record, advance)
+                (path / "node").rename(data / "node-1")
+                sync_directory(data)
+    if as_json:
+        times = {"since_ms": moment.since_ms, "cut_ms": moment.cut_ms, "at_ms": moment.at_ms}
+        during = {"undecided": image.undecided, "moves": list(image.catalogue.moves)}
+        typer.echo(json.dumps({**times, **during, "keys": keys, "notes": notes}))
+        return
+    typer.echo(f"restored {when(pack.at_ms)} UTC")
+    typer.echo("\n".join([*(f"  {each}: {count:,} keys" for each, count in keys.items()), *notes]))
+    if data is not None and (data_key or cluster != "comity"):
+        sealed = f" --encryption-key {data_key}" if data_key else ""
+        typer.echo(f"start it: comity serve --cluster {cluster} --data {data / 'node-1'}{sealed}")
+    elif data is not None:
+        typer.echo(f"start it: comity up --nodes 1 --data {data}")
+
+
+def _notes(
+    image: Image, moment: Moment, names: Collection[str], listing: Mapping[Name, int], partial: bool
+) -> list[str]:
+    """What is not simply as of the moment. Raises `BackupError` for what nobody has agreed to."""
+    notes = []
+    for name in names:
+        shares = [moment.shares.get(number) for number in (0, *image.placed[name].groups)]
+        if not all(share and share.exact for share in shares):
+            note = f"{name} may be older than that, or lack keys: it could not be copied then"
+            if not partial:
+                before = newest(listing, moment.at_ms - 1, WHOLE)
+                other = f", or --at '{when(before.at_ms)}' for the whole moment before" if before else ""
+                raise BackupError(f"as of {when(moment.at_ms)}, {note}; say --partial to take it{other}")
+            notes.append(note)
+        group = shares[-1].group if shares[-1] else image.groups[0]
+        if group.holders:
+            notes.append(
+                f"{name} has no log: each key is as it was read in the {moment.at_ms - moment.since_ms} ms before"
+            )
+        elif group.fixed and name != "default":
+            was = (
+                "had a charter"
+                if group.replication == "byzantine"
+                else "was named by --keyspaces: leave it out there"
+            )
+            notes.append(f"{name} is an ordinary keyspace of raft now, and {was}")
+        if name in image.catalogue.wishes:
+            notes.append(f"{name} was being changed: it is as it was before that")
+    return notes
+
+
+def _check_name(name: str, url: str) -> None:
+    try:
+        check_name(name)
+    except KeyspaceError as error:
+        raise BackupError(f"--as: {error}") from None
+    if any(row[0] == name for row in ask("restore", url, "KEYSPACE", "LIST")):
+        raise BackupError(f"the cluster has a keyspace {name!r}; choose another name with --as")
+    pattern = re.sub(r"([*?\[\\])", r"\\\1", name) + ":*"
+    with _client(url) as client:
+        if next(client.scan_iter(pattern, 5000), None) is not None:
+            raise BackupError(
+                f"the cluster has keys that begin with '{name}:'; choose another name with --as"
+            )
+
+
+def _client(url: str) -> Any:
+    client = connect(next(seen.redis for seen in survey(url) if seen.status))
+    client.connection_pool.connection_kwargs["decode_responses"] = False
+    return client
+
+
+def _beside(image: Image, keyspace: str, name: str, url: str) -> int:
+    """How many keys were written."""
+    ask("restore", url, "KEYSPACE", "CREATE", name, *definition_of(image, keyspace))
+    count, size, total = 0, 0, image.count(keyspace)
+    try:
+        with _client(url) as client, client.pipeline(transaction=False) as pipe, bar("restoring") as advance:
+            for commands in renamed(image, keyspace, name):
+                count += 1
+                for args in commands:
+                    pipe.execute_command(*args)
+                    size += sum(map(len, args))
+                    if len(pipe) >= AT_ONCE or size >= AT_ONCE_BYTES:
+                        pipe.execute()
+                        size = 0
+                        advance(count, total)
+            pipe.execute()
+    except (redis.RedisError, BackupError) as error:
+        undo = f"KEYSPACE DROP {name} DELETE"
+        fail("restore", f"{name} is not complete: {str(error)[-300:]}; {undo}, and try again", 1)
+    return count

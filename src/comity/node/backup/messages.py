@@ -1,0 +1,147 @@
+"""What a back-up asks with COMITY.BACKUP, and what it is answered: msgpack, both."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from comity.replica import Committed
+from comity.store.batches import Natural
+
+OF, RUN = "comity-backup-of", "comity-backup-run"
+"""Settings: the name that a cluster has in its back-ups, and the run that takes one now."""
+MOST_KEYS = 1000
+
+Position = tuple[Natural, Natural]
+"""(term, index) of an entry."""
+Text = Annotated[str, msgspec.Meta(max_length=1000)]
+
+
+class Progress(msgspec.Struct, frozen=True):
+    """How a back-up does. age_ms: of the newest whole moment at the target; without one, of the run."""
+
+    target: Text = ""
+    process: Text = ""
+    newest_ms: Natural = 0
+    age_ms: Natural = 0
+    waiting_bytes: Natural = 0
+    trouble: Text = ""
+    verified_ms: Natural = 0
+    refuted: Text = ""
+    """Why the last verification has failed."""
+
+
+class Request(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Any of them."""
+
+
+class Greet(Request, frozen=True):
+    """Answered with a `Greeting`. version: the first of the catalogue that is news. fetched: by group, up to which
+    index nothing has to be kept."""
+
+    run: Text
+    version: int
+    fetched: dict[int, Natural]
+    progress: Progress
+
+
+class Group(msgspec.Struct, frozen=True, array_like=True):
+    """What has to be known of one to copy it. nodes: of its view, where the control group decides on that.
+    holders: on how many of them a key is, where it has registers; else 0. fixed: whether it is in no
+    catalogue."""
+
+    name: str
+    replication: str
+    level: str
+    ordered: bool = False
+    nodes: tuple[int, ...] = ()
+    holders: int = 0
+    fixed: bool = False
+
+
+class Greeting(msgspec.Struct, frozen=True, array_like=True):
+    """groups: by number; None where the version is known."""
+
+    node: int
+    incarnation: int
+    run: str
+    version: int
+    addresses: dict[int, str]
+    groups: dict[int, Group] | None
+
+
+class Hold(Request, frozen=True):
+    """Propose nothing until `Release`."""
+
+
+class Release(Request, frozen=True):
+    """Go on; answered with a `Standing` of each log."""
+
+
+class Standing(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A replica of a log as a barrier ends. still: whether all commands up to its end were proposed before.
+    voters: sets of which a majority each has whatever is committed."""
+
+    end: Position
+    applied: Position
+    leads: bool
+    still: bool
+    voters: tuple[tuple[int, ...], ...]
+
+
+class Fetch(Request, frozen=True):
+    """Answered, by group, with some applied entries; None where they are gone. wanted: after which entry, and
+    up to which index."""
+
+    wanted: dict[int, tuple[Position, Natural]]
+
+
+Fetched = dict[int, list[Committed] | None]
+
+
+class Lend(Request, frozen=True):
+    """Answered with a piece of a snapshot, None where there is no such one now: see `SnapshotSender`."""
+
+    group: int
+    cursor: bytes
+    index: Natural
+
+
+class Sample(Request, frozen=True):
+    """Answered with (applied index, a digest of some keys as of it)."""
+
+    group: int
+
+
+class Changed(Request, frozen=True):
+    """Answered with the registers that were written since the request of the number before; None where that
+    is not known."""
+
+    group: int
+    number: Natural
+
+
+class Walk(Request, frozen=True):
+    """Answered with (hash, key) of some registers from a hash on, and with the next hash, or None."""
+
+    group: int
+    position: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+
+
+Walked = tuple[list[tuple[bytes, bytes]], bytes | None]
+
+
+class Read(Request, frozen=True):
+    """Answered with some of these registers, each as the commands that make it."""
+
+    group: int
+    keys: Annotated[list[bytes], msgspec.Meta(max_length=MOST_KEYS)]
+
+
+Values = dict[bytes, list[list[bytes]]]
+
+encode = msgspec.msgpack.Encoder().encode
+decode_request = msgspec.msgpack.Decoder(
+    Greet | Hold | Release | Fetch | Lend | Sample | Changed | Walk | Read
+).decode

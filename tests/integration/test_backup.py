@@ -1,0 +1,105 @@
+"""Back-up, restore and recovery as they are typed, on real nodes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.integration.nodes import Talk, until
+
+import comity
+from comity.backup.errors import when
+from comity.console.chaos.cluster import Cluster
+
+VALUES = {
+    ("SET", "{}string", "x", "PXAT", 4 * 10**12): ("PEXPIRETIME", "{}string"),
+    ("HSET", "{}hash", *range(2000)): ("HGETALL", "{}hash"),
+    ("SADD", "{}set", *range(300)): ("SMEMBERS", "{}set"),
+    ("ZADD", "{}sorted", 1.5, "a", 2, "b"): ("ZRANGE", "{}sorted", 0, -1, "WITHSCORES"),
+    ("HPEXPIREAT", "{}hash", 4 * 10**12, "FIELDS", 1, 2): ("HPEXPIRETIME", "{}hash", "FIELDS", 2, 2, 4),
+    ("RPUSH", "{}list", *range(1000)): ("LRANGE", "{}list", 0, -1),
+    ("XADD", "{}stream", "1-1", "a", "b"): ("XRANGE", "{}stream", "-", "+"),
+    ("XGROUP", "CREATE", "{}stream", "readers", 0): ("XINFO", "GROUPS", "{}stream"),
+}
+"""How each is made, and looked at."""
+KEYSPACES = {
+    "orders": ("PARTITION hash SHARDS 3", 8),
+    "sorted": ("REPLICATION chain PARTITION range", 8),
+    "primary": ("REPLICATION primary-backup", 8),
+    "paxos": ("REPLICATION paxos", 4),
+    "gossip": ("REPLICATION gossip", 4),
+    "quorum": ("REPLICATION quorum OPTION n 3 OPTION r 2 OPTION w 2", 1),
+}
+"""Each with how many of the values it takes."""
+
+
+def typed(*words: object, code: int = 0) -> str:
+    command = [sys.executable, "-m", "comity.console.main", *map(str, words)]
+    done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout if "--json" in words else done.stdout + done.stderr
+
+
+def each_of(call: Any, commands: Any, name: str, count: int) -> list[Any]:
+    found = [call(*(str(word).format(f"{name}:") for word in words)) for words in list(commands)[:count]]
+    assert not any(isinstance(reply, str) for reply in found), found
+    return found
+
+
+def looked_at(call: Any) -> dict[str, Any]:
+    return {name: each_of(call, VALUES.values(), name, count) for name, (_, count) in KEYSPACES.items()}
+
+
+@pytest.mark.slow
+def test_every_kind_of_keyspace_and_value_comes_back_from_a_backup_and_from_a_survivor(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "key").write_text("ab" * 32)
+    place = ((tmp_path / "backup").as_uri(), "--encryption-key", f"file:{tmp_path / 'key'}")
+    with Cluster(3) as cluster:
+        cluster.start()
+        survivor = cluster.node(1)
+        url, talk = ("--url", survivor.endpoint.redis_address), Talk(survivor.endpoint.redis_port)
+        for name, (words, count) in KEYSPACES.items():
+            assert talk("KEYSPACE", "CREATE", name, *words.split()) == b"OK"
+            until("it is there", lambda: all(row[3] == b"active" for row in talk("KEYSPACE", "LIST")))
+            each_of(talk, VALUES, name, count)
+        wanted = looked_at(talk)
+        assert "can be restored" in typed("backup", "start", *place, *url, "--spool", tmp_path)
+        try:
+            before = when(json.loads(typed("backup", "status", *url, "--json"))["newest_ms"])
+            talk("SET", "later", "1")
+            token = talk("COMITY.SESSION")
+        finally:
+            typed("backup", "stop", *url)
+        assert json.loads(typed("backup", "verify", *place, "--json"))["keys"]["default"] == 1
+
+        typed("restore", *place, "--at", before, "--data", tmp_path / "new")
+        with comity.open(str(tmp_path / "new" / "node-1")) as store:
+            assert looked_at(store.execute) == wanted
+            store.execute("COMITY.SESSION", token)  # It has seen more than was restored, and need not wait.
+            assert store.execute("COMITY.AT", "session", "GET", "later") is None
+
+        typed("restore", *place, *url, "--keyspace", "orders", "--as", "old")
+        assert each_of(talk, VALUES.values(), "old", 8) == wanted["orders"]
+        talk.close()
+
+        survivor.kill()
+        assert "are a quorum" in typed("recover", "--data", survivor.data, "--yes", code=2)
+        for node in cluster.nodes[1:]:
+            node.kill()
+        assert "may be lost" in typed("recover", "--data", survivor.data, code=1)
+        typed("recover", "--data", survivor.data, "--yes")
+        assert "recovered without nodes 2, 3" in typed("audit", "show", survivor.data / "audit")
+        for node in cluster.nodes:  # The lost ones come back after all, and are strangers.
+            node.start()
+        cluster.wait_ready(nodes=[survivor])
+        until("they are refused", lambda: "has another key" in survivor.tail(100))
+        talk = Talk(survivor.endpoint.redis_port)
+        assert looked_at(talk) == wanted
+        assert talk("INCR", "later") == 2
+        talk.close()

@@ -1,0 +1,136 @@
+"""The real back-up of hosts in virtual time. A test decides what happens between any two of its requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+import hiredis
+import msgspec
+from tests.unit.node.small_cluster import Cluster
+
+from comity.backup.archive import Archive, newest
+from comity.backup.errors import TargetError
+from comity.backup.image import Image
+from comity.backup.packs import WHOLE, Name, Pack, Packer
+from comity.backup.replay import replay
+from comity.backup.taker import Taker
+from comity.node import Host
+from comity.node.backup.messages import RUN, Progress, Request, encode
+from comity.replica import NEVER
+from comity.store.engines.memory import MemoryEngine
+
+
+class Shelf:
+    """A target in memory."""
+
+    url = "shelf://"
+
+    def __init__(self) -> None:
+        self.objects: dict[str, bytes] = {}
+        self.trouble = ""
+
+    def put(self, name: str, data: bytes) -> None:
+        if self.trouble:
+            raise TargetError(self.trouble)
+        self.objects[name] = data
+
+    def get(self, name: str) -> bytes | None:
+        return self.objects.get(name)
+
+    def sizes(self) -> dict[str, int]:
+        return {name: len(data) for name, data in self.objects.items()}
+
+    def delete(self, names: Sequence[str]) -> None:
+        for name in names:
+            del self.objects[name]
+
+
+def parsed(data: bytes) -> list[Any]:
+    reader = hiredis.Reader()
+    reader.feed(data)
+    found = []
+    while (reply := reader.gets()) is not False:
+        found.append(reply)
+    return found
+
+
+class BackedUp:
+    """Is the `Nodes` of its taker, too. unreached: nodes that work, and that it cannot ask."""
+
+    trouble = ""
+
+    def __init__(self, cluster: Cluster, key: bytes = b"") -> None:
+        self.cluster = cluster
+        self.between: Callable[[], None] = lambda: None
+        self.unreached: set[int] = set()
+        self.asked: list[tuple[int, Request]] = []
+        self._connections: dict[Host, int] = {}
+        self.shelf = Shelf()
+        self.archive = Archive(self.shelf, key)
+        self.archive.claim("cluster")
+        self.do("CONFIG", "SET", RUN, "run")
+        cluster.run(100)
+        self.taker = Taker(self, list(map(str, cluster.hosts)), Packer("run", self._write), Progress)
+
+    def _write(self, name: Name, pack: Pack) -> None:
+        self.shelf.put(str(name), self.archive.encode(str(name), pack))
+
+    def reach(self, addresses: Collection[str]) -> list[str]:
+        return [str(node) for node in sorted(self.cluster.hosts.keys() - self.unreached)]
+
+    def ask(self, requests: Mapping[str, Request], kind: Any, within_s: float = 1.0) -> dict[str, Any]:
+        found = {}
+        for address, request in requests.items():
+            self.between()
+            node = int(address)
+            if (host := self.cluster.hosts.get(node)) is None:
+                continue
+            self.asked.append((node, request))
+            connection = self._connections[host] = self._connections.get(host) or self.cluster.connect(node)
+            self.cluster.send(node, connection, ("COMITY.BACKUP", encode(request)))
+            while not (reply := self.cluster.received(node, connection)):
+                self.cluster.run(1)
+            if reply[:1] == b"$":
+                found[address] = msgspec.msgpack.decode(parsed(reply)[0], type=kind)
+        return found
+
+    def wall_ms(self) -> int:
+        return self.cluster.wall_ms
+
+    def now_s(self) -> float:
+        return self.cluster.now_ns / 1e9
+
+    def rest(self, seconds: float) -> None:
+        self.cluster.run(round(1000 * seconds))
+
+    def do(self, *command: bytes | str | int) -> Any:
+        """What a client is answered, which is no error."""
+        (reply,) = parsed(self.cluster.call(min(self.cluster.hosts), command, within_ms=6000))
+        assert not isinstance(reply, Exception), command
+        return reply
+
+    def once(self) -> bool:
+        """Whether that gave a whole moment."""
+        self.cluster.run(110)
+        taken = self.taker.take() and not self.taker.trouble
+        for _ in range(50):
+            self.taker.step()
+        return taken
+
+    def moment(self) -> Name:
+        """The next whole one."""
+        assert any(self.once() for _ in range(60)), self.taker.trouble
+        name = newest(self.archive.listing(), NEVER, WHOLE)
+        assert name is not None
+        return name
+
+    def image(self, name: Name) -> Image:
+        return replay(self.archive, self.archive.listing(), name, MemoryEngine())
+
+
+def held(image: Image) -> dict[bytes, Any]:
+    """All keys, each of which comes once."""
+    pairs = [(key, cell[0]) for name in image.placed for _, key, cell in image.cells(name)]
+    assert len(pairs) == len(dict(pairs))
+    return dict(pairs)

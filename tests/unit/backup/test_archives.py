@@ -1,0 +1,87 @@
+"""What is damaged is refused by name; what the target does not take waits."""
+
+from __future__ import annotations
+
+import random
+import re
+from pathlib import Path
+
+import pytest
+from tests.unit.backup.backed_up import BackedUp, Shelf, held
+from tests.unit.node.small_cluster import Cluster
+
+from comity.backup.archive import Archive, expired
+from comity.backup.errors import BackupError, DamageError
+from comity.backup.packs import PARTIAL, WHOLE, Name, Pack
+from comity.backup.spool import Spool
+
+KEY = bytes(range(32))
+
+
+def three_moments(key: bytes) -> tuple[BackedUp, list[Name]]:
+    cluster = Cluster(1)
+    cluster.elect()
+    cluster.call(1, ("SET", "before", "the snapshot"))
+    backup, names = BackedUp(cluster, key), []
+    for number in range(3):
+        backup.do("SET", number, b"a secret")
+        names.append(backup.moment())
+    return backup, names
+
+
+@pytest.mark.parametrize("key", [b"", KEY], ids=["plain", "encrypted"])
+def test_any_flipped_byte_is_refused_by_name(key: bytes) -> None:
+    backup, names = three_moments(key)
+    objects, draw = backup.shelf.objects, random.Random(1)
+    places = [(name, at) for name, data in objects.items() for at in range(len(data))]
+    for name, at in draw.sample(places, 1000):
+        whole = objects[name]
+        objects[name] = whole[:at] + bytes([whole[at] ^ draw.randint(1, 255)]) + whole[at + 1 :]
+        with pytest.raises(DamageError, match=re.escape(f"{name} is damaged")):
+            backup.image(names[-1])
+        objects[name] = whole
+    assert len(held(backup.image(names[-1]))) == 4
+
+
+def test_a_pack_that_is_missing_or_in_the_place_of_another_is_refused() -> None:
+    backup, (first, second, third) = three_moments(b"")
+    backup.shelf.objects[str(second)] = backup.shelf.objects[str(first)]
+    with pytest.raises(DamageError, match=str(second)):
+        backup.image(third)
+    backup.shelf.delete([str(second)])
+    with pytest.raises(DamageError, match=f"{second.number:010d}-. is missing"):
+        backup.image(third)
+    assert len(held(backup.image(first))) == 2
+
+
+def test_it_takes_the_key_to_read_and_no_other_cluster_writes_there() -> None:
+    backup, _ = three_moments(KEY)
+    assert not any(b"secret" in data for data in backup.shelf.objects.values())
+    for key, words in ((b"", "is encrypted"), (bytes(32), "another key")):
+        with pytest.raises(BackupError, match=words):
+            Archive(backup.shelf, key).listing()
+    with pytest.raises(BackupError, match="another cluster"):
+        backup.archive.claim("other")
+
+
+def test_the_last_whole_moment_stays_however_old_it_is() -> None:
+    names = [Name("a", 1, 1, 10, WHOLE), Name("b", 1, 1, 20, WHOLE), Name("c", 1, 1, 30, PARTIAL)]
+    assert expired(names, 1000, "c") == names[:1]
+
+
+def test_packs_wait_for_the_target_also_over_a_restart(tmp_path: Path) -> None:
+    shelf = Shelf()
+    shelf.trouble = "no space left"
+    spool = Spool(Archive(shelf), tmp_path, 100)
+    names = [Name("run", number, 1, number, WHOLE) for number in (1, 2, 3, 4)]
+    for name in names:
+        spool.add(name, Pack(1, [], None))
+    assert not spool.deliver()
+    assert (spool.trouble, spool.full, spool.newest_ms) == ("no space left", True, 0)
+    spool.close()
+    (tmp_path / str(names[2])).write_bytes(b"torn by a crash")
+    shelf.trouble = ""
+    spool = Spool(Archive(shelf), tmp_path, 100)
+    assert spool.deliver()
+    assert (list(shelf.objects), spool.size, spool.newest_ms) == (list(map(str, names[:2])), 0, 2)
+    spool.close()

@@ -1,0 +1,280 @@
+"""A moment is what the cluster held at one instant, whatever happens while it is taken."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from tests.unit.backup.backed_up import BackedUp, held, parsed
+from tests.unit.node.chartered_cluster import Chartered
+from tests.unit.node.small_cluster import Cluster
+
+from comity.backup import taker
+from comity.backup.archive import expired, spans
+from comity.backup.errors import DamageError
+from comity.backup.image import Image
+from comity.backup.packs import PARTIAL, WHOLE
+from comity.backup.replay import moment_in
+from comity.node import Bounds, Turn
+from comity.node.backup.barrier import Barrier
+from comity.node.backup.messages import Fetch, Hold, Lend, encode
+
+KINDS = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
+
+
+def started(**more: Any) -> BackedUp:
+    cluster = Cluster(**more)
+    cluster.elect()
+    return BackedUp(cluster)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_moment_has_what_was_acknowledged_before_it_though_a_node_dies(kind: str) -> None:
+    backup = started()
+    backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", kind)
+    backup.do("SET", "k:a", 1)
+    backup.do("SET", "k:b", 1)
+    first = backup.moment()
+    backup.cluster.kill(3)
+    backup.cluster.run(3000)
+    backup.do("DEL", "k:a")
+    backup.do("SET", "k:b", 2)
+    backup.cluster.run(1000)
+    second = backup.moment()
+    assert held(backup.image(first)) == {b"k:a": b"1", b"k:b": b"1"}
+    assert held(backup.image(second)) == {b"k:b": b"2"}
+
+
+def test_keyspaces_of_charters_and_of_settings_are_in_it() -> None:
+    cluster = Chartered(open_=True, keyspaces=("default", "fixed"))
+    cluster.run(3000)
+    cluster.call(1, ("SET", "vault:before", 1), within_ms=3000)
+    backup = BackedUp(cluster)
+    backup.moment()
+    backup.do("SET", "vault:after", 2)
+    backup.do("SET", "fixed:a", 3)
+    assert held(backup.image(backup.moment())) == {
+        b"vault:before": b"1",
+        b"vault:after": b"2",
+        b"fixed:a": b"3",
+    }
+
+
+def test_followers_are_asked_and_the_death_of_one_takes_no_new_snapshot() -> None:
+    backup = started()
+    leader = backup.cluster.elect()
+    backup.moment()
+    backup.do("SET", "a", 1)
+    backup.asked.clear()
+    backup.moment()
+    (source,) = {node for node, request in backup.asked if isinstance(request, Fetch)}
+    assert source != leader
+    backup.do("SET", "a", 2)
+    backup.cluster.kill(source)
+    assert held(backup.image(backup.moment())) == {b"a": b"2"}
+    assert not any(isinstance(request, Lend) for _, request in backup.asked)
+
+
+def test_nodes_keep_a_bounded_tail_and_who_comes_too_late_gets_a_snapshot() -> None:
+    backup = started(bounds=Bounds(backup_bytes=4000, snapshot_chunk_bytes=300))
+    backup.moment()
+    for number in range(30):
+        backup.do("SET", number, b"x" * 500)
+    assert all(tail.size <= 4000 for tail in backup.cluster.hosts[1].context.tails.of.values())
+    assert len(held(backup.image(backup.moment()))) == 30
+
+
+def test_a_keyspace_that_cannot_log_holds_up_nobody_and_is_named() -> None:
+    backup = started()
+    backup.do("KEYSPACE", "CREATE", "lone", "REPLICAS", 1, "NODES", 3)
+    backup.do("SET", "lone:a", 1)
+    backup.moment()
+    backup.cluster.kill(3)
+    backup.cluster.run(4000)
+    backup.do("SET", "b", 2)
+    assert not backup.once()
+    assert "keyspace lone" in backup.taker.trouble
+    name = max(backup.archive.listing())
+    assert name.kind == PARTIAL
+    assert held(backup.image(name)) == {b"lone:a": b"1", b"b": b"2"}
+
+
+def test_a_barrier_that_nobody_ends_is_given_up_after_50_ms_and_cannot_be_prolonged() -> None:
+    backup = started()
+    backup.taker.greet()
+    cluster, leader = backup.cluster, backup.cluster.elect()
+    assert backup.ask({str(leader): Hold()}, bool) == {str(leader): True}
+    client = cluster.connect(leader)
+    cluster.send(leader, client, ("SET", "a", 1))
+    cluster.run(49)
+    assert backup.ask({str(leader): Hold()}, bool) == {str(leader): False}
+    assert not cluster.received(leader, client)
+    cluster.run(2)
+    assert cluster.received(leader, client) == b"+OK\r\n"
+    assert b"not that of the back-up" in cluster.call(leader, ("COMITY.BACKUP", encode(Hold())))
+
+
+def test_retention_leaves_every_moment_since_the_horizon() -> None:
+    backup = started()
+    backup.do("KEYSPACE", "CREATE", "p", "REPLICATION", "paxos")
+    backup.do("SET", "p:old", 1)
+    names = []
+    for number in range(9):
+        backup.do("SET", "a", number)
+        names.append(backup.moment())
+        if number % 3 == 0:
+            backup.taker.renew()
+    backup.shelf.delete(
+        [str(name) for name in expired(list(backup.archive.listing()), names[6].at_ms + 1, "run")]
+    )
+    assert [held(backup.image(name)) for name in names[6:]] == [
+        {b"a": b"%d" % n, b"p:old": b"1"} for n in (6, 7, 8)
+    ]
+    assert names[3].at_ms < spans(backup.archive.listing())[0][0] <= names[6].at_ms
+    with pytest.raises(DamageError, match="is missing"):
+        backup.image(names[2])
+
+
+def test_a_replay_that_differs_from_a_live_replica_is_refused() -> None:
+    backup = started()
+    backup.do("SET", "a", 1)
+    backup.moment()
+    backup.cluster.run(11_000)
+    backup.do("SET", "b", 1)
+    for host in backup.cluster.hosts.values():
+        host.default.machine.context.put(b"a", b"rotten", 0)
+    with pytest.raises(DamageError, match="not what a live replica had"):
+        backup.image(backup.moment())
+
+
+# -- all at once
+
+
+class Busy(Cluster):
+    """Frames take time, and two clients never rest: one counts through keys of several logs, one key after
+    the other; one moves amounts between logs in transactions."""
+
+    KEYS = (b"a:1", b"b:1", b"plain", b"a:2", b"a:3")
+
+    def __init__(self, seed: int) -> None:
+        self.draw = random.Random(seed)
+        self.flying: list[tuple[int, int, Any]] = []
+        self.counter = self.banker = self.owed = 0
+        self.acknowledged_ms: list[int] = []
+        super().__init__()
+
+    def turned(self, node: int, turn: Turn) -> None:
+        if self.counter:
+            self.flying += [(node, *frame) for frame in turn.frames]
+            turn.frames = []
+
+    def begin(self) -> None:
+        self.counter, self.banker = self.connect(1), self.connect(1)
+        self._count()
+
+    def _count(self) -> None:
+        number = len(self.acknowledged_ms)
+        self.send(1, self.counter, ("SET", self.KEYS[number % len(self.KEYS)], number))
+
+    def run(self, milliseconds: int) -> None:
+        """Things happen in bursts: time that nobody looks at costs little."""
+        for left in range(milliseconds, 0, -1):
+            super().run(1)
+            if self.counter and (left < 20 or left % 10 == 0):
+                self._step()
+
+    def _step(self) -> None:
+        flying, self.flying = self.flying, []
+        for sender, peer, envelopes in flying:
+            if peer in self.hosts:
+                self.hosts[peer].at(self.now_ns, self.wall_ms)
+                self.hosts[peer].peers.frame(sender, envelopes)
+                self.turn(peer)
+        if reply := self.received(1, self.counter):
+            self.acknowledged_ms += [self.wall_ms] * (reply == b"+OK\r\n")
+            self._count()
+        self.owed -= len(parsed(self.received(1, self.banker)))
+        if not self.owed:
+            one, other = self.draw.sample(self.KEYS, 2)
+            self.owed = 4
+            self.send(1, self.banker, ("MULTI",), ("INCR", one + b"$"), ("DECR", other + b"$"), ("EXEC",))
+
+
+def trial(seed: int) -> Counter[str]:
+    """Raises `AssertionError` for a moment that never was; else says during what moments were taken."""
+    cluster = Busy(seed)
+    cluster.elect()
+    backup, draw = BackedUp(cluster), cluster.draw
+    backup.do("KEYSPACE", "CREATE", "a", "PARTITION", "hash", "SHARDS", 3)
+    backup.do("KEYSPACE", "CREATE", "b", "REPLICATION", draw.choice(KINDS[:3]))
+    backup.moment()
+    cluster.begin()
+
+    def between() -> None:
+        cluster.run(draw.choice((0, 0, 0, 1, 3, 15)))
+        victim = draw.choice((2, 3))
+        if victim not in cluster.hosts and draw.random() < 0.1:
+            cluster.start(victim)
+        elif len(cluster.hosts) == 3 and draw.random() < 0.004:
+            cluster.kill(victim)
+
+    backup.between = between
+    for _ in range(12):
+        backup.unreached = set(draw.sample((1, 2, 3), draw.choice((0, 0, 0, 1, 2))))
+        if draw.random() < 0.2:
+            cluster.send(1, cluster.connect(1), ("KEYSPACE", "ALTER", "a", "SHARDS", draw.randint(1, 4)))
+        if draw.random() < 0.1:
+            backup.taker.renew()
+        backup.once()
+    seen: Counter[str] = Counter()
+    for name in [name for name in backup.archive.listing() if name.kind == WHOLE]:
+        image, moment = backup.image(name), moment_in(backup.archive, name)
+        found = held(image)
+        counted = sorted(int(found[key]) for key in Busy.KEYS if key in found)
+        done = max(counted, default=-1) + 1
+        assert counted == list(range(done))[-len(Busy.KEYS) :], "never was: a later write without an earlier"
+        least, most = (
+            sum(at < end for at in cluster.acknowledged_ms) for end in (moment.since_ms, moment.cut_ms)
+        )
+        assert least <= done <= most + 1, "never was: not at that time"
+        assert sum(int(found.get(key + b"$", 0)) for key in Busy.KEYS) == 0, "never was: half a transaction"
+        seen.update(moments=1, moves=bool(image.catalogue.moves), votes=bool(image.undecided))
+    return seen
+
+
+@pytest.mark.parametrize("seeds", [3, pytest.param(300, marks=pytest.mark.soak)])
+def test_moments_are_instants_during_moves_transactions_and_crashes(seeds: int) -> None:
+    seen = sum(map(trial, range(seeds)), Counter[str]())
+    print(dict(seen))
+    assert seen["moves"]
+    assert seen["votes"]
+
+
+def _bars_nothing(patch: pytest.MonkeyPatch) -> None:
+    hold = Barrier.hold
+    patch.setattr(
+        Barrier, "hold", lambda self, who: hold(self, who) and not vars(self.context).update(barred=None)
+    )
+
+
+def _believes_anybody(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(
+        taker, "instant", lambda _, told, alone: max((each.end for each in told.values()), default=None)
+    )
+
+
+def _forgets_votes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Image, "decide", lambda _: None)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("mutate", [_bars_nothing, _believes_anybody, _forgets_votes])
+def test_that_trial_catches_deliberate_bugs(
+    mutate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mutate(monkeypatch)
+    with pytest.raises(AssertionError, match="never was"):
+        list(map(trial, range(60)))
