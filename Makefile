@@ -88,7 +88,7 @@ bench: setup
 
 soak: setup
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check "psycopg[binary]>=3.1" \
-		rq celery huey dramatiq flask-limiter django-redis
+		rq celery huey dramatiq flask-limiter django-redis "moto[s3]" flask-cors
 	$(BIN)/python -m pytest -m soak
 	$(BIN)/python examples/locked_dict.py
 	$(BIN)/python examples/sqlite_transactions.py

@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import (
+    backup,
     byzantine,
     chart,
     client_costs,
@@ -57,6 +58,7 @@ PARTS = (
     "transactions",
     "contention",
     "seeing",
+    "backup",
     "dashboard",
     "byzantine",
 )
@@ -166,6 +168,9 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
     if "contention" in wanted:
         say(f"transactions over the same keys, and coordinators killed {chosen.failovers} times")
         document["contention"] = contention.run(chosen.failovers, say)
+    if "backup" in wanted:
+        say("what a back-up costs, of the commands a second")
+        document["backup"] = backup.run(max(1, round(chosen.rounds * chosen.seconds)), say)
     if "seeing" in wanted:
         say("what it costs to be seen, of the commands a second")
         document["seeing"] = seeing.run(max(2, round(10 * chosen.rounds * chosen.seconds)), say)

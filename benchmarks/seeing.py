@@ -39,7 +39,7 @@ LOSSES: dict[str, Callable[[dict[str, float]], float]] = {
 
 
 @contextmanager
-def _running(*command: object) -> Iterator[subprocess.Popen[bytes]]:
+def running(*command: object) -> Iterator[subprocess.Popen[bytes]]:
     words = list(map(str, command))
     with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as process:
         try:
@@ -90,14 +90,14 @@ def run(seconds: int, say: Callable[[str], None]) -> dict[str, Any]:
         watch = ("watch", "--url", url, "--rate", round(RATE / PART), "--keep", cluster.directory / "broken")
         load = ("-p", leader.endpoint.redis_port, "-c", 64, "-d", VALUE_BYTES, "-r", KEYS, "-n", 10**9)
         with (
-            _running(sys.executable, "-m", "comity.console.main", *watch) as watcher,
+            running(sys.executable, "-m", "comity.console.main", *watch) as watcher,
             leader.client() as client,
         ):
             assert watcher.stderr is not None
             watcher.stderr.readline()  # It has begun.
             slices = Slices(cluster, client, watcher)
             for test in ("set", "get"):
-                with _running("redis-benchmark", *load, "-t", test):
+                with running("redis-benchmark", *load, "-t", test):
                     rates = [slices.second() for _ in range(2 + seconds)][2:]
                 usual = mean(rate["usual"] for rate in rates)
                 for way, loss in LOSSES.items():

@@ -285,6 +285,13 @@ TARGETS = (
         for way, most in (("defaults", 0.03), ("one in 100 traced", 0.02), ("three dashboards", 0.02))
         for test in ("set", "get")
     ),
+    Target(
+        "part of the SET a second that a back-up costs",
+        "under 0.05",
+        figure("backup", "set"),
+        partial(operator.gt, 0.05),
+    ),
+    Target("age of its newest moment", "under 5 s", figure("backup", "age_s"), partial(operator.gt, 5)),
     *(
         Target(
             f"the longest of 64 clients without a success when the leader is killed: {name}",

@@ -139,8 +139,8 @@ class Archive:
             if number not in known:
                 old = ", or older than what is kept" if number < min(known) else ""
                 raise DamageError(
-                    f"{self.url}/{moment.run}-{number:010d}-* is missing{old}, and {when(moment.at_ms)} needs "
-                    f"it; `comity backup status {self.url}` says what can be restored"
+                    f"{self.url}/{moment.run}-{number:010d}-* is missing{old}, and {when(moment.at_ms)} "
+                    f"needs it; `comity backup status {self.url}` says what can be restored"
                 )
         return [*(known[number] for number in range(first, moment.number)), moment]
 

@@ -26,8 +26,8 @@ from comity.store.machine import StateMachine
 
 
 class Remains(NamedTuple):
-    """What is left of a group. nodes: from which it is taken. last_index, stamp_ms: of the last entry of a log.
-    lost: what may be, in words."""
+    """What is left of a group. nodes: from which it is taken. last_index, stamp_ms: of the last entry of a
+    log. lost: what may be, in words."""
 
     name: str
     replication: str

@@ -34,9 +34,10 @@ class Target(Protocol):
 
 @contextmanager
 def _trying(url: str, *errors: type[Exception]) -> Iterator[None]:
+    errors += (OSError,)
     try:
         yield
-    except (OSError, *errors) as error:
+    except errors as error:
         reason = getattr(error, "strerror", None) or str(error).partition("\n")[0]
         raise TargetError(f"{url} cannot be used: {reason[:500]}") from error
 

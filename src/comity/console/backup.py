@@ -1,4 +1,5 @@
-"""`comity backup`: start and stop a continuous back-up, see how it does, and prove that it can be restored."""
+"""`comity backup`: start and stop a continuous back-up, see how it does, and prove that it can be
+restored."""
 
 from __future__ import annotations
 
@@ -282,7 +283,7 @@ def verify(
         typer.echo(json.dumps({"at_ms": name.at_ms, "keys": keys, "samples": image.samples}))
     else:
         typer.echo(
-            f"verified {when(name.at_ms)} UTC: {sum(keys.values()):,} keys are the same in a scratch cluster, "
-            f"{image.samples:,} samples of live replicas agree"
+            f"verified {when(name.at_ms)} UTC: {sum(keys.values()):,} keys are the same in a scratch "
+            f"cluster, {image.samples:,} samples of live replicas agree"
             + (f", all {len(listing):,} packs are intact" if everything else "")
         )

@@ -144,8 +144,8 @@ def _lost(hosts: Mapping[Path, Host]) -> list[int]:
     answering = {each.node for each in members.known if each.node not in here and _answers(each.peer)}
     if members.quorum(here | answering):
         raise BackupError(
-            f"refused: nodes {', '.join(map(str, sorted(here | answering)))} are a quorum. Start them, and nothing "
-            "is lost; then replace the others (comity rebuild, comity member)"
+            f"refused: nodes {', '.join(map(str, sorted(here | answering)))} are a quorum. Start them, and "
+            f"nothing is lost; then replace the others (comity rebuild, comity member)"
         )
     if answering:
         raise BackupError(

@@ -86,7 +86,8 @@ def restore(
             notes = _notes(image, moment, [keyspace] if keyspace else image.placed, listing, partial)
             if at and time_of(at) - pack.at_ms > GAP_MS:
                 notes.append(
-                    f"that is {(time_of(at) - pack.at_ms) // 1000:,} s before --at: the back-up has nothing nearer"
+                    f"that is {(time_of(at) - pack.at_ms) // 1000:,} s before --at: the back-up has nothing "
+                    f"nearer"
                 )
             if data is None:
                 keys = {name: _beside(image, keyspace, name, url)}
@@ -130,7 +131,8 @@ def _notes(
         group = shares[-1].group if shares[-1] else image.groups[0]
         if group.holders:
             notes.append(
-                f"{name} has no log: each key is as it was read in the {moment.at_ms - moment.since_ms} ms before"
+                f"{name} has no log: each key is as it was read in the {moment.at_ms - moment.since_ms} ms "
+                f"before"
             )
         elif group.fixed and name != "default":
             was = (

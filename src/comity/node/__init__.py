@@ -8,7 +8,7 @@ gets back.
 answers itself, and scripts. `served/`: who carries the others out: a log, registers, or other nodes.
 `control/`: which keyspaces there are. `disk/`: the log of the node, and the jobs of the state engine.
 `peers.py`: the other nodes. `events.py`, `sight.py`: what has happened, and how all nodes are, for people;
-`alerts/`: who is told of what is wrong.
+`alerts/`: who is told of what is wrong. `backup/`: what a back-up is given.
 
 A part is given the context and the parts it works with, never the host: so modules do not import each other
 in a circle, which `make lint` checks. Who is told something that it must not know gets a callable from the

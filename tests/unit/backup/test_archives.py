@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,7 @@ def three_moments(key: bytes) -> tuple[BackedUp, list[Name]]:
     cluster.call(1, ("SET", "before", "the snapshot"))
     backup, names = BackedUp(cluster, key), []
     for number in range(3):
-        backup.do("SET", number, b"a secret")
+        backup.do("SET", number, b"a secret" + random.Random(number).randbytes(500))
         names.append(backup.moment())
     return backup, names
 
@@ -33,14 +34,17 @@ def three_moments(key: bytes) -> tuple[BackedUp, list[Name]]:
 def test_any_flipped_byte_is_refused_by_name(key: bytes) -> None:
     backup, names = three_moments(key)
     objects, draw = backup.shelf.objects, random.Random(1)
+    wanted = held(backup.image(names[-1]))
     places = [(name, at) for name, data in objects.items() for at in range(len(data))]
     for name, at in draw.sample(places, 1000):
         whole = objects[name]
         objects[name] = whole[:at] + bytes([whole[at] ^ draw.randint(1, 255)]) + whole[at + 1 :]
         with pytest.raises(DamageError, match=re.escape(f"{name} is damaged")):
-            backup.image(names[-1])
+            backup.archive.check(list(backup.archive.listing()), lambda *_: None)
+        with suppress(DamageError):  # Unless this moment does not need that pack.
+            assert held(backup.image(names[-1])) == wanted
         objects[name] = whole
-    assert len(held(backup.image(names[-1]))) == 4
+    assert len(wanted) == 4
 
 
 def test_a_pack_that_is_missing_or_in_the_place_of_another_is_refused() -> None:

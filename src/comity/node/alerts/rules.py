@@ -324,8 +324,8 @@ RULES = (
     Rule(
         "backup-old",
         "The newest moment that can be restored whole is more than half a minute old.",
-        "`comity backup status` says why: its process is gone, the target takes nothing, or a keyspace cannot "
-        "be read ([what then](../how-to/back-up.md#when-something-is-wrong)).",
+        "`comity backup status` says why: its process is gone, the target takes nothing, or a keyspace "
+        "cannot be read ([what then](../how-to/back-up.md#when-something-is-wrong)).",
         f"min(comity_backup_age_seconds) > {BACKUP_S}",
         backup_old,
         0,

@@ -37,8 +37,8 @@ class Request(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Greet(Request, frozen=True):
-    """Answered with a `Greeting`. version: the first of the catalogue that is news. fetched: by group, up to which
-    index nothing has to be kept."""
+    """Answered with a `Greeting`. version: the first of the catalogue that is news. fetched: by group, up to
+    which index nothing has to be kept."""
 
     run: Text
     version: int

@@ -1,0 +1,269 @@
+"""Back-ups to an S3 server, and recovery, on real processes: what comes back is judged by the history."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import random
+import shutil
+import threading
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from tests.integration.nodes import until
+from tests.integration.test_backup import typed
+
+import comity
+from comity.backup.archive import Archive
+from comity.backup.errors import when
+from comity.backup.packs import WHOLE
+from comity.backup.targets import target_at
+from comity.console.chaos.cluster import Cluster
+
+pytestmark = pytest.mark.soak
+PLACE = "s3://backups/cluster"
+
+
+class Server:
+    """moto, with troubles."""
+
+    def __init__(self) -> None:
+        self._app = pytest.importorskip("moto.moto_server.werkzeug_app").create_backend_app("s3")
+        logging.getLogger("werkzeug").setLevel(logging.ERROR)
+        self.trouble, self.port = "", 0
+        self._listen()
+        self.url = f"http://127.0.0.1:{self.port}"
+        urllib.request.urlopen(urllib.request.Request(f"{self.url}/backups", method="PUT")).close()
+
+    def _listen(self) -> None:
+        self._server = pytest.importorskip("werkzeug.serving").make_server(
+            "127.0.0.1", self.port, self._answer, True
+        )
+        self.port = self._server.server_port
+        threading.Thread(target=self._server.serve_forever, daemon=True).start()
+
+    def _answer(self, request: Any, begin: Any) -> Any:
+        if self.trouble == "full":
+            begin("507 Insufficient Storage", [])
+            return [b""]
+        time.sleep(20 * (self.trouble == "slow"))
+        return self._app(request, begin)
+
+    def suffer(self, trouble: str) -> None:
+        if trouble == "gone":
+            self._server.shutdown()
+        elif self.trouble == "gone":
+            self._listen()
+        self.trouble = trouble
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    server = Server()
+    for name, value in {"ENDPOINT_URL": server.url, "ACCESS_KEY_ID": "a", "SECRET_ACCESS_KEY": "b"}.items():
+        monkeypatch.setenv(f"AWS_{name}", value)
+    yield server
+    target_at(PLACE).delete(list(target_at(PLACE).sizes()))
+    server.suffer("gone")
+
+
+@dataclass
+class Write:
+    """Of keys that nobody else writes; with a counter, it is a transaction that counts that up too."""
+
+    keys: list[str]
+    counter: str
+    began_ms: float
+    acknowledged_ms: float = math.inf
+
+
+def now_ms() -> float:
+    return 1000 * time.time()
+
+
+@contextmanager
+def writing(cluster: Cluster, pause_s: float, transactions: float = 0.5) -> Iterator[list[Write]]:
+    """A stock client at each node."""
+    history: list[Write] = []
+    ended = threading.Event()
+
+    def write(node: int) -> None:
+        draw, client = random.Random(node), cluster.node(node).client(2.0)
+        while not ended.wait(pause_s):
+            several = draw.random() < transactions
+            keys = [f"{name}:{node}.{len(history)}" for name in draw.sample(("a", "b", "plain"), 1 + several)]
+            history.append(each := Write(keys, f"a:count{node}" * several, now_ms()))
+            try:
+                with client.pipeline(transaction=several) as pipe:
+                    for key in keys:
+                        pipe.set(key, key)
+                    if several:
+                        pipe.incr(each.counter)
+                    pipe.execute()
+                each.acknowledged_ms = now_ms()
+            except redis.RedisError:
+                ended.wait(0.1)
+
+    threads = [threading.Thread(target=write, args=(node.number,)) for node in cluster.nodes]
+    for thread in threads:
+        thread.start()
+    try:
+        yield history
+    finally:
+        ended.set()
+        for thread in threads:
+            thread.join()
+
+
+def call(cluster: Cluster, words: str, node: int = 1) -> Any:
+    client: Any = cluster.node(node).client(10.0)
+    with client:
+        return client.execute_command(*words.split())
+
+
+@contextmanager
+def backed_up(spool: Path, *options: str) -> Iterator[Cluster]:
+    with Cluster(3) as cluster:
+        cluster.start()
+        call(cluster, "KEYSPACE CREATE a PARTITION hash SHARDS 3")
+        call(cluster, "KEYSPACE CREATE b REPLICATION chain")
+        url = ("--url", ",".join(endpoint.redis_address for endpoint in cluster.endpoints))
+        typed("backup", "start", PLACE, *url, "--spool", spool, *options)
+        try:
+            yield cluster
+        finally:
+            typed("backup", "stop", *url)
+
+
+def restored(at_ms: int, history: list[Write], data: Path) -> dict[str, Any]:
+    """What `comity restore` has said, once the cluster that it made was found to be of one instant then."""
+    said: dict[str, Any] = json.loads(typed("restore", PLACE, "--at", when(at_ms), "--data", data, "--json"))
+    with comity.open(str(data / "node-1")) as store:
+        keys = store.execute("KEYS", "*")
+        values = store.execute_many([("GET", key) for key in keys])
+    shutil.rmtree(data)
+    found = {key.decode(): value.decode() for key, value in zip(keys, values, strict=True)}
+    there = [write for write in history if write.keys[0] in found]
+    counted = Counter(write.counter for write in there if write.counter)
+    assert found == {key: key for write in there for key in write.keys} | {
+        key: str(n) for key, n in counted.items()
+    }
+    after_ms = max([said["since_ms"], *(write.began_ms for write in there)])
+    before_ms = min(
+        [said["cut_ms"], *(write.acknowledged_ms for write in history if write.keys[0] not in found)]
+    )
+    assert after_ms <= before_ms, "there is no instant at which just these writes were done"
+    return said
+
+
+def moments(since_ms: float) -> list[int]:
+    return [
+        name.at_ms
+        for name in Archive(target_at(PLACE)).listing()
+        if name.kind == WHOLE and name.at_ms > since_ms
+    ]
+
+
+def test_random_moments_under_chaos_are_what_the_history_says(server: Server, tmp_path: Path) -> None:
+    draw = random.Random(1)
+    with backed_up(tmp_path, "--snapshot-every", "25s") as cluster, writing(cluster, 0.005) as history:
+        for turn in range(16):
+            change = (
+                f"a SHARDS {2 + turn // 2 % 3 * 2}"
+                if turn % 2
+                else f"b REPLICATION {('raft', 'chain')[turn // 2 % 2]}"
+            )
+            with suppress(redis.RedisError):
+                call(cluster, f"KEYSPACE ALTER {change}")
+            victim = draw.choice(cluster.nodes)
+            draw.choice((victim.kill, victim.kill, victim.pause))()
+            time.sleep(draw.uniform(0.2, 2.0))
+            cluster.restore()
+            cluster.wait_ready()
+            time.sleep(draw.uniform(1.0, 3.0))
+    times = moments(history[0].began_ms)
+    told = [restored(at_ms, history, tmp_path / "new") for at_ms in draw.sample(times, 20)]
+    moving, open_ = (sum(bool(said[what]) for said in told) for what in ("moves", "undecided"))
+    either = sum(bool(said["moves"] or said["undecided"]) for said in told)
+    print(
+        f"{len(history):,} writes, {len(times)} moments, at most {max(b - a for a, b in pairwise(times))} "
+        f"ms apart"
+    )
+    print(f"20 restored: {moving} during a move, {open_} between votes and outcome, {either} during either")
+    assert either >= 10
+
+
+@pytest.mark.parametrize("trouble", ["full", "slow", "gone"])
+def test_ten_minutes_without_the_target_are_told_of_and_lose_nothing(
+    trouble: str, server: Server, tmp_path: Path
+) -> None:
+    def alerted() -> bool:
+        time.sleep(0.5)
+        return any(
+            each["name"] == "backup-old cluster"
+            for each in json.loads(call(cluster, "COMITY.CLUSTER"))["alerts"]
+        )
+
+    with backed_up(tmp_path) as cluster, writing(cluster, 0.5) as history:
+        server.suffer(trouble)
+        began_ms = now_ms()
+        until("the alert", alerted, 60)
+        alert_s = (now_ms() - began_ms) / 1000
+        time.sleep(600 - alert_s)
+        server.suffer("")
+        until("the alert is over", lambda: not alerted(), 180)
+    assert all(write.acknowledged_ms < math.inf for write in history)
+    times = moments(began_ms)
+    apart_ms = max(b - a for a, b in pairwise([began_ms, *times]))
+    for at_ms in (times[len(times) // 2], times[-1]):
+        said = restored(at_ms, history, tmp_path / "new")
+    print(
+        f"{trouble}: alert after {alert_s:.0f} s; {len(times)} moments, at most {apart_ms:.0f} ms apart; "
+        f"{said['keys']}"
+    )
+    assert sum(said["keys"].values()) == sum(len(write.keys) for write in history) + len(cluster.nodes)
+    assert apart_ms < 5000
+
+
+def test_what_recovery_says_may_be_lost_is_what_is_lost() -> None:
+    with Cluster(3) as cluster:
+        cluster.start()
+        call(cluster, "KEYSPACE CREATE a")
+        call(cluster, "KEYSPACE CREATE b REPLICAS 2 NODES 2,3")
+        survivor = cluster.node(1)
+        with writing(cluster, 0.0, transactions=0.0) as history:
+            time.sleep(10)
+            survivor.kill()  # It misses what the others acknowledge from now on.
+            time.sleep(3)
+            for node in cluster.nodes[1:]:
+                node.kill()
+                shutil.rmtree(node.data)
+        began_s = time.monotonic()
+        foretold = json.loads(typed("recover", "--data", survivor.data, "--json", code=1))["groups"]
+        assert json.loads(typed("recover", "--data", survivor.data, "--yes", "--json"))["groups"] == foretold
+        survivor.start()
+        cluster.wait_ready(nodes=[survivor])
+        call(cluster, "SET back 1")
+        took_s = time.monotonic() - began_s
+        found = {key.decode() for key in call(cluster, "KEYS *")}
+    ends_ms = {each["name"].replace("default", "plain"): each["stamp_ms"] for each in foretold}
+    assert [each["name"] for each in foretold if each["lost"].startswith("ALL")] == ["b"]
+    lost = [write for write in history if write.acknowledged_ms < math.inf and write.keys[0] not in found]
+    kept = [write for write in history if write.keys[0] in found]
+    assert all(write.acknowledged_ms >= ends_ms[write.keys[0].partition(":")[0]] for write in lost)
+    assert all(write.began_ms < ends_ms[write.keys[0].partition(":")[0]] + 1 for write in kept)
+    assert {write.keys[0].partition(":")[0] for write in lost} == {"a", "b", "plain"}
+    print(
+        f"serves again after {took_s:.1f} s; {len(kept):,} writes kept, {len(lost):,} lost, each as foretold"
+    )
+    assert took_s < 120
