@@ -26,8 +26,9 @@ from benchmarks.systems import Comity
 from comity.console.chaos.cluster import Cluster
 from comity.console.watch import RATE
 
-SLICES = {"nobody": 0, "usual": 1000, "often": 100, "watch": 1000, "dashboards": 1000}
-"""In each, one request in so many is traced."""
+SLICES = {"nobody": 0, "usual": 1000, "often": 100, "watch": 999, "dashboards": 998}
+"""In each, one request in so many is traced. All differ: to change a setting costs something too, and so each
+slice pays for that."""
 PART = 1 / len(SLICES)
 """Of a second."""
 LOSSES: dict[str, Callable[[dict[str, float]], float]] = {

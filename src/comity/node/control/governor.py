@@ -51,7 +51,7 @@ FRESH_NS = 300 * MILLISECOND_NS
 """Who has reported so lately most likely lives: silence tells of a death only after a second."""
 BEHIND_NS = 30_000 * MILLISECOND_NS
 """A node that always has much to apply joins all the same: only then can it be given less to do."""
-JOIN_NS = 500 * MILLISECOND_NS
+JOIN_NS = 5000 * MILLISECOND_NS
 """After so long the next group has others join, although those that join the one before lack something."""
 RETRY_NS = 3000 * MILLISECOND_NS
 """How long an unanswered change of the catalogue keeps the next one waiting."""
@@ -237,7 +237,9 @@ class Governor:
         if self.context.now_ns - self._joined_ns >= JOIN_NS:
             return True
         views = [keyspace.view for keyspace in self.control.unsettled.values()]
-        return all(set(view.joining).issubset(view.nodes) for view in views)
+        return not any(
+            self._present(node) for view in views for node in view.joining if node not in view.nodes
+        )
 
     def _learn_of_machines(self, catalogue: Catalogue) -> Catalogue | None:
         """What nodes tell of themselves is in the catalogue, for everybody to go by."""

@@ -28,6 +28,7 @@ class Requests:
         """So many commands may pass before one is looked at."""
         self._credit = 0
         """Commands since the last that was traced."""
+        self._unseen = 0
         self._restraint = Restraint()
         context.settings.watch(self._configure)
 
@@ -45,9 +46,12 @@ class Requests:
         looked at."""
         connection = run.connection
         if self.left <= 0:
-            self._credit += self._step - self.left
-            self.left = self._step
-            self.keys.look(run)
+            passed, self.left = self._step - self.left, self._step
+            self._credit += passed
+            self._unseen += passed
+            if self._unseen >= LOOK_AT:  # No more often where more is traced: it costs more than a trace.
+                self._unseen %= LOOK_AT
+                self.keys.look(run)
         if connection.number < 0:
             return
         self.answered(connection)  # Perhaps in this turn.
