@@ -30,6 +30,9 @@ SPREAD = 8
 """As many bytes that wait to be flushed, for each that was logged, come of changes here and there."""
 PATIENCE = 4
 """So much more of them may wait."""
+NOTICED_BYTES, TURNS = 1 << 20, 5
+"""A flush of so much slows a node down. Replicas would all do it at once; so they take turns within the
+interval, by the clock, and the others make a quorum meanwhile."""
 REST, REST_MAX_NS = 20, 200_000_000
 """So many times as long as it took to read a piece of a snapshot that nobody waits for, no other is read: to
 send, keep and merge it is several times as much work again."""
@@ -241,6 +244,11 @@ class StateJobs:
             self._flush(sync)
         elif late:
             self._due_ns = NEVER
+        elif dirty >= NOTICED_BYTES:
+            interval_ns, context = bounds.flush_interval_ns, self.context
+            own_ns = interval_ns * (2 * context.node % TURNS) // TURNS
+            wait_ns = (own_ns - context.wall_ms * 1_000_000) % interval_ns
+            self._due_ns = min(self._due_ns, context.now_ns + wait_ns)
 
     def _dirty_bytes(self) -> int:
         return sum(served.machine.dirty_bytes() for served in self.replicas.values())
