@@ -117,6 +117,12 @@ def test_a_barrier_that_nobody_ends_is_given_up_after_50_ms_and_cannot_be_prolon
     assert b"not that of the back-up" in cluster.call(leader, ("COMITY.BACKUP", encode(Hold())))
 
 
+def test_who_may_do_nothing_dangerous_cannot_fetch_the_keys_of_the_cluster() -> None:
+    backup = started(count=1)
+    backup.do("ACL", "SETUSER", "app", "on", "nopass", "~*", "+@all", "-@dangerous")
+    assert b"-NOPERM" in backup.cluster.call(1, ("AUTH", "app", "any"), ("COMITY.BACKUP", encode(Hold())))
+
+
 def test_retention_leaves_every_moment_since_the_horizon() -> None:
     backup = started()
     backup.do("KEYSPACE", "CREATE", "p", "REPLICATION", "paxos")

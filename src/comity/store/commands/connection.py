@@ -475,7 +475,7 @@ COMMANDS = (
         "Reply with the steps of a trace at all nodes, as JSON; ask again to have heard from everybody",
     ),
     command(
-        "COMITY.BACKUP [request]", -1, f"{_SESSION} admin", elsewhere, "comity", "7.0.0",
+        "COMITY.BACKUP [request]", -1, f"{_SESSION} admin dangerous", elsewhere, "comity", "7.0.0",
         "Reply with how the back-up does, as JSON; or with what `comity backup` asks for",
     ),
     command(
