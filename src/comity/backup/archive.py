@@ -52,6 +52,12 @@ def is_intact(name: str, data: bytes) -> bool:
     return _checksum(name, memoryview(data)[:-CHECKSUM_BYTES]) == data[-CHECKSUM_BYTES:]
 
 
+def passing_cipher() -> Cipher:
+    """For what only this process is to read again."""
+    draw = secrets.token_bytes
+    return Cipher({1: draw(KEY_BYTES)}, draw(2 * KEY_BYTES), draw(START_BYTES))
+
+
 class Archive:
     """key: b"" for none. Everything raises `BackupError`."""
 
@@ -172,5 +178,6 @@ def expired(names: Sequence[Name], horizon_ms: int, run: str) -> list[Name]:
     for name in names:
         if name == oldest or (name.kind != DATA and (name.at_ms > horizon_ms or oldest is None)):
             firsts[name.run] = min(name.first, firsts.get(name.run, name.first))
-    firsts.setdefault(run, 0)
+    # A later run may be at its first snapshots, and this process not know that it was replaced.
+    firsts = {name.run: 0 for name in names if name.run >= run} | firsts
     return [name for name in names if name.run not in firsts or name.number < firsts[name.run]]

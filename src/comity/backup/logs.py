@@ -34,12 +34,14 @@ def instant(group: Group, standings: Mapping[int, Standing], *, alone: bool) -> 
 @dataclass(slots=True)
 class Renewal:
     """A snapshot that is being taken. first: the pack with the entries after `least`, the index that it must
-    have at least. index: that it has."""
+    have at least. ends: by term, the last index that was packed. term, index: that it has."""
 
     first: int
     least: int
+    ends: dict[int, int]
     lender: str = ""
     cursor: bytes = b""
+    term: int = 0
     index: int = 0
     done: bool = False
     stuck_s: float = 0.0
@@ -59,6 +61,8 @@ class LogCopy:
         self._holders: list[str] = []
         self._applied: Position = START
         self._instant: Position | None = None
+        self._missed = False
+        """Whether some source has said that the next entry is gone."""
         self._serial = 0
         self._sampled_s = -SAMPLE_S
 
@@ -69,7 +73,10 @@ class LogCopy:
 
     def aim(self, end: Position | None, standings: Mapping[str, Standing]) -> None:
         """Follow it up to that entry; without one, as far as anybody has applied it."""
-        self._holders = sorted(standings, key=lambda at: (standings[at].leads, -standings[at].applied[1]))
+        # Former replicas keep their logs, and never get any further.
+        recent = [at for at, each in standings.items() if each.end >= self.position]
+        self._holders = sorted(recent, key=lambda at: (standings[at].leads, -standings[at].applied[1]))
+        self._missed = False
         self.sources = list(self._holders)
         self._applied = max((each.applied for each in standings.values()), default=self.position)
         self._instant, self.goal = end, end or self._applied
@@ -86,19 +93,28 @@ class LogCopy:
         """What the first source has answered: see `Fetch`."""
         if entries is None:
             del self.sources[0]
+            self._missed = True
             if not self.sources:
                 self._lose()
         elif entries:
             self.packer.add(Entries(self.number, entries), sum([len(each.payload) for each in entries]))
             self.position = entries[-1].term, entries[-1].index
+            self._missed = False
+            if self.renewal is not None:
+                self.renewal.ends.update({each.term: each.index for each in entries})
             self._settle()
+
+    def give_up(self) -> None:
+        """Those who have not got so far were waited for long enough."""
+        if self._missed and self.position < self._applied:
+            self._lose()
 
     def sample(self) -> bool:
         """Pack what a replica has now, unless that was done lately; whether it was asked."""
         if not self.behind or self.nodes.now_s() < self._sampled_s + SAMPLE_S:
             return False
         self._sampled_s = self.nodes.now_s()
-        for told in self.nodes.ask({self.sources[0]: Sample(self.number)}, tuple[int, bytes]).values():
+        for told in self.nodes.ask({self.sources[0]: Sample(self.number)}, tuple[Position, bytes]).values():
             self.packer.add(Sampled(self.number, *told), 0)
         return True
 
@@ -113,12 +129,15 @@ class LogCopy:
         if self.position == START:
             self.base = Base(self.packer.fresh())
         elif self.renewal is None:
-            self.renewal = Renewal(self.packer.fresh(), self.position[1])
+            self.renewal = Renewal(self.packer.fresh(), self.position[1], dict([self.position]))
 
     def _settle(self) -> None:
         renewal = self.renewal
         if renewal is not None and renewal.done and renewal.index <= self.position[1]:
-            self.base, self.renewal = Base(renewal.first, self._serial), None
+            if renewal.index <= renewal.ends.get(renewal.term, 0):
+                self.base, self.renewal = Base(renewal.first, self._serial), None
+            else:  # It has entries that were lost with an asynchronous primary.
+                renewal.done, renewal.stuck_s = False, self.nodes.now_s() - STUCK_S
 
     @property
     def renews(self) -> bool:
@@ -129,8 +148,11 @@ class LogCopy:
         """Fetch a piece of the snapshot; how many bytes that were."""
         renewal, now_s = self.renewal, self.nodes.now_s()
         assert renewal is not None
-        if not renewal.lender or (renewal.stuck_s and now_s > renewal.stuck_s + STUCK_S):
-            renewal.lender = next((at for at in self._holders if at != renewal.lender), renewal.lender)
+        holders = self._holders
+        if not renewal.cursor and renewal.lender not in holders:
+            renewal.lender, renewal.stuck_s = holders[0], 0.0
+        elif renewal.stuck_s and now_s >= renewal.stuck_s + STUCK_S:
+            renewal.lender = min([at for at in holders if at > renewal.lender] or holders)
             renewal.cursor, renewal.stuck_s = b"", 0.0
         request = Lend(self.number, renewal.cursor, renewal.index if renewal.cursor else renewal.least)
         answers = self.nodes.ask({renewal.lender: request}, SnapshotChunkData | None)
@@ -142,5 +164,5 @@ class LogCopy:
         self._serial += not renewal.cursor
         self.packer.add(Chunk(self.number, self._serial, renewal.cursor, chunk), len(chunk.data))
         renewal.cursor, renewal.index, renewal.stuck_s = chunk.next_cursor, chunk.index, 0.0
-        renewal.done = not chunk.next_cursor
+        renewal.term, renewal.done = chunk.term, not chunk.next_cursor
         return len(chunk.data)

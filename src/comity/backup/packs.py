@@ -61,9 +61,9 @@ class Chunk(Piece, frozen=True):
 
 
 class Sampled(Piece, frozen=True):
-    """What a live replica has had at an index: a replay has to have the same there."""
+    """What a live replica has had at an entry: a replay has to have the same there."""
 
-    index: int
+    position: Position
     digest: bytes
 
 

@@ -40,24 +40,29 @@ class RegisterCopy:
         self._holders: list[str] = []
         self._needed = 1
         """So many have to answer, so that a majority of the holders of each key does."""
+        self._forgetful: set[str] = set()
+        """Who has not known what was written, since enough have answered last."""
         self._reader = ""
         self._wanted: dict[bytes, None] = {}
 
     def follow(self, group: Group, holders: Sequence[str], until_s: float) -> None:
-        """Pack what has changed."""
+        """Pack what has changed. holders: those first who have had the keys longest."""
         self._asked.update(holders)
         told = self.nodes.ask(
             {at: Changed(self.number, self._asked[at]) for at in holders}, list[bytes] | None
         )
-        known = [keys for keys in told.values() if keys is not None]
-        for keys in known:
-            self._wanted.update(dict.fromkeys(keys))
+        self._forgetful.update(at for at, keys in told.items() if keys is None)
+        known = told.keys() - self._forgetful
+        for keys in told.values():
+            self._wanted.update(dict.fromkeys(keys or ()))
         self._needed = len(group.nodes) - (min(group.holders, len(group.nodes)) - 1) // 2
         self._holders = list(told) if len(told) >= self._needed else []
+        if self._holders:
+            self._forgetful.clear()
         if (self._holders and len(known) < self._needed) or len(self._wanted) > MOST_WANTED:
             self.base, self.renewal, self._wanted = None, Renewal(self.packer.fresh()), {}
         if told and (self._reader not in told or len(known) < len(told)):
-            self._reader = self._reader if self._reader in told else max(told)
+            self._reader = self._reader if self._reader in told else next(iter(told))
             if group.level != LINEARIZABLE:  # What was read may have been stale, and nobody will say so.
                 self.renewal = Renewal(self.packer.fresh())
         while self._holders and self._wanted and self._read() and self.nodes.now_s() < until_s:

@@ -8,10 +8,11 @@ from typing import IO
 
 import msgspec
 
-from comity.backup.archive import Archive
+from comity.backup.archive import Archive, passing_cipher
 from comity.backup.errors import DamageError
 from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
 from comity.backup.packs import AnyPiece, Chunk, Entries, Keys, Moment, Name, Sampled
+from comity.node.backup.messages import Position
 from comity.store.changes import UNWATCHED
 from comity.store.digest import sample_of
 from comity.store.engines import Engine
@@ -34,8 +35,8 @@ class Replay:
         self.image = Image({number: share.group for number, share in moment.shares.items()})
         self.bases = {number: share.base for number, share in moment.shares.items() if share.base}
         self._awaited = {number for number, base in self.bases.items() if base.serial}
-        self._aside = aside
-        self._samples: dict[tuple[int, int], bytes] = {}
+        self._aside, self._cipher = aside, passing_cipher()
+        self._samples: dict[tuple[int, Position], bytes] = {}
         self._size = 0
         limits = StoreLimits(cache_bytes=CACHE_BYTES // len(moment.shares))
         for number in self.bases:
@@ -55,7 +56,7 @@ class Replay:
             if piece.serial == base.serial:
                 self._stage(piece)
         elif self._awaited:
-            data = msgspec.msgpack.encode(piece)
+            data = self._cipher.seal(msgspec.msgpack.encode(piece))
             self._aside.write(len(data).to_bytes(8, "big") + data)
         else:
             self._apply(piece)
@@ -74,13 +75,13 @@ class Replay:
     def _set_aside(self) -> Iterator[AnyPiece]:
         self._aside.seek(0)
         while size := int.from_bytes(self._aside.read(8), "big"):
-            yield msgspec.msgpack.decode(self._aside.read(size), type=AnyPiece)
+            yield msgspec.msgpack.decode(self._cipher.open(self._aside.read(size)), type=AnyPiece)
 
     def _apply(self, piece: AnyPiece) -> None:
         machine = self.image.machines[piece.group]
         match piece:
             case Sampled():
-                self._samples[piece.group, piece.index] = piece.digest
+                self._samples[piece.group, piece.position] = piece.digest
                 self._compare(machine)
             case Keys():
                 carry_out(machine, [args for commands in piece.values.values() for args in commands])
@@ -93,7 +94,7 @@ class Replay:
                         self._spend(len(entry.payload) + machine.made)
 
     def _compare(self, machine: StateMachine) -> None:
-        digest = self._samples.pop((machine.group, machine.applied), None)
+        digest = self._samples.pop((machine.group, (machine.applied_term, machine.applied)), None)
         if digest is not None and digest != sample_of(machine.context, machine.applied):
             name = self.image.groups[machine.group].name
             raise StateError(f"at entry {machine.applied}, {name} is not what a live replica had")

@@ -51,7 +51,8 @@ class Taker:
         self._whole_s = nodes.now_s()
         self._written_s = -IDLE_S
         self._shares: dict[int, Share] = {}
-        self._version = -1
+        self._news = 0
+        """The first version of the catalogue of which nodes are to tell their groups."""
         self._addresses: dict[int, str] = {}
         self._known: dict[str, int] = {}
         self._groups: dict[int, Group] = {}
@@ -71,7 +72,7 @@ class Taker:
             *(at for node, at in self._addresses.items() if at and node not in seeded),
         }
         fetched = {number: log.position[1] for number, log in self._logs.items()}
-        request = Greet(self.packer.run, self._version + 1, fetched, self.progress())
+        request = Greet(self.packer.run, self._news, fetched, self.progress())
         told: dict[str, Greeting] = self.nodes.ask(
             alike(self.nodes.reach(addresses), request), Greeting, GREETING_S
         )
@@ -80,19 +81,22 @@ class Taker:
         self.dismissed = bool(told) and not ours
         return ours
 
-    def _adopt(self, newest: Greeting) -> None:
+    def _adopt(self, told: Collection[Greeting]) -> None:
+        newest = max(told, key=lambda each: each.version)
         self._addresses = newest.addresses
         if newest.groups is None:
             return
-        self._version, self._groups = newest.version, newest.groups
+        known = [self._groups, *(each.groups or {} for each in told)]  # Not every node has each charter.
+        fixed = {number: group for groups in known for number, group in groups.items() if group.fixed}
+        self._news, self._groups = newest.version + 1, fixed | newest.groups
         self._logs = {
             number: self._logs.get(number) or LogCopy(number, self.nodes, self.packer)
-            for number, group in newest.groups.items()
+            for number, group in self._groups.items()
             if not group.holders
         }
         self._registers = {
             number: self._registers.get(number) or RegisterCopy(number, self.nodes, self.packer)
-            for number, group in newest.groups.items()
+            for number, group in self._groups.items()
             if group.holders
         }
 
@@ -102,7 +106,7 @@ class Taker:
         if not present:
             self.trouble = f"no node takes part ({nodes.trouble})"
             return False
-        self._adopt(max(present.values(), key=lambda each: each.version))
+        self._adopt(present.values())
         since_ms = nodes.wall_ms()
         standings = self._barrier(present)
         cut_ms = nodes.wall_ms() + 1
@@ -111,15 +115,20 @@ class Taker:
             by_node = {present[at].node: standing for at, standing in of_group.items()}
             log.aim(instant(self._groups[number], by_node, alone=len(self._logs) == 1), of_group)
         until_s = nodes.now_s() + REGISTERS_S
+        places = {each.node: at for at, each in present.items()}
         for number, copy in self._registers.items():
             group = self._groups[number]
-            copy.follow(group, [at for at, each in present.items() if each.node in group.nodes], until_s)
+            copy.follow(group, [places[node] for node in group.nodes if node in places], until_s)
         at_ms = nodes.wall_ms() + 1 if self._registers else cut_ms
         self._fetch()
         # A node that was started anew may have given an index to another entry; a new group may have keys.
         after = self.greet()
         lives = all(at in after and after[at].incarnation == present[at].incarnation for at in standings)
-        if not (standings and lives) or any(told.keys() - self._logs.keys() for told in standings.values()):
+        # One that is cut off has groups still that are no more.
+        recent = [standings.get(at, {}) for at, each in after.items() if each.version + 1 >= self._news]
+        if unknown := any(told.keys() - self._logs.keys() for told in recent):
+            self._news -= 1
+        if unknown or not (standings and lives):
             self.trouble = "nodes do not answer in time, or keyspaces come and go"
             return False
         if any((each.groups or {}).keys() - self._groups.keys() for each in after.values()):
@@ -157,6 +166,8 @@ class Taker:
                 for log in behind:  # Followers hear late that the last entries are committed.
                     log.sources.append(log.sources.pop(0))
                 self.nodes.rest(PAUSE_S)
+        for log in self._logs.values():
+            log.give_up()
 
     def _pack(self, moment: Moment) -> bool:
         now_s = self.nodes.now_s()

@@ -13,7 +13,7 @@ from tests.unit.node.small_cluster import Cluster
 
 from comity.backup.archive import Archive, expired
 from comity.backup.errors import BackupError, DamageError
-from comity.backup.packs import PARTIAL, WHOLE, Name, Pack
+from comity.backup.packs import DATA, PARTIAL, WHOLE, Name, Pack
 from comity.backup.spool import Spool
 
 KEY = bytes(range(32))
@@ -89,3 +89,7 @@ def test_packs_wait_for_the_target_also_over_a_restart(tmp_path: Path) -> None:
     assert spool.deliver()
     assert (list(shelf.objects), spool.size, spool.newest_ms) == (list(map(str, names[:2])), 0, 2)
     spool.close()
+
+
+def test_a_process_that_was_replaced_leaves_the_first_snapshots_of_the_next() -> None:
+    assert not expired([Name("a", 1, 1, 10, WHOLE), Name("b", 1, 0, 0, DATA)], 5, "a")

@@ -153,6 +153,10 @@ class BackupCommands(Commands):
             served = self.directory.serving(each.number)
             nodes = each.view.nodes if served.viewed else ()
             holders = 0 if served.logged else served.most_holders
+            if holders and (old := each.view.outgoing):  # The new ones may have nothing yet.
+                nodes, holders = tuple(dict.fromkeys(old + nodes)), min(holders, len(old), len(nodes))
+            elif served.logged and served.loses:  # Only the first has all that is acknowledged.
+                nodes = nodes[:1]
             found[each.number] = Group(each.name, each.replication, each.level, each.ordered, nodes, holders)
         return found
 
@@ -170,9 +174,9 @@ class BackupCommands(Commands):
                 room -= sum([len(entry.payload) + ENTRY_BYTES for entry in entries or ()])
         return found
 
-    def _sample(self, connection: Connection, request: messages.Sample) -> tuple[int, bytes]:
+    def _sample(self, connection: Connection, request: messages.Sample) -> tuple[messages.Position, bytes]:
         machine = self._held(request.group, keyed=False).machine
-        return machine.applied, sample_of(machine.context, machine.applied)
+        return (machine.applied_term, machine.applied), sample_of(machine.context, machine.applied)
 
     def _lend(self, connection: Connection, request: messages.Lend) -> object:
         context, machine = self.context, self._held(request.group, keyed=False).machine

@@ -47,7 +47,7 @@ class Greet(Request, frozen=True):
 
 
 class Group(msgspec.Struct, frozen=True, array_like=True):
-    """What has to be known of one to copy it. nodes: of its view, where the control group decides on that.
+    """What has to be known of one to copy it. nodes: who counts, where the control group decides on that.
     holders: on how many of them a key is, where it has registers; else 0. fixed: whether it is in no
     catalogue."""
 
@@ -109,7 +109,7 @@ class Lend(Request, frozen=True):
 
 
 class Sample(Request, frozen=True):
-    """Answered with (applied index, a digest of some keys as of it)."""
+    """Answered with (the last entry applied, a digest of some keys as of it)."""
 
     group: int
 

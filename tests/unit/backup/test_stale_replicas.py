@@ -1,0 +1,153 @@
+"""Replicas that are cut off, deposed or left behind neither stop a back-up nor get into it."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+from tests.unit.backup.backed_up import BackedUp, held
+from tests.unit.backup.test_moments import started
+from tests.unit.node.chartered_cluster import Chartered
+
+from comity.node import Bounds, HostConfig
+
+
+def cut_off(backup: BackedUp, node: int) -> None:
+    """From its peers; the back-up still reaches it."""
+    backup.cluster.cut = {pair for other in (1, 2, 3) for pair in ((node, other), (other, node))}
+
+
+def with_asynchronous_primary() -> tuple[BackedUp, int]:
+    backup = started()
+    backup.moment()
+    backup.do(*["KEYSPACE", "CREATE", "k", "REPLICATION", "primary-backup", "OPTION", "mode", "async"])
+    backup.do("SET", "k:a", 1)
+    backup.moment()
+    return backup, backup.cluster.hosts[1].control.catalogue.keyspaces["k"].view.nodes[0]
+
+
+def test_a_node_that_has_not_heard_of_a_drop_stops_nothing() -> None:
+    backup = started()
+    backup.do("KEYSPACE", "CREATE", "k")
+    backup.moment()
+    cut_off(backup, 3)
+    backup.cluster.run(3000)
+    backup.do("KEYSPACE", "DROP", "k", "DELETE")
+    backup.cluster.run(8000)
+    assert not backup.cluster.hosts[1].control.catalogue.keyspaces
+    backup.do("SET", "a", 1)
+    assert held(backup.image(backup.moment())) == {b"a": b"1"}
+
+
+def test_a_charter_that_nodes_are_given_later_is_backed_up() -> None:
+    class Late(Chartered):
+        given: tuple[int, ...] = ()
+
+        def configured(self, config: HostConfig) -> HostConfig:
+            config = super().configured(config)
+            return config if config.node in self.given else replace(config, charters=())
+
+    cluster = Late(open_=True)
+    cluster.run(1000)
+    backup = BackedUp(cluster)
+    backup.moment()
+    cluster.given = (2, 3, 4)
+    for node in cluster.given:
+        cluster.kill(node)
+        cluster.start(node)
+    cluster.run(3000)
+    assert cluster.call(2, ("SET", "vault:a", 1), within_ms=5000) == b"+OK\r\n"
+    assert held(backup.image(backup.moment())) == {b"vault:a": b"1"}
+
+
+@pytest.mark.parametrize("way", [(2,), (2, 3)], ids=["no entries", "no snapshot"])
+def test_former_replicas_are_not_waited_for(way: tuple[int, ...]) -> None:
+    backup = started(bounds=Bounds(backup_bytes=4000))
+    backup.do("KEYSPACE", "CREATE", "k", "REPLICAS", 1, "NODES", 1)
+    for node in way:
+        backup.do("KEYSPACE", "ALTER", "k", "NODES", node)
+        backup.cluster.run(2000)
+    backup.do("SET", "k:a", 1)
+    if len(way) == 1:
+        backup.moment()
+    backup.do("SET", "k:a", b"x" * 5000)
+    assert held(backup.image(backup.moment())) == {b"k:a": b"x" * 5000}
+
+
+def test_no_moment_is_whole_without_an_asynchronous_primary() -> None:
+    backup, primary = with_asynchronous_primary()
+    cut_off(backup, primary)
+    backup.unreached = {primary}
+    assert backup.cluster.call(primary, ("SET", "k:a", 2)) == b"+OK\r\n"
+    assert not backup.once()
+
+
+@pytest.mark.parametrize("what", ["snapshot", "sample"])
+def test_nothing_of_a_history_that_was_lost_is_mixed_with_the_next(what: str) -> None:
+    backup, primary = with_asynchronous_primary()
+    cluster = backup.cluster
+    log = backup.taker._logs[cluster.hosts[primary].directory.of_key(b"k:a").number]
+    cluster.run(10_000 if what == "sample" else 0)
+    backup.unreached = {1, 2, 3} - {primary}
+    backup.once()
+    cut_off(backup, primary)
+    for number in range(4):
+        cluster.call(primary, ("SET", "k:lost", number))
+    if what == "sample":
+        log.goal = log.goal[0], log.goal[1] + 1
+        assert log.sample()
+    else:
+        cluster.hosts[primary].jobs.flush_soon()
+        cluster.run(1)
+        log.renew()
+        while log.renews:
+            log.step()
+    cluster.kill(primary)
+    cluster.run(3000)
+    backup.unreached = set()
+    for _ in range(6):
+        backup.do("INCR", "k:a")
+    assert held(backup.image(backup.moment())) == {b"k:a": b"7"}
+
+
+def test_what_a_holder_has_forgotten_is_remembered_until_enough_answer() -> None:
+    backup = started()
+    cluster = backup.cluster
+    backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos")
+    backup.moment()
+    cut_off(backup, 3)
+    backup.do("SET", "k:a", 1)
+    cluster.kill(1)
+    cluster.start(1)
+    cluster.run(2000)
+    backup.unreached = {2, 3}
+    backup.once()
+    cluster.kill(2)
+    cluster.cut = set()
+    cluster.run(2000)
+    backup.unreached = set()
+    assert held(backup.image(backup.moment())) == {b"k:a": b"1"}
+
+
+@pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
+def test_registers_on_their_way_to_other_nodes_are_in_every_whole_moment(kind: str) -> None:
+    backup = started()
+    old, new = sorted({1, 2, 3} - {backup.cluster.elect()})
+    backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", 1, "NODES", old)
+    backup.do("SET", "k:a", 1)
+    backup.moment()
+    backup.cluster.cut = {(old, new), (new, old)}
+    backup.cluster.call(1, ("KEYSPACE", "ALTER", "k", "NODES", new))
+    for _ in range(8):
+        if backup.once():
+            assert held(backup.image(max(backup.archive.listing()))) == {b"k:a": b"1"}
+    backup.cluster.cut = set()
+    backup.cluster.run(2000)
+    assert held(backup.image(backup.moment())) == {b"k:a": b"1"}
+
+
+def test_a_replica_that_is_cut_off_is_not_waited_for_where_the_others_have_dropped_their_tails() -> None:
+    backup = started(bounds=Bounds(backup_bytes=4000))
+    backup.moment()
+    cut_off(backup, max({2, 3} - {backup.cluster.elect()}))
+    backup.do("SET", "a", b"x" * 5000)
+    assert held(backup.image(backup.moment())) == {b"a": b"x" * 5000}
