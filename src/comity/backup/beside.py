@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
 import msgspec
 
@@ -34,10 +35,15 @@ def definition_of(image: Image, keyspace: str) -> list[str]:
     return [*words, "SHARDS", str(len(shards.groups))] if shards.partition == SLOTS else words
 
 
+def with_kept(image: Image, keyspace: str) -> list[str]:
+    """Where its keys were: those of a keyspace that was dropped with KEEP belong to `default`."""
+    return [keyspace, *(image.catalogue.kept if keyspace == DEFAULT else ())]
+
+
 def renamed(image: Image, keyspace: str, name: str) -> Iterator[list[list[bytes]]]:
     """For each key, the commands that make it under another name. Raises `BackupError`."""
     old = 0 if keyspace == DEFAULT else len(keyspace.encode()) + 1
-    for machine, key, cell in image.cells(keyspace):
+    for machine, key, cell in chain.from_iterable(map(image.cells, with_kept(image, keyspace))):
         yield list(_commands(machine, key, b"%b:%b" % (name.encode(), key[old:]), cell))
 
 

@@ -12,7 +12,8 @@ from contextlib import contextmanager
 from typing import NamedTuple, cast
 
 from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
-from comity.keyspaces.definition import FIRST_NUMBER
+from comity.keyspaces.definition import DEFAULT, FIRST_NUMBER
+from comity.keyspaces.moves import SEALED
 from comity.node import Host
 from comity.node.served.registers import Registers
 from comity.node.served.served import Served
@@ -101,10 +102,20 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Remains]
             index, stamp_ms = machine.applied, machine.stamp_ms
             filled = index and index >= int.from_bytes(floors.get(number, b""), "big")
             lost = "writes after that entry" if filled else "ANY of it: this replica was still being filled"
+            if number and _may_be_cleared(image, machine):
+                lost += "; keys, however old, that have left for a keyspace of which no survivor knows"
         nodes = tuple(served.context.node for served in replicas)
         remains.append(Remains(group.name, group.replication, nodes, index, stamp_ms, lost))
     image.decide()
     return image, remains
+
+
+def _may_be_cleared(image: Image, machine: StateMachine) -> bool:
+    """Whether a shard of `default` may have deleted keys, for a move that the catalogue is too old for."""
+    moves = image.catalogue.moves.values()
+    sealed = any(move.stage == SEALED and machine.group in move.staying for move in moves)
+    ahead = machine.sealed > image.catalogue.version
+    return sealed or (ahead and machine.group in image.placed[DEFAULT].groups)
 
 
 def _registers(number: int, replicas: Sequence[Served], engine: Engine) -> StateMachine:

@@ -264,7 +264,8 @@ def verify(
     place = place or (_progress("backup verify", url) or Progress()).target
     if not place:
         fail("backup verify", "the cluster knows of no back-up: say where it is", 2)
-    with told("backup verify"), scratch() as (path, engine), scratch() as (_, other):
+    room = partial(scratch, None, sealed=bool(encryption_key))
+    with told("backup verify"), room() as (path, engine), room() as (_, other):
         archive = archive_at(place, encryption_key)
         listing = archive.listing()
         name = chosen(listing, at)
@@ -273,7 +274,7 @@ def verify(
         if everything:
             with bar("checking") as advance:
                 archive.check(list(listing), advance)
-        settings = Settings(data=str(path / "node-1"))
+        settings = Settings(data=str(path / "node-1"), encryption_key=encryption_key)
         with bar("restoring") as advance:
             keys = found(image, settings, record_of(["verification"]), advance)
         with opened(settings) as host:

@@ -25,7 +25,7 @@ from comity.node import Host
 from comity.observe.tables import aligned
 from comity.replica import ReplicaError
 from comity.server.datadir import user_of
-from comity.server.errors import StartError
+from comity.server.errors import CorruptDataError, StartError
 from comity.server.settings import Settings
 from comity.store.errors import StoreError
 
@@ -69,7 +69,7 @@ def recover(
         hosts = _open(paths, Settings(encryption_key=key, keyspaces=keyspaces or ""), stack)
         lost = _lost(hosts)
         home, host = next(iter(hosts.items()))
-        room, engine = stack.enter_context(scratch(home))
+        room, engine = stack.enter_context(scratch(home, sealed=bool(key)))
         image, remains = salvage(list(hosts.values()), engine)
         notes = [ACROSS] * (sum(bool(each.last_index) for each in remains) > 1)
         notes += [OTHERS] * any(map(has_others, hosts.values()))
@@ -122,9 +122,11 @@ def _open(paths: Sequence[Path], settings: Settings, stack: ExitStack) -> dict[P
             who = msgspec.json.decode((path / "identity.json").read_bytes(), type=Identity)
             own = msgspec.structs.replace(settings, data=str(path), cluster=who.cluster, node=who.node)
             host = stack.enter_context(opened(own))
-        except (OSError, msgspec.MsgspecError, StartError, StoreError, ReplicaError) as error:
+        except (FileNotFoundError, msgspec.MsgspecError, CorruptDataError, StoreError, ReplicaError) as error:
             typer.echo(f"{path} counts as lost: {error}", err=True)
             continue
+        except (OSError, StartError) as error:
+            raise BackupError(f"refused: {error}. If {path} is lost for good, leave it out") from None
         if host.default.machine.applied:
             hosts[path] = host
     if not hosts:

@@ -12,7 +12,7 @@ import redis
 import typer
 
 from comity.backup.archive import GAP_MS, newest
-from comity.backup.beside import definition_of, renamed
+from comity.backup.beside import definition_of, renamed, with_kept
 from comity.backup.errors import BackupError, when
 from comity.backup.founding import AT_ONCE, AT_ONCE_BYTES, found
 from comity.backup.image import Image
@@ -76,14 +76,19 @@ def restore(
             raise BackupError(f"{data} has nodes already; choose a new directory with --data")
         else:
             data.mkdir(parents=True, exist_ok=True)
-        with scratch(data) as (path, engine):
+        with scratch(data, sealed=bool(disk_key(data, data_key) if data else encryption_key)) as (
+            path,
+            engine,
+        ):
             with bar("replaying") as advance:
                 image = replay(archive, listing, pack, engine, advance, str(path))
             if keyspace and keyspace not in image.placed:
                 raise BackupError(
                     f"there was no keyspace {keyspace!r} then; there were {', '.join(image.placed)}"
                 )
-            notes = _notes(image, moment, [keyspace] if keyspace else image.placed, listing, partial)
+            notes = _notes(
+                image, moment, with_kept(image, keyspace) if keyspace else image.placed, listing, partial
+            )
             if at and time_of(at) - pack.at_ms > GAP_MS:
                 notes.append(
                     f"that is {(time_of(at) - pack.at_ms) // 1000:,} s before --at: the back-up has nothing "

@@ -17,7 +17,7 @@ import typer
 from rich.console import Console
 from rich.progress import Progress
 
-from comity.backup.archive import Archive, newest, spans
+from comity.backup.archive import Archive, newest, passing_cipher, spans
 from comity.backup.errors import BackupError, DamageError, TargetError, when
 from comity.backup.packs import PARTIAL, WHOLE, Name
 from comity.backup.replay import Advance
@@ -30,6 +30,7 @@ from comity.security.chain import Line
 from comity.server.atrest import SOURCES, outer_key
 from comity.server.errors import StartError
 from comity.store.engines import Engine
+from comity.store.engines.sealed import SealedEngine
 from comity.store.errors import StoreError
 
 Place = Annotated[
@@ -99,7 +100,7 @@ def bar(what: str) -> Iterator[Advance]:
 
 
 @contextmanager
-def scratch(within: Path | None = None) -> Iterator[tuple[Path, Engine]]:
+def scratch(within: Path | None, *, sealed: bool) -> Iterator[tuple[Path, Engine]]:
     """A directory that goes afterwards, and an empty engine in it."""
     from comity.store.engines.rocksdb import RocksEngine
 
@@ -107,7 +108,7 @@ def scratch(within: Path | None = None) -> Iterator[tuple[Path, Engine]]:
         tempfile.TemporaryDirectory(prefix=".comity-scratch-", dir=within) as path,
         closing(RocksEngine(os.path.join(path, "image"))) as engine,
     ):
-        yield Path(path), engine
+        yield Path(path), SealedEngine(engine, passing_cipher()) if sealed else engine
 
 
 def disk_key(data: Path, given: str) -> str:

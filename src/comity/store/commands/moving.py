@@ -81,10 +81,10 @@ def element_by_element(args: list[bytes]) -> list[list[bytes]]:
             b"ERR '%b' is a %b, or has fields that expire, which is not possible there" % (key, kind.name)
         )
     commands = [[b"DEL", key]] if part.first else []
-    for number, places, values in part.trees:
-        names = [place[HASH_BYTES:] for place in places]
-        if number or not names:
-            continue
+    # All in one command: each takes a lattice as long as its whole value.
+    names = [place[HASH_BYTES:] for number, places, _ in part.trees if not number for place in places]
+    values = [value for number, _, some in part.trees if not number for value in some]
+    if names:
         if kind is HASH:
             commands.append(
                 [b"HSET", key, *(word for pair in zip(names, values, strict=True) for word in pair)]

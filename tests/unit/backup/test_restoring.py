@@ -1,0 +1,111 @@
+"""What `restore`, `verify` and `recover` make of the back-ups and the disks of hosts in virtual time."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer
+from tests.unit.backup.backed_up import BackedUp
+from tests.unit.backup.test_moments import started
+from tests.unit.node.small_cluster import Cluster
+
+from comity.backup.beside import renamed
+from comity.console import recover
+from comity.console.backup import verify
+from comity.server.datadir import _LOCK, Beginning, DataDirectory
+from comity.store.engines.rocksdb import RocksEngine
+
+BEGAN = Beginning("1=127.0.0.1:1,2=127.0.0.1:2,3=127.0.0.1:3", False)
+
+
+@pytest.fixture(autouse=True)
+def nobody_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recover, "_answers", lambda _: False)
+
+
+def directory_of(cluster: Cluster, node: int, within: Path) -> Path:
+    path = within / f"node-{node}"
+    DataDirectory(str(path), "comity", node, BEGAN).close()
+    for name, data in cluster.segments[node].items():
+        (path / "wal" / name).write_bytes(data)
+    return path
+
+
+def test_keys_that_a_dropped_keyspace_has_left_to_default_come_back_with_default() -> None:
+    backup = started()
+    backup.do("KEYSPACE", "CREATE", "k")
+    backup.do("SET", "k:a", 1)
+    backup.do("KEYSPACE", "DROP", "k", "KEEP")
+    assert list(renamed(backup.image(backup.moment()), "default", "old")) == [[[b"SET", b"old:k:a", b"1"]]]
+
+
+def test_a_set_comes_back_in_few_commands_for_each_takes_a_lattice_as_long_as_all_of_it() -> None:
+    backup = started(count=1)
+    backup.do("SADD", "a", *range(1000))
+    (commands,) = renamed(backup.image(backup.moment()), "default", "old")
+    assert [(args[0], len(args) - 2) for args in commands] == [(b"DEL", 0), (b"SADD", 1000)]
+
+
+def test_a_directory_that_is_only_locked_is_not_lost(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster = started().cluster
+    paths = [directory_of(cluster, node, tmp_path) for node in (1, 2)]
+    with closing(DataDirectory(str(paths[1]), "comity", 2, BEGAN)):
+        (paths[1] / _LOCK).write_text("1")  # As a node in a container does.
+        with pytest.raises(typer.Exit):
+            recover.recover(paths, yes=True)
+    assert "is in use" in capsys.readouterr().err
+    assert not list(tmp_path.rglob("*before-recovery*"))
+
+
+def test_recover_says_so_where_keys_have_moved_and_the_survivor_does_not_know_where(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    backup = started()
+    cluster, leader = backup.cluster, backup.cluster.elect()
+    other, survivor = sorted({1, 2, 3} - {leader})
+    backup.do("KEYSPACE", "ALTER", "default", "PARTITION", "hash", "SHARDS", 3)
+    cluster.run(3000)
+    for number in range(20):
+        backup.do("SET", f"k:{number}", 1)
+    cluster.cut = {(leader, survivor), (survivor, leader)}
+    cluster.call(leader, ("KEYSPACE", "CREATE", "k", "REPLICAS", 1, "NODES", other))
+    cluster.run(8000)
+    recover.recover([directory_of(cluster, survivor, tmp_path)], yes=True, as_json=True)
+    report = json.loads(capsys.readouterr().out)
+    assert sum(report["keys"].values()) < 20
+    assert any("however old" in group["lost"] for group in report["groups"])
+
+
+def test_what_is_encrypted_is_not_written_in_the_clear_to_verify_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = Cluster(1)
+    cluster.elect()
+    cluster.call(1, ("SET", "a", "a secret"))
+    backup = BackedUp(cluster, bytes(32))
+    backup.taker.take()
+    backup.do("SET", "b", "a secret that waits for the snapshot")
+    backup.moment()
+    for name, data in backup.shelf.objects.items():
+        (tmp_path / name).write_bytes(data)
+    written: list[Any] = []
+    write = RocksEngine.write
+
+    def noting(engine: RocksEngine, puts: Any, clear: Any = ()) -> None:
+        written.append(puts := list(puts))
+        write(engine, puts, clear)
+
+    monkeypatch.setattr(RocksEngine, "write", noting)
+    monkeypatch.setattr(tempfile, "TemporaryFile", lambda **_: (tmp_path / "aside").open("w+b"))
+    monkeypatch.setenv("KEY", "00" * 32)
+    verify(str(tmp_path), encryption_key="env:KEY")
+    for data in (repr(written).encode(), (tmp_path / "aside").read_bytes()):
+        assert len(data) > 20
+        assert not data.count(b"a secret")
