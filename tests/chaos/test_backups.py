@@ -224,7 +224,7 @@ def test_ten_minutes_without_the_target_are_told_of_and_lose_nothing(
         until("the alert is over", lambda: not alerted(), 180)
     assert all(write.acknowledged_ms < math.inf for write in history)
     times = moments(began_ms)
-    apart_ms = max(b - a for a, b in pairwise([began_ms, *times]))
+    apart_ms = max(b - a for a, b in pairwise([began_ms, *times]) if a < history[-1].began_ms)
     for at_ms in (times[len(times) // 2], times[-1]):
         said = restored(at_ms, history, tmp_path / "new")
     print(

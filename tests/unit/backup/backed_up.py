@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
@@ -66,6 +67,7 @@ class BackedUp:
         self.unreached: set[int] = set()
         self.asked: list[tuple[int, Request]] = []
         self._connections: dict[Host, int] = {}
+        self._draw = random.Random(1)
         self.shelf = Shelf()
         self.archive = Archive(self.shelf, key)
         self.archive.claim("cluster")
@@ -81,7 +83,7 @@ class BackedUp:
 
     def ask(self, requests: Mapping[str, Request], kind: Any, within_s: float = 1.0) -> dict[str, Any]:
         found = {}
-        for address, request in requests.items():
+        for address, request in self._draw.sample(list(requests.items()), len(requests)):
             self.between()
             node = int(address)
             if (host := self.cluster.hosts.get(node)) is None:
