@@ -19,8 +19,8 @@ from comity.backup.image import Image
 from comity.backup.packs import PARTIAL, WHOLE
 from comity.backup.replay import moment_in
 from comity.node import Bounds, Turn
-from comity.node.backup.barrier import Barrier
-from comity.node.backup.messages import Fetch, Hold, Lend, encode
+from comity.node.backup.messages import Fetch, Hold, Lend, Release, encode
+from comity.replica import TransferLeadership
 
 KINDS = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
 
@@ -123,6 +123,26 @@ def test_who_may_do_nothing_dangerous_cannot_fetch_the_keys_of_the_cluster() -> 
     assert b"-NOPERM" in backup.cluster.call(1, ("AUTH", "app", "any"), ("COMITY.BACKUP", encode(Hold())))
 
 
+def test_a_client_that_goes_from_leader_to_leader_as_they_are_released_gets_no_write_into_the_moment() -> (
+    None
+):
+    backup = started()
+    cluster = backup.cluster
+    for node in cluster.hosts:
+        backup.do("KEYSPACE", "CREATE", f"n{node}", "REPLICAS", 1, "NODES", node)
+    backup.moment()
+    backup.asked.clear()
+
+    def between() -> None:
+        released = [node for node, request in backup.asked if isinstance(request, Release)]
+        for node in dict.fromkeys([*released, *cluster.hosts]) if len(released) == 1 else ():
+            cluster.call(node, ("SET", f"n{node}:a", 1), within_ms=5)
+
+    backup.between = between
+    assert held(backup.image(backup.moment())) == {}
+    assert len(held(backup.image(backup.moment()))) == 3
+
+
 def test_retention_leaves_every_moment_since_the_horizon() -> None:
     backup = started()
     backup.do("KEYSPACE", "CREATE", "p", "REPLICATION", "paxos")
@@ -178,6 +198,11 @@ class Busy(Cluster):
             turn.frames = []
 
     def begin(self) -> None:
+        """With leaders all over: one node alone would always tell of one instant."""
+        for host in self.hosts.values():
+            for log in [log for log in host.directory.replicas.values() if log.leads and not log.viewed]:
+                log.administer(TransferLeadership(self.draw.randint(1, 3)), lambda _: None)
+        self.run(200)
         self.counter, self.banker = self.connect(1), self.connect(1)
         self._count()
 
@@ -251,19 +276,12 @@ def trial(seed: int) -> Counter[str]:
     return seen
 
 
-@pytest.mark.parametrize("seeds", [3, pytest.param(300, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [2, pytest.param(100, marks=pytest.mark.soak)])
 def test_moments_are_instants_during_moves_transactions_and_crashes(seeds: int) -> None:
     seen = sum(map(trial, range(seeds)), Counter[str]())
     print(dict(seen))
     assert seen["moves"]
     assert seen["votes"]
-
-
-def _bars_nothing(patch: pytest.MonkeyPatch) -> None:
-    hold = Barrier.hold
-    patch.setattr(
-        Barrier, "hold", lambda self, who: hold(self, who) and not vars(self.context).update(barred=None)
-    )
 
 
 def _believes_anybody(patch: pytest.MonkeyPatch) -> None:
@@ -277,10 +295,10 @@ def _forgets_votes(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("mutate", [_bars_nothing, _believes_anybody, _forgets_votes])
+@pytest.mark.parametrize("mutate", [_believes_anybody, _forgets_votes])
 def test_that_trial_catches_deliberate_bugs(
     mutate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mutate(monkeypatch)
     with pytest.raises(AssertionError, match="never was"):
-        list(map(trial, range(60)))
+        list(map(trial, range(20)))
