@@ -20,6 +20,7 @@ QUICK = frozenset(
         "moves-cross",
         "new-format-at-once",
         "new-format-by-majority",
+        "new-format-unasked",
         "one-step-membership",
         "own-ack-before-fsync",
         "refused-writes-cover-reads",

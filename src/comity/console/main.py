@@ -30,6 +30,8 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "alerts": ("comity.console.alerts", "Show what somebody should see to, and what to do."),
     "watch": ("comity.console.watch", "Find out whether a running cluster keeps its promises."),
     "member": ("comity.console.member", "Add, promote or remove a member, or move the leadership."),
+    "config": ("comity.console.config", "Show or change settings of a running cluster, or undo a change."),
+    "upgrade": ("comity.console.upgrade", "See how far an upgrade is, or finalize it."),
     "kill": ("comity.console.kill", "Kill a node of `comity up`, to see what the others do."),
     "keyspace": ("comity.console.keyspace", "Create, list, describe, alter or drop keyspaces."),
     "charter": ("comity.console.charter", "Create or amend a Byzantine keyspace, or see who has lied in it."),
@@ -70,6 +72,8 @@ GROUPS = (
     "debug",
     "lab",
     "backup",
+    "config",
+    "upgrade",
 )
 """Commands of commands: alone they show their help, as `comity` does."""
 

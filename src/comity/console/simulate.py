@@ -35,6 +35,12 @@ def simulate(
     transactions: Annotated[
         bool, typer.Option("--transactions", help="Transactions over several keyspaces, while keys move.")
     ] = False,
+    mixed: Annotated[
+        bool,
+        typer.Option(
+            "--mixed", help="Nodes of two versions: upgraded, taken back, upgraded again, finalized."
+        ),
+    ] = False,
     seeds: Annotated[int, typer.Option(min=0, help="How many cases.")] = 100,
     nodes: Annotated[int, typer.Option(min=1, max=15, help="Of each cluster.")] = 5,
     seconds: Annotated[float, typer.Option(min=0.5, help="Virtual seconds with faults, per seed.")] = 8.0,
@@ -81,6 +87,9 @@ def simulate(
         simulations.refuse(
             "--transactions runs over keyspaces of several kinds by itself: leave out --replication"
         )
+    simulations.mixed = mixed
+    if mixed and (mutants or mutant or replay is not None or replication in (*KINDS, "byzantine")):
+        simulations.refuse("--mixed goes with neither --mutants, --mutant, --replay, two-phase nor byzantine")
     if replication in KINDS:
         if everything or mutants or mutant or byzantine or replay is not None or history is not None:
             simulations.refuse(f"{replication} goes with --seeds, --seed, --diagram and --json only")

@@ -67,6 +67,8 @@ class Simulations:
         self.out = out
         self.shrinks = shrinks
         self.as_json = as_json
+        self.mixed = False
+        """See `Plan.mixed`."""
         self.interrupted = False
         self.console = Console(highlight=False, markup=False, soft_wrap=True)
         self.progress_console = Console(stderr=True, highlight=False)
@@ -100,7 +102,12 @@ class Simulations:
         from comity.simulator.campaign import Plan
 
         return Plan(
-            protocol=self.protocol, nodes=nodes, duration_ms=duration_ms, per_second=rate, mutant=mutant
+            protocol=self.protocol,
+            nodes=nodes,
+            duration_ms=duration_ms,
+            per_second=rate,
+            mutant=mutant,
+            mixed=self.mixed,
         )
 
     def with_liars(self, plan: Plan, liars: int, lies: tuple[str, ...]) -> Plan:
@@ -421,6 +428,8 @@ def _size(case: Case) -> str:
 def _options(plan: Plan, seed: int) -> str:
     words = ["--protocol", plan.protocol, "--nodes", str(plan.nodes), "--seed", str(seed)]
     words += ["--seconds", f"{plan.duration_ms / 1000:g}", "--rate", str(plan.per_second)]
+    if plan.mixed:
+        words.append("--mixed")
     if plan.liars:
         words += ["--byzantine", str(plan.liars), *(["--lies", ",".join(plan.lies)] if plan.lies else [])]
     if plan.mutant:

@@ -8,10 +8,11 @@ format what is new in it
 3      values with elements: hashes, lists, sets, sorted sets; and their commands
 4      keyspaces in shards, and moves of keys from one group to another
 5      transactions over several groups
+6      the history of settings, and exceptions from them for single nodes
 ====== =============================================================================
 
-A node reads several formats and writes one: the one that the control group has in force. Its leader goes on
-to the next once every member reads it (`comity.node.control.formats`). What is written tells its format
+A node reads several formats and writes one: the one that the control group has in force. The cluster goes on
+to the next when an upgrade is finalized (`comity.node.control.formats`). What is written tells its format
 once, in the first record of a segment of the log and in the meta record of a state or a snapshot; nodes
 tell which ones they read when a link begins. So no single record or message has to tell.
 
@@ -27,6 +28,10 @@ FIRST = 1
 WITH_ELEMENTS = 3
 WITH_SHARDS = 4
 WITH_TRANSACTIONS = 5
+WITH_REVISIONS = 6
+
+ONCE_FINAL = "is possible after `comity upgrade finalize`, once every node runs this version of comity"
+"""Said of what came with a format that is not in force."""
 
 
 class Formats(NamedTuple):
@@ -51,7 +56,7 @@ class Formats(NamedTuple):
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 
-READ = Formats(FIRST, 5)
+READ = Formats(FIRST, 6)
 """What this version of comity reads."""
 
 UNTOLD = Formats(FIRST, FIRST)

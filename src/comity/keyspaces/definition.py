@@ -118,6 +118,22 @@ class Alert(msgspec.Struct, frozen=True, array_like=True):
     told: bool = False
 
 
+class Revision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """One change of settings, see `revisions`."""
+
+    number: int = 0
+    at_ms: int
+    """Unix milliseconds, by the clock of the node that was asked."""
+    user: str
+    address: str
+    node: int
+    """Whose exceptions were changed; 0 for the settings of all."""
+    before: dict[str, str | None] = {}
+    after: dict[str, str | None]
+    """By name; None for what is not set."""
+    undoes: int = 0
+
+
 class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """keyspaces: all groups but the control group, by name. version: one more with each change. numbers:
     given out. shards: by keyspace, which groups have its keys (`default` only where others than the control
@@ -158,6 +174,10 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     decisions: tuple[tuple[int, str], ...] = ()
     asked: dict[str, int] = {}
     alerts: dict[str, Alert] = {}
+    exceptions: dict[int, dict[str, str]] = {}
+    """By node, the settings in which it does not go by those of all."""
+    revisions: tuple[Revision, ...] = ()
+    """The last changes of settings, the oldest first."""
 
     def names_group(self, number: int) -> bool:
         """Whether it says anything of the group with that number."""
@@ -355,11 +375,6 @@ def with_cluster_key(catalogue: Catalogue, cluster_key: str) -> Catalogue:
 def with_format(catalogue: Catalogue, number: int) -> Catalogue:
     """The catalogue with a newer format, which every member reads."""
     return msgspec.structs.replace(catalogue, format=number, shards=catalogue.placed())
-
-
-def with_settings(catalogue: Catalogue, settings: dict[str, str]) -> Catalogue:
-    """The catalogue with these settings."""
-    return msgspec.structs.replace(catalogue, settings=settings)
 
 
 def with_libraries(catalogue: Catalogue, libraries: dict[str, bytes]) -> Catalogue:

@@ -100,6 +100,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     admin: host:port of its admin port, "" where it has none; the host only tells it.
     cluster_key: what this node proposes that nodes show one another, where there is nothing yet; "" for none.
     formats: which this node reads, as it tells its peers.
+    embedded: whether it has no ports. Nobody could finalize an upgrade then, so it does that by itself.
     users: with which a new cluster begins, by name, as `comity.security.users` describes them.
     invitation: with which this node joins a cluster that has users.
     audit: whether the shell writes an audit log.
@@ -123,6 +124,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     admin: str = ""
     cluster_key: str = ""
     formats: Formats = READ
+    embedded: bool = False
     users: dict[bytes, bytes] = {}
     invitation: str = ""
     audit: bool = False

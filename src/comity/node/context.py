@@ -49,6 +49,8 @@ class Context:
         self.serving = False
         """Whether the log is open: before, nothing is promised."""
         self.stopping = False
+        self.refusing = False
+        """Whether it stops, and has waited for its clients long enough."""
         self.stirred: dict[int, None] = {}
         """Keys of the keyspaces that have something to do this turn, in order."""
         self.barred: dict[int, None] | None = None

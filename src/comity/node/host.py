@@ -21,6 +21,7 @@ from comity.node.clients.access import Access
 from comity.node.clients.audit import Audit
 from comity.node.clients.caches import Caches
 from comity.node.clients.clients import Clients
+from comity.node.clients.farewell import Farewell
 from comity.node.clients.gate import Gate
 from comity.node.clients.logins import Logins
 from comity.node.clients.relays import Relays
@@ -50,6 +51,7 @@ from comity.node.commands.sessions import SessionCommands
 from comity.node.commands.signed import SignedCommands
 from comity.node.commands.tracing import TraceCommands
 from comity.node.commands.transactions import Transactions
+from comity.node.commands.upgrade import UpgradeCommands
 from comity.node.commands.users import UserCommands
 from comity.node.config import HostConfig
 from comity.node.context import Context
@@ -117,6 +119,7 @@ class Host:
         self.directory = directory = Directory()
         self.audit = Audit(context, config.audit, lambda: sorted(self.peers.up))
         self.clients = clients = Clients(context, self.audit)
+        self.farewell = Farewell(context, clients)
         self.disk = Disk(context, journal, directory.hand_over)
         self.jobs = StateJobs(context, self.disk, journal, engine, directory.replicas, self._fail)
         self.disk.room_found = self.jobs.try_now
@@ -231,6 +234,7 @@ class Host:
             CachingCommands(*given, self.caches),
             LookingCommands(*given),
             ConfigCommands(*given, decisions, users.require),
+            UpgradeCommands(*given, decisions, keyspaces.format),
             FunctionCommands(*given, decisions, scripts),
             SessionCommands(*given),
             publishing,
@@ -345,16 +349,17 @@ class Host:
         if self.context.stopping:
             return
         self.context.stopping = True
-        self.context.moment += 1
+        self.farewell.begin()
         self._stop_deadline_ns = self.context.now_ns + STOP_GRACE_NS
         self.directory.hand_over()
         self.context.note("host stopping")
 
     def _continue_stop(self) -> None:
         """Stop once leadership is elsewhere (or time is up) and the state is durable."""
+        self.farewell.wake()
         served = self.directory.everyone()
         waiting = any(each.leads and not each.alone and not each.viewed for each in served)
-        busy = not all(each.idle for each in served)
+        busy = not self.context.refusing or not all(each.idle for each in served)
         if (waiting or busy) and self.context.now_ns < self._stop_deadline_ns:
             return
         if self.jobs.finish():
@@ -480,7 +485,8 @@ class Host:
     def _next_deadline(self) -> int:
         deadline = min(self.jobs.deadline_ns(), self.access.until_ns, *[part.due_ns for part in self._timed])
         if self.context.stopping and self.context.now_ns < self._stop_deadline_ns:
-            deadline = min(deadline, self._stop_deadline_ns)  # Once it has passed, only jobs are waited for.
+            # Once it has passed, only jobs are waited for.
+            deadline = min(deadline, self._stop_deadline_ns, self.farewell.due_ns)
         return min(deadline, self._deadlines[0][0]) if self._deadlines else deadline
 
     def _carry_out(self, served: Served, now: int) -> None:

@@ -81,6 +81,7 @@ class Inside:
             "incarnation": context.incarnation,
             "uptime_s": (context.now_ns - context.began_ns) // 1_000_000_000,
             "format": context.format,
+            "newest_format": config.formats.newest,
             "ready": healthy,
             "health": text,
             "insecure": self.open,

@@ -96,8 +96,11 @@ class Peers:
         near = [self._shared.get(node, 0) for node in nodes]
         return [node for node, count in zip(nodes, near, strict=True) if count == max(near)]
 
-    def link_up(self, peer: NodeId) -> None:
-        """Frames to this peer can leave again."""
+    def link_up(self, peer: NodeId, formats: Formats | None = None) -> None:
+        """Frames to this peer can leave again. formats: which it reads; it may have changed its version since
+        it last dialled."""
+        if formats is not None and peer in self.read:
+            self.read[peer] = formats
         if peer not in self.up:
             self.up.add(peer)
             self.since_ns[peer] = self.context.now_ns

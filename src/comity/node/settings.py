@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
+from comity.formats.versions import WITH_ELEMENTS, WITH_REVISIONS
 from comity.node.alerts.rules import RULES, silences
 from comity.store.commands import encodings
 
 VALUE_BYTES = 256
-MOST_SETTINGS = 1000
 UNITS = {"": 1, "b": 1, "k": 1000, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
 EVENTS = "g$lshzxetd"
 """The classes of notifications that `A` stands for."""
@@ -37,6 +37,12 @@ class Setting(NamedTuple):
     summary: str
     of_keyspace: bool = False
     """Whether each keyspace may have its own."""
+    of_node: bool = False
+    """Whether a node may have an exception. Not where all must agree, or where a leader acts for all."""
+    recorded: bool = True
+    """False for what a program keeps here: that is in no history, and never undone."""
+    since: int = WITH_ELEMENTS
+    """The format from which on all nodes know it. It cannot be set before."""
 
 
 def number(least: int = 0, most: int = 1 << 62) -> Callable[[str], str]:
@@ -145,10 +151,17 @@ SETTINGS = {
     ),
     "notify-keyspace-events": Setting("", events, "Of which changes channels tell."),
     "slowlog-log-slower-than": Setting(
-        "100000", number(-1), "Microseconds from the arrival of a command to its answer; -1 for never."
+        "100000",
+        number(-1),
+        "Microseconds from the arrival of a command to its answer; -1 for never.",
+        of_node=True,
     ),
-    "slowlog-max-len": Setting("128", number(0, 100_000), "How many slow commands are remembered."),
-    "acllog-max-len": Setting("128", number(0, 100_000), "How many refusals ACL LOG remembers."),
+    "slowlog-max-len": Setting(
+        "128", number(0, 100_000), "How many slow commands are remembered.", of_node=True
+    ),
+    "acllog-max-len": Setting(
+        "128", number(0, 100_000), "How many refusals ACL LOG remembers.", of_node=True
+    ),
     "comity-balance": Setting(
         "yes",
         one_of("yes", "no"),
@@ -171,49 +184,75 @@ SETTINGS = {
         "Alerts that nobody wants to hear of, such as `slow-disk`, or until some time: see `comity alerts`.",
     ),
     "comity-backup-of": Setting(
-        "", anything, "What the cluster is called in its back-ups; `comity backup` sets it."
+        "",
+        anything,
+        "What the cluster is called in its back-ups; `comity backup` sets it.",
+        recorded=False,
+        since=WITH_REVISIONS,
     ),
-    "comity-backup-run": Setting("", anything, "Which back-up runs; `comity backup` sets it."),
+    "comity-backup-run": Setting(
+        "", anything, "Which back-up runs; `comity backup` sets it.", recorded=False, since=WITH_REVISIONS
+    ),
     "comity-trace-one-in": Setting(
         "1000",
         number(0, 1 << 31),
         "One in so many commands is traced; 0 for none but those that are slow, fail, or are to be traced.",
+        of_node=True,
     ),
     "comity-traces-to": Setting(
-        "", collector, "Where steps of traces are sent, by OTLP over HTTP: `http://collector:4318`."
+        "",
+        collector,
+        "Where steps of traces are sent, by OTLP over HTTP: `http://collector:4318`.",
+        of_node=True,
     ),
     "comity-allow": Setting(
         "",
         addresses,
         "Addresses and networks from which clients may connect, and who uses the admin port; empty: any.",
+        of_node=True,
     ),
     "comity-connections-per-address": Setting(
-        "0", number(), "So many clients may one other machine have; 0 for any number."
+        "0", number(), "So many clients may one other machine have; 0 for any number.", of_node=True
     ),
     "comity-requests-per-user": Setting(
-        "0", number(), "So many requests a second may a user send to one node; 0 for any number."
+        "0",
+        number(),
+        "So many requests a second may a user send to one node; 0 for any number.",
+        of_node=True,
     ),
-    "comity-bytes-per-user": Setting("0", number(), "The same in bytes."),
+    "comity-bytes-per-user": Setting("0", number(), "The same in bytes.", of_node=True),
     "comity-login-seconds": Setting(
-        "30", number(1, 86_400), "After so long a client is closed that has to log in, and does not."
+        "30",
+        number(1, 86_400),
+        "After so long a client is closed that has to log in, and does not.",
+        of_node=True,
     ),
     "comity-audit-commands": Setting(
         "",
         anything,
         "Commands that the audit log has too: names or categories, such as `get @write=orders:*`.",
+        of_node=True,
     ),
     "comity-audit-failure": Setting(
-        "go-on", one_of("go-on", "refuse"), "What a node does that cannot write its audit log."
+        "go-on", one_of("go-on", "refuse"), "What a node does that cannot write its audit log.", of_node=True
     ),
     "latency-monitor-threshold": Setting(
-        "0", number(), "Milliseconds from which LATENCY remembers; 0 for never."
+        "0", number(), "Milliseconds from which LATENCY remembers; 0 for never.", of_node=True
     ),
-    "timeout": Setting("0", number(0, 1 << 31), "Seconds after which an idle client is closed; 0 for never."),
+    "timeout": Setting(
+        "0", number(0, 1 << 31), "Seconds after which an idle client is closed; 0 for never.", of_node=True
+    ),
     "comity-script-milliseconds": Setting(
-        "500", number(1, 60_000), "So long may a script take; its node does nothing else meanwhile."
+        "500",
+        number(1, 60_000),
+        "So long may a script take; its node does nothing else meanwhile.",
+        of_node=True,
     ),
     "tracking-table-max-keys": Setting(
-        "1000000", number(), "How many keys are remembered for caches of clients; 0 for any number."
+        "1000000",
+        number(),
+        "How many keys are remembered for caches of clients; 0 for any number.",
+        of_node=True,
     ),
     **{
         name.decode(): Setting(str(limit), number(-1 << 31), "What OBJECT ENCODING says.")
@@ -258,13 +297,18 @@ class Settings:
         return int(self.text(name, keyspace))
 
 
-def read_setting(name: str, text: str) -> tuple[str, str]:
-    """(the name, the value) as they are kept. Raises `SettingError`."""
+def setting_of(name: str) -> Setting:
+    """The setting with a name as it is kept."""
+    return SETTINGS[name.rpartition(":")[2]]
+
+
+def read_setting(name: str, text: str | None) -> tuple[str, str | None]:
+    """(the name, the value) as they are kept; no value stays none. Raises `SettingError`."""
     keyspace, colon, plain = name.rpartition(":")
     plain = plain.lower().replace("ziplist", "listpack")
     setting = SETTINGS.get(plain)
     if setting is None or (colon and not setting.of_keyspace):
         raise SettingError("")
-    if len(text) > VALUE_BYTES:
+    if text and len(text) > VALUE_BYTES:
         raise SettingError(f"a value has at most {VALUE_BYTES} characters")
-    return keyspace + colon + plain, setting.read(text)
+    return keyspace + colon + plain, None if text is None else setting.read(text)

@@ -6,6 +6,7 @@ import msgspec
 
 from comity.formats.errors import FrameError
 from comity.formats.handshake import Hello
+from comity.formats.versions import Formats
 from comity.server.host_loop import HostLoop
 from comity.server.secret import Secret
 from comity.server.tls import Tls
@@ -87,10 +88,10 @@ class Introductions:
         else:
             kept(None)
 
-    def up(self, peer: int) -> None:
+    def up(self, peer: int, formats: Formats) -> None:
         """A link stands."""
         self._refusals.pop(peer, None)
-        self.shell.tell(self.shell.host.peers.link_up, peer)
+        self.shell.tell(self.shell.host.peers.link_up, peer, formats)
 
     def down(self, peer: int, refused: bool) -> None:
         """A link broke, or could not be opened."""

@@ -34,6 +34,7 @@ from comity.formats.handshake import (
     encode_proof,
     prove,
 )
+from comity.formats.versions import UNTOLD
 from comity.server.introductions import Introductions
 from comity.server.listening import split_address
 
@@ -90,6 +91,8 @@ class Outbound(asyncio.Protocol):
         self.writable = asyncio.Event()
         """Whether little of what was written waits here."""
         self.writable.set()
+        self.formats = UNTOLD
+        """Which the listener reads."""
         self._ended = False
         self._parser = FrameParser(HANDSHAKE_BYTES)
         self._challenge: Challenge | None = None
@@ -130,7 +133,7 @@ class Outbound(asyncio.Protocol):
                 raise FrameError(objection)
             if objection := self.own.shell.host.peers.unreadable(self.peer, challenge.formats):
                 raise FrameError(objection)
-            proof = b""
+            self.formats, proof = challenge.formats, b""
             if challenge.keyed and secret.text:
                 proof = prove(secret.key, DIALLER, self.hello, challenge)
                 self._expected = prove(secret.key, LISTENER, self.hello, challenge)
@@ -246,7 +249,7 @@ class Link:
             self._large, self._large_bytes = asyncio.Queue(), 0
             sending = loop.create_task(self._send_large(outbound))
             began_s = loop.time()
-            self.own.up(self.peer)
+            self.own.up(self.peer, outbound.formats)
             await outbound.lost
             return loop.time() - began_s
         finally:

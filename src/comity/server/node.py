@@ -102,7 +102,9 @@ class Node:
             config = msgspec.structs.replace(config, cluster_key=cluster_key)
         path = settings.audit_path() if listen else ""
         audit = AuditLog(path, cipher=self.cipher()) if path else None
-        config = msgspec.structs.replace(config, entropy=os.urandom(32), audit=audit is not None)
+        config = msgspec.structs.replace(
+            config, entropy=os.urandom(32), audit=audit is not None, embedded=not listen
+        )
         if listen and settings.insecure:
             self.note(
                 "insecure: whoever reaches a port of this node may do everything, unless there are users"

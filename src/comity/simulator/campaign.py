@@ -36,6 +36,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     liars: int = 0
     lies: tuple[str, ...] = ()
     """See `with_liars`."""
+    mixed: bool = False
+    """Whether every case has nodes of two versions, see `versions`."""
 
     def case(self, seed: int) -> Case:
         """The case of a seed; the same for ever. Raises `KeyError` for an unknown mutant."""
@@ -46,6 +48,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
                 duration_ms=self.duration_ms,
                 per_second=self.per_second,
                 protocol=self.protocol,
+                mixed=self.mixed,
             )
             return with_liars(case, self.liars, self.lies)
         case = mutant_case(mutant_named(self.mutant), seed)

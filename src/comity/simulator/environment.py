@@ -89,10 +89,11 @@ class Environment(ABC):
 
     # -- clients
 
-    def new_connection(self, client: Connected) -> int:
-        """Give the connection of a client its number."""
+    def new_connection(self, client: Connected | None) -> int:
+        """Give the connection of a client its number. Without a client, answers go nowhere."""
         self._next_connection += 1
-        self._connections[self._next_connection] = client
+        if client is not None:
+            self._connections[self._next_connection] = client
         return self._next_connection
 
     def replied(self, connection: int, data: bytes) -> None:

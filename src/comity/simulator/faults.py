@@ -59,7 +59,7 @@ KINDS = (
     "freeze-links",
 )
 """What the swarm draws from. Beside them, for plans: "reshape", "found", "alter", "crash-follower",
-"upgrade", "downgrade"."""
+"upgrade", "downgrade", "finalize", "configure"."""
 
 
 def settings_of(stream: Stream, kinds: set[str]) -> Settings:
@@ -220,14 +220,17 @@ class Nemesis:
         self.cluster.processes[fault.nodes[0]].stop()
 
     def _upgrade(self, fault: Fault) -> None:
-        """The node goes on with the newest version."""
-        self.cluster.processes[fault.nodes[0]].formats = READ
-        self._restart(fault)
+        self.cluster.processes[fault.nodes[0]].install(READ)
 
     def _downgrade(self, fault: Fault) -> None:
-        """The node goes back to the version before."""
-        self.cluster.processes[fault.nodes[0]].formats = BEFORE
-        self._restart(fault)
+        self.cluster.processes[fault.nodes[0]].install(BEFORE)
+
+    def _finalize(self, fault: Fault) -> None:
+        self.cluster.processes[fault.nodes[0]].order("COMITY.FINALIZE")
+
+    def _configure(self, fault: Fault) -> None:
+        change = ("CONFIG", "SETON", str(fault.amount), "slowlog-max-len", str(fault.at_ms))
+        self.cluster.processes[fault.nodes[0]].order(*change)
 
     def _pause(self, fault: Fault) -> Callable[[], None]:
         process = self.cluster.processes[fault.nodes[0]]

@@ -26,9 +26,15 @@ MEMBERSHIP = frozenset({"transfer", "remove", "replace"})
 
 
 def case_of(
-    seed: int, *, nodes: int = 5, duration_ms: int = 8_000, per_second: int = 50, protocol: str = "raft"
+    seed: int,
+    *,
+    nodes: int = 5,
+    duration_ms: int = 8_000,
+    per_second: int = 50,
+    protocol: str = "raft",
+    mixed: bool = False,
 ) -> Case:
-    """The case of a seed; the same for ever."""
+    """The case of a seed; the same for ever. mixed: with an upgrade, as a fifth have anyway."""
     trial = trial_of(protocol)
     settings, faults = plan(Stream(seed, "faults"), nodes, duration_ms)
     faults = (*faults, *_reshapes(Stream(seed, "reshapes"), nodes, duration_ms)) if trial.kin else faults
@@ -37,7 +43,7 @@ def case_of(
         replicas = Stream(seed, "replicas").pick((0, 0, 3)) if nodes > 3 else 0
         settings = msgspec.structs.replace(settings, groups=1, replicas=replicas)
     versions = Stream(seed, "versions")
-    if versions.chance(0.2):
+    if versions.chance(0.2) or mixed:
         settings, faults = upgraded(versions, settings, faults, nodes, duration_ms)
     remembered = Stream(seed, "remembered").pick((0, 0, 1, 2))
     settings = msgspec.structs.replace(settings, remembered=remembered)

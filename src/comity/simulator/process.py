@@ -8,8 +8,9 @@ from typing import Any
 
 import msgspec
 
+from comity.formats import resp
 from comity.formats.errors import CorruptLog
-from comity.formats.versions import READ
+from comity.formats.versions import READ, Formats
 from comity.node import Bounds, Host, HostConfig, Journal, JournalWrite, KeyspaceConfig
 from comity.node.served.log import ReplicatedLog
 from comity.node.served.served import Served
@@ -230,6 +231,21 @@ class Process:
             self.environment.event(self.number, "stop")
             self._soon()
 
+    def install(self, formats: Formats) -> None:
+        """Go on with the version that reads these."""
+        self.formats = formats
+        self.resume()
+        self.stop()
+
+    def order(self, *words: str) -> None:
+        """An operator sends a command, and does not wait for the answer."""
+        if self.host is not None and not self.paused:
+            clients, number = self.host.clients, self.environment.new_connection(None)
+            request = resp.array([resp.bulk(word.encode()) for word in words])
+            self.stimulus(self.life, clients.connected, number, "operator")
+            self.stimulus(self.life, clients.data, number, request)
+            self.stimulus(self.life, clients.disconnected, number)
+
     # -- stimuli
 
     def _at(self) -> None:
@@ -266,7 +282,7 @@ class Process:
     def link_made(self, life: int, peer: int) -> None:
         """Frames can leave to a peer."""
         if self.host is not None:
-            self.stimulus(life, self.host.peers.link_up, peer)
+            self.stimulus(life, self.host.peers.link_up, peer, self.environment.formats[peer])
 
     def introduced(self, life: int, peer: int, incarnation: int) -> None:
         """A peer dialled and said hello."""

@@ -21,6 +21,7 @@ from comity.simulator.process import Process
 from comity.simulator.settings import Case, Client, Fault, Operation
 from comity.simulator.simulation import STEP_NS, Simulation
 from comity.simulator.trials import NAME
+from comity.simulator.versions import STEPS
 
 ORDERED = frozenset({*PLAIN, "pair", "both", "ttl"})
 """What doubters ask for."""
@@ -41,7 +42,7 @@ def besieged(case: Case, usurped: bool) -> Case:
             operation = replace(operation, kind="get", key=f"{NAME}:register{operation.at_ms % 4}")
         return replace(operation, pipelined=False)
 
-    faults = [fault for fault in case.faults if fault.kind not in ("rot", "upgrade", "downgrade")]
+    faults = [fault for fault in case.faults if fault.kind not in ("rot", *STEPS)]
     faults.append(Fault(at_ms=stream.below(case.duration_ms), kind="amend"))
     if usurped:
         faults.append(Fault(at_ms=0, kind="usurp", nodes=case.liars[:1], amount=stream.below(len(ABUSES))))

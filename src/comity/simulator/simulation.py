@@ -246,11 +246,13 @@ class Simulation:
 
     def _unsettled_format(self, live: list[Process]) -> str | None:
         """Why the nodes do not write the newest format that all can read. One that is gone for good
-        may hold them up."""
+        may hold them up. An upgrade that faults have kept from being finalized is finalized now."""
         hosts = [process.host for process in live if process.host is not None]
         newest = min(host.config.formats.newest for host in hosts)
         written = {host.context.format for host in hosts}
         if written != {newest} and len(live) == len(self.cluster.processes):
+            if self.case.settings.earlier:
+                live[0].order("COMITY.FINALIZE")
             return f"formats {sorted(written)} are written, and all nodes read {newest}"
         return None
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.formats.versions import READ, WITH_ELEMENTS, Formats
+from comity.formats.versions import READ, WITH_ELEMENTS, WITH_REVISIONS, Formats
+from comity.keyspaces.definition import Reader
 from comity.replica import Stream
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Fault, Settings
@@ -18,6 +19,8 @@ from comity.store.meta import decode_meta
 from comity.store.values.records import EXPIRES, STRING
 
 BEFORE = Formats(READ.oldest, READ.newest - 1)
+STEPS = ("upgrade", "downgrade", "finalize", "configure")
+"""The kinds of fault that an upgrade consists of."""
 
 
 def check_readable(engine: Engine, formats: Formats, node: int) -> None:
@@ -27,7 +30,10 @@ def check_readable(engine: Engine, formats: Formats, node: int) -> None:
     for key, value in engine.scan(b"", b"\xff" * layout.PREFIX_BYTES):
         family = key[layout.PREFIX_BYTES]
         if family == layout.FAMILY_META:
-            readable = formats.include(decode_meta(value, layout.group_of(key)).version)
+            meta = decode_meta(value, layout.group_of(key))
+            catalogue, _ = Reader().read(meta.catalogue)
+            revised = catalogue.revisions or catalogue.exceptions
+            readable = formats.include(max(meta.version, WITH_REVISIONS if revised else 0))
         else:
             # Values with elements came with format 3.
             only_string = family != layout.FAMILY_CELLS or value[0] % EXPIRES <= STRING
@@ -43,18 +49,29 @@ def upgraded(
 ) -> tuple[Settings, tuple[Fault, ...]]:
     """The same world, where all nodes begin with the version before and one after the other gets the newest.
 
-    The second one goes back once, which is allowed as long as a member was never upgraded. So no member is
-    removed here: the others would not wait for it.
+    Then some go back, or all; they are upgraded again, and the upgrade is finalized. That is also tried too
+    early, and settings are changed all along. No member is removed here: the others would not wait for it.
     """
     order = stream.shuffled(list(range(1, nodes + 1)))
-    steps = [("upgrade", node) for node in order]
-    if nodes > 2:
-        steps[2:2] = [("downgrade", order[1]), ("upgrade", order[1])]
-    step_ms = duration_ms // (len(steps) + 1)
-    changes = (
-        Fault(at_ms=at * step_ms + stream.below(step_ms // 4), kind=kind, nodes=(node,))
+    back = stream.shuffled(order)[: 1 + stream.below(nodes)]
+    steps = [
+        *(("upgrade", node) for node in order[:-1]),
+        ("finalize", order[0]),
+        ("upgrade", order[-1]),
+        *(("downgrade", node) for node in back),
+        *(("upgrade", node) for node in stream.shuffled(back)),
+        ("finalize", order[0]),
+        ("finalize", order[-1]),
+    ]
+    step_ms = duration_ms // (len(steps) + 2)
+    changes = [
+        Fault(at_ms=at * step_ms + stream.below(step_ms // 4 + 1), kind=kind, nodes=(node,))
         for at, (kind, node) in enumerate(steps, start=1)
-    )
+    ]
+    changes += [
+        Fault(at_ms=at_ms, kind="configure", nodes=(stream.pick(order),), amount=stream.pick((0, order[0])))
+        for at_ms in range(duration_ms - step_ms // 2, 0, -2 * step_ms)
+    ]
     kept = (fault for fault in faults if fault.kind not in ("remove", "replace"))
     ordered = sorted((*kept, *changes), key=lambda fault: fault.at_ms)
     return msgspec.structs.replace(settings, earlier=tuple(sorted(order))), tuple(ordered)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -56,7 +57,7 @@ def test_results_are_shown_though_a_worker_died(
         raise Unfinished([(seed, LOST[8]) for seed in seeds[1:]])
 
     monkeypatch.setattr(campaign, "spread", dying)
-    code, said = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
+    code, said = run(capsys, "--seeds", "2", "--nodes", "3", "--seconds", "0.5")
     assert code == exits.CRASHED
     assert "seeds passed          1 of 1" in said
     assert said.endswith(f"no result of seed 1, 2: {LOST[8]}\nsome seeds have no result\n")
@@ -84,3 +85,14 @@ def test_of_a_protocol_that_promises_nothing_nothing_is_said_to_agree() -> None:
     assert code == exits.HELD
     assert said == ["mine promises nothing: there was nothing to compare", "explain and measure agree"]
     assert compared(["raft"], {"raft"}, ["reads take longer"]) == (exits.BROKEN, [])
+
+
+def test_with_mixed_every_cluster_goes_forth_and_back_and_is_finalized(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    code, out = run(
+        capsys, "--mixed", "--seeds", "3", "--nodes", "3", "--seconds", "3", "--jobs", "1", "--json"
+    )
+    faults = json.loads(out)["faults"]
+    assert code == exits.HELD
+    assert faults["upgrade"] - faults["downgrade"] == faults["finalize"] == 6

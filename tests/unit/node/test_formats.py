@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.formats.versions import READ, WITH_ELEMENTS, Formats
+from comity.formats.versions import ONCE_FINAL, READ, WITH_ELEMENTS, WITH_REVISIONS, Formats
 from comity.node import Bounds
 from comity.node.disk.journal import Journal
+from comity.node.settings import SETTINGS, Setting, anything
 from comity.store import layout
 from comity.store.errors import StateError
 from comity.store.meta import decode_meta
@@ -30,6 +31,10 @@ def restart(cluster: Cluster, node: int, formats: Formats) -> None:
     cluster.run(100)
 
 
+def finalize(cluster: Cluster, node: int) -> bytes:
+    return cluster.call(node, ("COMITY.FINALIZE",), within_ms=500)
+
+
 def written(cluster: Cluster) -> set[tuple[int, int]]:
     """The formats of the logs and states on the disks."""
     found = set()
@@ -42,24 +47,54 @@ def written(cluster: Cluster) -> set[tuple[int, int]]:
     return found
 
 
-def test_a_new_format_is_written_once_every_member_reads_it_and_what_was_there_stays() -> None:
+def test_a_new_format_is_written_once_the_upgrade_is_finalized_and_what_was_there_stays() -> None:
     cluster = Cluster(3, bounds=Bounds(flush_interval_ns=1), formats=BEFORE)
     cluster.elect()
     assert cluster.call(1, ("SET", "old", "1")) == b"+OK\r\n"
-    for node, formats in ((1, READ), (2, READ), (2, BEFORE), (2, READ)):
+    for node, formats in ((1, READ), (2, READ), (3, READ), (2, BEFORE), (2, READ)):
         restart(cluster, node, formats)
         assert written(cluster) == {(BEFORE.newest, BEFORE.newest)}
-    restart(cluster, 3, READ)
+    assert all(host.health()[0] for host in cluster.hosts.values())
+    assert finalize(cluster, 3) == finalize(cluster, 3) == b":6\r\n"
+    cluster.run(100)
     assert cluster.call(1, ("SET", "new", "2")) == b"+OK\r\n"
     assert written(cluster) == {(READ.newest, READ.newest)}
     for node in cluster.hosts:
         assert cluster.call(node, ("MGET", "old", "new")) == b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n"
-    said = "the cluster has format 5, and node 3 reads formats 1 to 4; start a newer version of comity"
+    said = "the cluster has format 6, and node 3 reads formats 1 to 5; start a newer version of comity"
     assert cluster.hosts[1].peers.introduced(3, "", 99, "", BEFORE) == said
     cluster.formats = BEFORE
     cluster.kill(3)
-    with pytest.raises(StateError, match=r"the log has format 5, and .* reads formats 1 to 4; start a newer"):
+    with pytest.raises(StateError, match=r"the log has format 6, and .* reads formats 1 to 5; start a newer"):
         cluster.start(3)
+
+
+def test_nothing_is_finalized_while_a_member_is_older_or_may_be() -> None:
+    cluster = Cluster(3, formats=BEFORE)
+    cluster.elect()
+    for node in (1, 2):
+        restart(cluster, node, READ)
+    assert b"node 3 reads formats 1 to 5; upgrade it" in finalize(cluster, 1)
+    restart(cluster, 3, READ)
+    cluster.kill(3)
+    cluster.elect()
+    assert b"node 3 is away" in finalize(cluster, 1)
+    cluster.hosts[1].peers.link_up(3, BEFORE)  # It has gone back, and has not dialled yet.
+    assert b"node 3 reads formats 1 to 5" in finalize(cluster, 1)
+    assert cluster.hosts[1].control.catalogue.format == BEFORE.newest
+
+
+def test_settings_keep_to_what_the_version_before_knows_until_then(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(SETTINGS, "new", Setting("", anything, "", since=WITH_REVISIONS))
+    cluster = Cluster(1, formats=Formats(READ.oldest, WITH_REVISIONS - 1))
+    cluster.elect()
+    restart(cluster, 1, READ)
+    assert cluster.call(1, ("CONFIG", "SET", "timeout", 9)) == b"+OK\r\n"
+    assert not cluster.hosts[1].control.catalogue.revisions
+    later = [("CONFIG", *words.split()) for words in ("SETON 1 timeout 1", "SET new 1", "HISTORY")]
+    assert all(ONCE_FINAL.encode() in cluster.call(1, command) for command in later)
+    finalize(cluster, 1)
+    assert [cluster.call(1, command)[:1] for command in later] == [b"+", b"+", b"$"]
 
 
 def test_a_new_cluster_needs_no_format_that_its_version_does_not_read() -> None:
@@ -75,8 +110,9 @@ def test_commands_that_older_nodes_do_not_know_wait_until_there_are_none() -> No
     cluster.elect()
     for node in (1, 2):
         restart(cluster, node, READ)
-        said = b"-ERR 'sadd' is possible once every node of the cluster runs this version of comity\r\n"
+        said = f"-ERR 'sadd' {ONCE_FINAL}\r\n".encode()
         assert cluster.call(node, ("SADD", "s", "m")) == said
     restart(cluster, 3, READ)
+    finalize(cluster, 2)
     assert cluster.call(2, ("SET", "a", "1")) == b"+OK\r\n"
     assert cluster.call(2, ("SADD", "s", "m")) == b":1\r\n"

@@ -216,6 +216,7 @@ def test_a_node_that_stops_takes_no_more_for_keyspaces_it_cannot_hand_over() -> 
     cluster.send(head, connection, ("SET", "k:a", 1))
     cluster.run(50)
     assert cluster.received(head, connection) == OK
+    host.clients.connections[connection].address = ""  # Within the process: others are closed.
     host.stop()
     cluster.send(head, connection, ("SET", "k:a", 2))
     cluster.run(50)

@@ -63,18 +63,6 @@ def test_a_node_with_too_many_commands_waiting_says_try_again_and_does_not_do_th
     assert cluster.call(leader, ("GET", "count")) == b"$1\r\n6\r\n"
 
 
-def test_a_stopping_node_that_leads_no_more_sends_its_clients_elsewhere() -> None:
-    cluster = Cluster(3)
-    leader = cluster.elect()
-    follower = leader % 3 + 1
-    host = cluster.hosts[follower]
-    host.at(cluster.now_ns, cluster.wall_ms)
-    host.stop()
-    refusal = b"-TRYAGAIN this node is stopping: nothing was done; use another one\r\n"
-    assert cluster.call(follower, ("SET", "key", "value")) == refusal
-    assert cluster.call(leader, ("GET", "key")) == b"$-1\r\n"
-
-
 def test_a_node_that_was_removed_says_so() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()

@@ -101,7 +101,7 @@ def test_what_comes_back_from_two_nodes_is_not_refused_for_certain_by_a_third() 
     once = [b"CLIENT", b"ONCE", b"somebody", b"1", b"INCR", b"a"]
     connection.returned_by_others([once])
     connection.outstanding = 1
-    host.context.stopping, host.context.moment = True, host.context.moment + 1
+    host.context.refusing, host.context.moment = True, host.context.moment + 1
     host.clients.return_to(connection, [once])
     cluster.turn(1)
     cluster.send(1, number, ("CLIENT", "ONCE", "somebody", 2, "INCR", "a"))
@@ -118,7 +118,7 @@ def test_a_command_that_was_sent_to_others_and_came_back_is_never_refused_for_ce
     cluster = Cluster(1)
     cluster.elect()
     context = cluster.hosts[1].context
-    context.stopping, context.moment = True, context.moment + 1
+    context.refusing, context.moment = True, context.moment + 1
     assert cluster.call(1, ("SET", "a", 1)).startswith(b"-TRYAGAIN")
     sent = ("CLIENT", "ONCE", "node:1f:1", 1, "SET", "a", 1)
     assert cluster.call(1, sent).startswith(b"-INDETERMINATE")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from tests.unit.node.small_cluster import Cluster
+from tests.unit.node.small_cluster import MILLISECOND_NS, Cluster, encode
 
+from comity.node.clients.farewell import PATIENCE_NS
+from comity.node.errors import STOPPING
 from comity.node.host import STOP_GRACE_NS
 
 
@@ -25,3 +27,49 @@ def test_a_host_that_waits_for_its_last_job_does_not_ask_to_be_woken_at_once() -
             host.job_done(job.number)
         jobs = host.turn().jobs
     assert host.stopped
+
+
+def test_clients_get_all_their_answers_and_then_a_closed_connection_in_place_of_an_error() -> None:
+    cluster = Cluster(3)
+    follower = cluster.elect() % 3 + 1
+    host = cluster.hosts[follower]
+    idle, busy = cluster.connect(follower), cluster.connect(follower)
+    host.clients.data(busy, encode(("INCR", "n")) + encode(("PING",)) + encode(("INCR", "n")))
+    host.stop()
+    late = cluster.connect(follower)
+    cluster.send(follower, late, ("INCR", "n"))
+    cluster.run(100)
+    said = [cluster.received(follower, each) for each in (idle, busy, late)]
+    assert said == [b"", b":1\r\n+PONG\r\n:2\r\n", b""]
+    assert all(each.closing for each in host.clients.connections.values())
+    assert host.stopped
+
+
+def test_a_client_that_never_ends_its_request_holds_up_a_stop_for_a_moment_only() -> None:
+    cluster = Cluster(1)
+    cluster.elect()
+    host, connection, request = cluster.hosts[1], cluster.connect(1), encode(("SET", "key", "value"))
+    host.clients.data(connection, request[:-3])
+    host.stop()
+    cluster.turn(1)
+    assert not host.context.refusing
+    cluster.run(PATIENCE_NS // MILLISECOND_NS + 1)
+    assert host.stopped
+    host.clients.data(connection, request[-3:])
+    cluster.turn(1)
+    assert cluster.received(1, connection) == STOPPING
+
+
+def test_clients_of_other_nodes_wait_while_the_holder_of_their_keys_stops() -> None:
+    cluster = Cluster(3)
+    cluster.elect()
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICAS", 1), within_ms=2000) == b"+OK\r\n"
+    cluster.run(1000)
+    (holder,) = cluster.hosts[1].control.catalogue.keyspaces["k"].nodes
+    other = holder % 3 + 1
+    cluster.hosts[holder].stop()
+    assert cluster.call(other, ("INCR", "k:n")) == b""
+    cluster.kill(holder)
+    cluster.start(holder)
+    cluster.run(3000)
+    assert cluster.received(other, cluster.connections) == b":1\r\n"

@@ -62,7 +62,7 @@ class StandIn:
     def unreadable(self, peer: int, formats: Formats) -> str:
         return formats.objection(self.format, "the cluster", f"node {peer}")
 
-    def link_up(self, peer: int) -> None:
+    def link_up(self, peer: int, formats: Formats) -> None:
         self.up.add(peer)
 
     def link_down(self, peer: int, refused: bool) -> None:
@@ -540,7 +540,7 @@ def test_a_peer_that_refuses_again_and_again_is_noted_once() -> None:
         node = Node(1)
         for reason in ("not yet", "not yet", "never", "never"):
             node.port.introductions.refused_by(2, reason)
-        node.port.introductions.up(2)
+        node.port.introductions.up(2, READ)
         node.port.introductions.refused_by(2, "never")
         assert [fields["reason"] for _, fields in node.noted] == ["not yet", "never", "never"]
 

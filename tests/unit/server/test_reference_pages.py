@@ -43,7 +43,7 @@ def test_every_setting_that_may_change_is_described_with_its_default() -> None:
     page = (PAGES / "configuration.md").read_text()
     for name, setting in SETTINGS.items():
         if name.encode() not in encodings.LIMITS | encodings.IGNORED:
-            star = "*" if setting.of_keyspace else ""
+            star = "*" if setting.of_keyspace else "†" if setting.of_node else ""
             assert f"| `{name}`{star} | {setting.default or '(empty)'} | {setting.summary} |" in page
 
 

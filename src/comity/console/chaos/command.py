@@ -28,6 +28,7 @@ from comity.console.chaos.promises import Keyspaces, Levels
 from comity.console.chaos.transactions import NAME, Transactions
 from comity.console.chaos.treason import VAULT, Treason
 from comity.console.chaos.trial import Trial
+from comity.console.chaos.upgrade import NoSuchVersion, Upgrade, unpacked
 from comity.console.options import AsJson, Engine
 
 SHOWN_PROBLEMS = 10
@@ -47,7 +48,10 @@ def chaos(
     rate: Annotated[float, typer.Option(min=1, help="Operations a second of all clients, at most.")] = 300.0,
     seed: Annotated[int | None, typer.Option(help="Draws faults and operations; random by default.")] = None,
     faults: Annotated[
-        str, typer.Option(help=f"Families to draw from: {', '.join(FAMILIES)}.", metavar="LIST")
+        str,
+        typer.Option(
+            help=f"Families to draw from: {', '.join(FAMILIES)}; with --earlier also none.", metavar="LIST"
+        ),
     ] = "",
     all_keyspaces: Annotated[
         bool, typer.Option("--all-keyspaces", help="Also a keyspace of every kind, each at its level.")
@@ -61,6 +65,13 @@ def chaos(
             "--byzantine", help="One node is malicious; clients trust a quorum of a Byzantine keyspace."
         ),
     ] = False,
+    earlier: Annotated[
+        str,
+        typer.Option(
+            metavar="WHEEL|REVISION",
+            help="Begin with this version; upgrade node by node, go back, upgrade again, finalize.",
+        ),
+    ] = "",
     secure: Annotated[
         bool, typer.Option("--secure", help="With TLS at every port, and users, as after comity init.")
     ] = False,
@@ -85,7 +96,9 @@ def chaos(
     nodes = nodes or (4 if byzantine else 3)
     if byzantine and (nodes < 4 or secure):
         raise typer.BadParameter("--byzantine needs four nodes at least, and does not go with --secure")
-    families = _families(faults, cut_links, nodes)
+    if byzantine and earlier:
+        raise typer.BadParameter("--byzantine does not go with --earlier")
+    families = [] if earlier and faults == "none" else _families(faults, cut_links, nodes)
     console = Console(stderr=as_json, highlight=False, soft_wrap=True)
     history.parent.mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGTERM, _interrupt)
@@ -95,6 +108,9 @@ def chaos(
         with Cluster(nodes, network=network, engine=engine, secure=secure) as cluster:
             cluster.keep = keep
             login.use(cluster.login)
+            package = unpacked(earlier, cluster.directory) if earlier else None
+            for node in cluster.nodes:
+                node.package = package
             run = _Run(cluster, families, seed, clients, rate, history, console, all_keyspaces, transactions)
             run.treason = Treason(cluster) if byzantine else None
             judgement = run.go(minutes * 60)
@@ -103,7 +119,7 @@ def chaos(
                 typer.echo(json.dumps(run.to_json(judgement), indent=2))
             else:
                 run.show(judgement)
-    except CannotCutLinks as error:
+    except (CannotCutLinks, NoSuchVersion) as error:
         _fail(str(error), exits.UNUSABLE)
     except (ProcessFailed, NotConverged) as error:
         _fail(str(error), exits.CRASHED)
@@ -171,8 +187,8 @@ class _Run:
         cluster, console = self.cluster, self.console
         cluster.start()
         console.print(
-            f"{len(cluster.nodes)} nodes, {self.clients} clients, faults: {', '.join(self.families)}, "
-            f"seed {self.seed}"
+            f"{len(cluster.nodes)} nodes, {self.clients} clients, "
+            f"faults: {', '.join(self.families) or 'none'}, seed {self.seed}"
         )
         addresses = [(node.endpoint.host, node.endpoint.redis_port) for node in cluster.nodes]
         with (
@@ -193,7 +209,9 @@ class _Run:
                 keyspaces.create()
             if transactions is not None:
                 transactions.create()
-            nemesis = Nemesis(cluster, self.families, self.seed, self._noting(trial))
+            given = (cluster, self.families, self.seed, self._noting(trial))
+            upgrade = Upgrade(*given) if cluster.nodes[0].package else None
+            nemesis = upgrade or Nemesis(*given)
             self.events = nemesis.events
             task = progress.add_task("chaos", total=seconds, status="")
             trial.start()
@@ -218,6 +236,9 @@ class _Run:
             levels.finish()
             self.level_files = levels.save(self.history_file)
             losses: dict[str, str] = {}
+            if upgrade is not None:
+                losses["upgrade"], errors = upgrade.verdict(trial.errors())
+                missed += errors
             if transactions is not None:
                 transactions.finish()
                 self.level_files |= transactions.save(self.history_file)

@@ -26,6 +26,8 @@ class ServerProcess:
         self.paused = False
         self._ended_by_us = True
         self.command = list(command)
+        self.package: Path | None = None
+        """Where Python looks first from the next start on: for another version of comity."""
         self._directory = directory
         self._child: subprocess.Popen[bytes] | None = None
 
@@ -60,6 +62,7 @@ class ServerProcess:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 cwd=self._directory,
+                env=os.environ | {"PYTHONPATH": str(self.package)} if self.package else None,
                 start_new_session=True,
             )
 

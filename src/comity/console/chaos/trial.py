@@ -125,6 +125,10 @@ class Trial:
             total += client.unexpected
         return total
 
+    def errors(self) -> Counter[str]:
+        """All error replies."""
+        return sum((client.errors for client in self._clients), Counter())
+
     def read_everything(self, progress: Callable[[int, int], None] | None = None) -> None:
         """Read every key once, through one node after the other, and record the reads.
 

@@ -19,6 +19,7 @@ import redis
 
 from comity.checkers.history import Outcome
 from comity.checkers.recorder import Recorder
+from comity.client.outcomes import reply_code
 from comity.console.chaos.cluster import connect
 from comity.console.chaos.keyspace import Keys, Kind
 from comity.console.chaos.outcomes import connection_usable, outcome_of, unexpected
@@ -63,6 +64,8 @@ class Client(threading.Thread):
         super().__init__(name=f"client {number}", daemon=True)
         self.number = number
         self.unexpected: Counter[str] = Counter()
+        self.errors: Counter[str] = Counter()
+        """All error replies."""
         self.error: Exception | None = None
         self._addresses = list(addresses)
         self._place = number % len(self._addresses)
@@ -219,6 +222,10 @@ class Client(threading.Thread):
         else:
             self._recorder.info(process, time_ns=now_ns)
         self._on_outcome(outcome)
+        if code := reply_code(answer):
+            self.errors[
+                f"{code} {str(answer).rpartition('caused error: ')[2].removeprefix(code).strip()}"
+            ] += 1
         strange = unexpected(answer)
         if strange is not None:
             self.unexpected[strange] += 1

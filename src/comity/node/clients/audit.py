@@ -206,9 +206,13 @@ def _open(name: str, args: list[bytes]) -> list[str]:
         rest = rest[:1] + [open_part(rule) for rule in rest[1:]]
     elif name == "acl|dryrun":
         rest = rest[:2]
-    elif name == "config|set":  # A password may be among the values; what is audited has to be told.
+    elif name in ("config|set", "config|seton"):
+        # A password may be among the values; what is audited has to be told.
+        first = int(name == "config|seton")
         rest = [
-            word for at, word in enumerate(rest) if at % 2 == 0 or rest[at - 1].lower().startswith(b"comity-")
+            word
+            for at, word in enumerate(rest)
+            if at < first or at % 2 == first or rest[at - 1].lower().startswith(b"comity-")
         ]
     elif name.startswith(("function|", "script|")):
         rest = []

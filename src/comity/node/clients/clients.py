@@ -113,6 +113,8 @@ class Clients:
             metrics.connections_refused += 1
             self.answer(connection, refusal)
             self.close(connection)
+        elif self.context.stopping and address:
+            self.close(connection)
         elif len(self.connections) > bounds.connections and not self.silence.make_room(connection):
             metrics.connections_refused += 1
             self.answer(connection, TOO_MANY_CLIENTS)

@@ -120,6 +120,8 @@ class Gate:
                 level = connection.level or served.level
                 if connection.relayed not in (NOBODY, served.key):
                     error = MOVED
+                elif error is STOPPING and connection.relayed != NOBODY:
+                    error = MOVED  # The client's own node keeps it waiting, and asks again.
                 elif error is None and level not in served.levels:
                     error = no_such_level(served, level)
                 if error is None and served.locking and level != EVENTUAL and served.blocks(args):
@@ -273,7 +275,7 @@ class Gate:
             return
         if not context.serving:
             error = LOADING
-        elif context.stopping and (served.leader != context.node or served.alone or served.viewed):
+        elif context.refusing and (served.leader != context.node or served.alone or served.viewed):
             error = STOPPING
         elif served.closed:
             error = resp.error(served.closed)

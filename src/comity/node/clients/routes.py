@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.formats.versions import FIRST
+from comity.formats.versions import FIRST, ONCE_FINAL
 from comity.store.command import RANGED
 from comity.store.table import TABLE, Command
 
@@ -86,7 +86,7 @@ class Routes:
         route = self._all.get(name.upper())
         if route is None or route.command.format <= self.format:
             return ""
-        return f"ERR '{route.name}' is possible once every node of the cluster runs this version of comity"
+        return f"ERR '{route.name}' {ONCE_FINAL}"
 
     def find(self, name: bytes) -> Route | None:
         """The route of a command in any letter case; None if there is no such command."""

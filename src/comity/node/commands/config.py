@@ -2,29 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 import msgspec
 
 from comity.formats import resp
-from comity.formats.versions import WITH_ELEMENTS
-from comity.keyspaces.definition import Catalogue, with_settings
+from comity.formats.versions import WITH_ELEMENTS, WITH_REVISIONS
+from comity.keyspaces.definition import KeyspaceError, Revision
+from comity.keyspaces.revisions import ALL_NODES, differing, numbered, revised
 from comity.node.clients.connection import Connection
-from comity.node.commands.decisions import Decisions
+from comity.node.commands.decisions import TOO_OLD, Decisions
 from comity.node.commands.own import Commands, Handler, always, shown
-from comity.node.settings import MOST_SETTINGS, SETTINGS, SettingError, read_setting
+from comity.node.settings import SETTINGS, SettingError, read_setting, setting_of
 from comity.store.commands import encodings
+from comity.store.commands.arguments import integer
 
 MOST_PATTERNS = 100
 PATTERN_BYTES = 256
 """CONFIG GET takes no longer pattern: compiled ones are kept, and settings have short names."""
+IN_TRANSACTION = resp.error("ERR CONFIG SET cannot be part of a transaction: all nodes have to agree on it")
 
 
 @dataclass(eq=False)
 class ConfigCommands(Commands):
-    """Shows settings, and changes them on all nodes."""
+    """Shows settings, and changes them on all nodes or on one."""
 
     decisions: Decisions
     require: Callable[[Connection, bytes], bytes | None]
@@ -34,6 +37,11 @@ class ConfigCommands(Commands):
         self.handlers: dict[str, Handler] = {
             "config|get": self._get,
             "config|set": self._set,
+            "config|seton": self._set_on,
+            "config|reset": self._reset,
+            "config|undo": self._undo,
+            "config|describe": always(self._describe),
+            "config|history": always(self._history),
             "config|rewrite": always(lambda: resp.OK),
             "config|resetstat": self._resetstat,
         }
@@ -81,27 +89,72 @@ class ConfigCommands(Commands):
         own = msgspec.structs.asdict(bounds)
         return found | {f"comity-{name.replace('_', '-')}": str(value) for name, value in own.items()}
 
+    def _describe(self) -> bytes:
+        catalogue, found = self.decisions.control.catalogue, {}
+        for name in sorted({*SETTINGS, *catalogue.settings}):
+            setting = SETTINGS.get(name.rpartition(":")[2])
+            if setting is not None and (name.encode() not in encodings.IGNORED or name in catalogue.settings):
+                found[name] = {
+                    "value": catalogue.settings.get(name, setting.default),
+                    "default": setting.default,
+                    "exceptions": {
+                        node: own[name] for node, own in catalogue.exceptions.items() if name in own
+                    },
+                    "summary": setting.summary,
+                }
+        return resp.bulk(msgspec.json.encode(found))
+
+    def _history(self) -> bytes:
+        if self.context.format < WITH_REVISIONS:
+            return TOO_OLD
+        revisions = self.decisions.control.catalogue.revisions
+        return resp.bulk(msgspec.json.encode([msgspec.structs.asdict(each) for each in revisions]))
+
     def _set(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        if connection.command == "exec":
-            return resp.error("ERR CONFIG SET cannot be part of a transaction: all nodes have to agree on it")
         if len(args) % 2:
             return resp.error("ERR wrong number of arguments for 'config|set' command")
         if len(args) == 4 and args[2].lower() == b"requirepass":
-            return self.require(connection, args[3])
-        wanted: dict[str, str] = {}
-        for word, value in zip(args[2::2], args[3::2], strict=True):
+            return IN_TRANSACTION if connection.command == "exec" else self.require(connection, args[3])
+        return self._change(connection, ALL_NODES, zip(args[2::2], args[3::2], strict=True))
+
+    def _set_on(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        if not len(args) % 2:
+            return resp.error("ERR wrong number of arguments for 'config|seton' command")
+        return self._change(connection, integer(args[2]), zip(args[3::2], args[4::2], strict=True))
+
+    def _reset(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        return self._change(connection, integer(args[2]), [(word, None) for word in args[3:]])
+
+    def _undo(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        catalogue = self.decisions.control.catalogue
+        try:
+            undone = numbered(catalogue, integer(args[2]))
+        except KeyspaceError as error:
+            return resp.error(f"ERR {error}")
+        if not differing(catalogue, undone.node, undone.before):
+            return resp.error(f"ERR all is as it was before change {undone.number} already; name another")
+        pairs = [
+            (name.encode(), None if text is None else text.encode()) for name, text in undone.before.items()
+        ]
+        return self._change(connection, undone.node, pairs, undone.number)
+
+    def _change(
+        self, connection: Connection, node: int, pairs: Iterable[tuple[bytes, bytes | None]], undoes: int = 0
+    ) -> bytes | None:
+        """Check names and values, and have them kept: all, or none."""
+        if connection.command == "exec":
+            return IN_TRANSACTION
+        wanted: dict[str, str | None] = {}
+        for word, value in pairs:
             try:
-                name, text = read_setting(word.decode(), value.decode())
+                name, text = read_setting(word.decode(), None if value is None else value.decode())
                 if name in wanted:
                     raise SettingError("duplicate parameter")
-                keyspace, colon, _ = name.rpartition(":")
-                served = self.directory.by_name.get(keyspace.encode())
-                if colon and (served is None or not served.logged):
-                    raise SettingError(f"there is no keyspace {keyspace[:64]!r} that has a log")
-                wanted[name] = text
+                self._check_place(name, node, text)
+                wanted[name] = None if node == ALL_NODES and text == setting_of(name).default else text
             except (SettingError, UnicodeDecodeError) as error:
                 fixed = self._all().get(shown(word).lower())
-                if not str(error) and fixed == value.decode("latin-1"):
+                if not str(error) and value is not None and fixed == value.decode("latin-1"):
                     continue
                 if not str(error) and fixed is None:
                     return resp.error(
@@ -111,23 +164,42 @@ class ConfigCommands(Commands):
                 return resp.error(
                     f"ERR CONFIG SET failed (possibly related to argument '{shown(word)}') - {why}"
                 )
-        return self._keep(connection, wanted)
+        return self._keep(connection, node, wanted, undoes)
 
-    def _keep(self, connection: Connection, wanted: dict[str, str]) -> bytes | None:
-        """Have all nodes go by these."""
+    def _check_place(self, name: str, node: int, text: str | None) -> None:
+        """Raise `SettingError` where a setting is for a keyspace or a node that cannot have it."""
+        keyspace, colon, _ = name.rpartition(":")
+        served = self.directory.by_name.get(keyspace.encode())
+        if colon and (served is None or not served.logged):
+            raise SettingError(f"there is no keyspace {keyspace[:64]!r} that has a log")
+        if node == ALL_NODES:
+            return
+        if not setting_of(name).of_node:
+            raise SettingError("it is the same on all nodes; set it for the cluster")
+        control = self.decisions.control
+        members = sorted(control.members.everyone())
+        left_behind = text is None and node in control.catalogue.exceptions
+        if node not in members and not left_behind:
+            raise SettingError(f"there is no node {node}; the members are {', '.join(map(str, members))}")
 
-        def default(name: str) -> str:
-            return SETTINGS[name.rpartition(":")[2]].default
-
-        def edit(catalogue: Catalogue) -> Catalogue:
-            settings = {**catalogue.settings, **wanted}
-            return with_settings(
-                catalogue, {name: value for name, value in settings.items() if value != default(name)}
-            )
-
-        def holds(catalogue: Catalogue) -> bool:
-            return all(catalogue.settings.get(name, default(name)) == value for name, value in wanted.items())
-
-        if len(self.context.settings.given) + len(wanted) > MOST_SETTINGS:
-            return resp.error(f"ERR there are at most {MOST_SETTINGS} settings")
-        return self.decisions.change(connection, edit, "the change of settings", holds, since=WITH_ELEMENTS)
+    def _keep(
+        self, connection: Connection, node: int, wanted: dict[str, str | None], undoes: int
+    ) -> bytes | None:
+        user = connection.rights.name if connection.rights is not None else b""
+        revision = Revision(
+            at_ms=self.context.wall_ms,
+            user=user[:128].decode(errors="backslashreplace"),
+            address=connection.address,
+            node=node,
+            after=wanted,
+            undoes=undoes,
+        )
+        unrecorded = [name for name in wanted if not setting_of(name).recorded]
+        least = WITH_ELEMENTS if node == ALL_NODES else WITH_REVISIONS
+        return self.decisions.change(
+            connection,
+            lambda catalogue: revised(catalogue, revision, unrecorded),
+            "the change of settings",
+            lambda catalogue: not differing(catalogue, node, wanted),
+            since=max([least, *(setting_of(name).since for name in wanted)]),
+        )

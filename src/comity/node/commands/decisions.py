@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.formats.versions import FIRST
+from comity.formats.versions import FIRST, ONCE_FINAL
 from comity.keyspaces.creation import Edit
 from comity.keyspaces.definition import Catalogue
 from comity.node.clients.clients import Clients
@@ -17,7 +17,7 @@ from comity.node.context import Context
 from comity.node.control.group import ControlGroup
 from comity.node.served.directory import Directory
 
-TOO_OLD = b"-ERR this is possible once every node of the cluster runs this version of comity\r\n"
+TOO_OLD = resp.error(f"ERR this {ONCE_FINAL}")
 
 
 @dataclass(eq=False)

@@ -18,6 +18,7 @@ from comity.node.clients.gate import check_once, is_once
 from comity.node.clients.routes import ADDS, HERE, LOG, READ, Route
 from comity.node.commands.across import Across
 from comity.node.commands.collects import Collects
+from comity.node.commands.decisions import TOO_OLD
 from comity.node.commands.gathering import Gathering
 from comity.node.commands.own import Commands, Handler
 from comity.node.commands.scripts import Scripts
@@ -69,7 +70,6 @@ NOT_ONCE = (
     b"-ERR '%b' cannot be in a transaction with CLIENT ONCE, for it looks at several keyspaces or shards, "
     b"or is a script: nothing was done\r\n"
 )
-NOT_YET = b"-ERR this is possible once every node of the cluster runs this version of comity\r\n"
 TOO_LARGE = b"-ERR transaction is too large: at most %d commands and %d bytes may be queued\r\n"
 
 Queued = list[tuple[Route, list[bytes]]]
@@ -164,7 +164,7 @@ class Transactions(Commands):
         if (once or served is self.directory.several) and self.across.possible:
             return self._across(connection, route, commands, watches, back, b"\0".join(once))
         if once:
-            return NOT_YET
+            return TOO_OLD
         if (refusal := self._refusal(served, write=True)) is HELD:
             connection.outstanding += 1
             back()

@@ -1,8 +1,11 @@
 """The format that the nodes of the cluster write in: the control group decides on it, and never goes back.
 
 Nodes are upgraded one by one, so for a while some read less than others. Every node writes in the format of
-the catalogue. Once each member has said in a hello that it reads a newer one, the leader puts that into the
-catalogue; from then on no link is made with a node that cannot read it (`comity.node.peers`).
+the catalogue, so any can go back to the version before, until somebody finalizes the upgrade. From then on no
+link is made with a node that cannot read the new format (`comity.node.peers`).
+
+A new cluster has nothing to go back to, and an embedded store no port at which it could be told: there the
+leader goes on by itself, to the newest format that each member has named in its hello.
 """
 
 from __future__ import annotations
@@ -10,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from comity.formats.versions import UNTOLD
-from comity.keyspaces.definition import Catalogue, with_format
+from comity.formats.versions import FIRST, UNTOLD
+from comity.keyspaces.definition import Catalogue, KeyspaceError, with_format
 from comity.node.config import MILLISECOND_NS
 from comity.node.context import Context
 from comity.node.control.group import ControlGroup
@@ -36,7 +39,8 @@ class ClusterFormat:
     _settled: bool = False
 
     def __post_init__(self) -> None:
-        self.latest = self.context.format == self.peers.config.formats.newest
+        self.newest = self.peers.config.formats.newest
+        self.latest = self.context.format == self.newest
         """Whether this node writes the newest that it can: then there is nothing to consider."""
 
     @property
@@ -44,10 +48,14 @@ class ClusterFormat:
         """When `consider` wants to be called although nothing else happens."""
         return self._again_ns if self._next() else NEVER
 
+    def _unasked(self) -> bool:
+        """Whether the cluster goes on by itself. A catalogue has the first format until one is agreed on."""
+        return self.control.catalogue.format == FIRST or self.peers.config.embedded
+
     def _next(self) -> int:
-        """The newer format that all members read; 0 for none, or where another node decides."""
+        """The newer format that all members read; 0 for none, or where this node does not decide."""
         control = self.control
-        newest = self._common() if control.ready and control.leads else 0
+        newest = self._common() if self._unasked() and control.ready and control.leads else 0
         return newest if newest > control.catalogue.format else 0
 
     def _common(self) -> int:
@@ -55,9 +63,9 @@ class ClusterFormat:
         return min(self.peers.read.get(node, UNTOLD).newest for node in self.control.members.everyone())
 
     def settled(self) -> bool:
-        """Whether this node has ever seen the cluster write what all members read. A new cluster does not
+        """Whether the cluster has the format that it goes to by itself, or ever had. A new cluster has not
         yet: until then it refuses what came with newer formats."""
-        self._settled = self._settled or self._common() <= self.context.format
+        self._settled = self._settled or not self._unasked() or self._common() <= self.context.format
         return self._settled
 
     def consider(self) -> None:
@@ -73,6 +81,23 @@ class ClusterFormat:
                 return now.format >= newest
 
             self.control.change(edit, f"format {newest}", holds, lambda _: None)
+
+    def finalized(self, catalogue: Catalogue) -> Catalogue:
+        """The catalogue with the newest format of this node. Raises `KeyspaceError` unless every member reads
+        it. A member that is away may be on its way back to the version before, whatever it has said."""
+        if catalogue.format >= self.newest:
+            return catalogue
+        peers = self.peers
+        if not self.control.ready:
+            raise KeyspaceError("nothing was finalized: this node does not know the members yet; ask another")
+        for node in self.control.members.everyone():
+            if node != self.context.node and (node not in peers.up or node not in peers.read):
+                raise KeyspaceError(f"nothing was finalized: node {node} is away; start it, or remove it")
+            if not peers.read[node].include(self.newest):
+                raise KeyspaceError(
+                    f"nothing was finalized: node {node} reads {peers.read[node]}; upgrade it"
+                )
+        return with_format(catalogue, self.newest)
 
     def adopt(self) -> None:
         """Write in the format of the catalogue from now on."""

@@ -15,6 +15,7 @@ from comity.keyspaces import definition
 from comity.keyspaces.choices import AnyProtocol, is_settled, is_viewed, one_survives
 from comity.keyspaces.definition import ACTIVE, DEFAULT, Catalogue, Keyspace, Move
 from comity.keyspaces.moves import CONTROL, COPYING, SEALED
+from comity.keyspaces.revisions import in_force
 from comity.node import messages
 from comity.node.clients.access import Access
 from comity.node.config import MILLISECOND_NS, HostConfig
@@ -238,7 +239,7 @@ class Keyspaces:
             everyone = [keyspace.view.everyone() for keyspace in self.control.catalogue.keyspaces.values()]
             near = chain.from_iterable(nodes for nodes in everyone if self.context.node in nodes)
             self.liveness.place(frozenset(near))
-        if self.context.settings.adopt(self.control.catalogue.settings):
+        if self.context.settings.adopt(in_force(catalogue, self.context.node)):
             self.context.stirred.update(dict.fromkeys(self.directory.replicas))
         keyspaces, old = self.control.catalogue.keyspaces, before.keyspaces
         gone = old.keys() - keyspaces.keys()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from comity.formats.versions import UNTOLD
+from comity.keyspaces.definition import Catalogue, with_format
 from comity.node import Host
 from comity.node.control.formats import ClusterFormat
 from comity.replica import Stream
@@ -27,12 +28,11 @@ def start_with_newest(self: Host, *arguments: Any, **options: Any) -> None:
     self.context.format = self.config.formats.newest
 
 
-def newest_of_most(self: ClusterFormat) -> int:
-    """The newest format that a majority reads."""
+def finalized_by_most(self: ClusterFormat, catalogue: Catalogue) -> Catalogue:
+    """It is enough that a majority reads the format."""
     members = self.control.members.everyone()
-    told = self.peers.read
-    newest = sorted(told.get(node, UNTOLD).newest for node in members)[-(len(members) // 2 + 1)]
-    return newest if self.control.leads and newest > self.control.catalogue.format else 0
+    reading = sum(self.peers.read.get(node, UNTOLD).include(self.newest) for node in members)
+    return with_format(catalogue, self.newest) if 2 * reading > len(members) else catalogue
 
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -48,7 +48,15 @@ MUTANTS: tuple[Mutant, ...] = (
         name="new-format-by-majority",
         wrong="a new format comes into force once a majority reads it",
         rule="whoever cannot read what the others write is lost to the cluster",
-        replacements=((ClusterFormat, "_next", newest_of_most),),
+        replacements=((ClusterFormat, "finalized", finalized_by_most),),
+        plan=rolling,
+        nodes=3,
+    ),
+    Mutant(
+        name="new-format-unasked",
+        wrong="a new format comes into force once all members read it",
+        rule="until an upgrade is finalized, any node can go back to the version before",
+        replacements=((ClusterFormat, "_unasked", lambda _: True),),
         plan=rolling,
         nodes=3,
     ),

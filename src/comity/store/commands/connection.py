@@ -86,6 +86,16 @@ _CONFIG_SUBCOMMANDS = (
          "Reply with settings whose names match"),
     subcommand("CONFIG SET {parameter value}...", -4, f"admin {_SESSION} dangerous", "2.0.0",
          "Change settings on all nodes; they are kept"),
+    subcommand("CONFIG SETON node {parameter value}...", -5, f"admin {_SESSION} dangerous", "7.0.0",
+         "Change settings of one node: exceptions from those of all"),
+    subcommand("CONFIG RESET node parameter...", -4, f"admin {_SESSION} dangerous", "7.0.0",
+         "End exceptions of a node; with node 0, give settings their defaults"),
+    subcommand("CONFIG DESCRIBE", 2, f"admin {_SESSION} dangerous", "7.0.0",
+         "Reply with the settings that can change, their defaults and exceptions, as JSON"),
+    subcommand("CONFIG HISTORY", 2, f"admin {_SESSION} dangerous", "7.0.0",
+         "Reply with the last changes of settings, as JSON"),
+    subcommand("CONFIG UNDO change", 3, f"admin {_SESSION} dangerous", "7.0.0",
+         "Take back the change with that number"),
     subcommand("CONFIG RESETSTAT", 2, f"admin {_SESSION} dangerous", "2.0.0", "Set the counters to zero"),
     subcommand("CONFIG REWRITE", 2, f"admin {_SESSION} dangerous", "2.8.0",
          "Accepted: settings are kept when they are set"),
@@ -446,6 +456,10 @@ COMMANDS = (
     command(
         "COMITY.CLUSTER [heard]", -1, f"{_SESSION} dangerous", elsewhere, "comity", "7.0.0",
         "Describe all nodes as this one knows them, as JSON; ask again to have heard from everybody",
+    ),
+    command(
+        "COMITY.FINALIZE", 1, f"{_SESSION} admin dangerous", elsewhere, "comity", "7.0.0",
+        "End an upgrade: have the cluster write the newest format, and reply with its number",
     ),
     command(
         "COMITY.ROUTES", 1, f"{_SESSION} fast", elsewhere, "comity", "7.0.0",

@@ -1,0 +1,89 @@
+"""`comity upgrade`: how far an upgrade is, and its end."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import typer
+
+from comity.console.nodes import NobodyAnswers, Seen, survey
+from comity.console.options import AsJson, Url
+from comity.console.port import again, ask, fail
+from comity.observe.tables import aligned
+
+app = typer.Typer(add_completion=False)
+
+ADVICE = {
+    "incomplete": "no answer from node {waits_for}: start it, or remove it (comity member remove)",
+    "mixed": "format {newest} waits for the upgrade of node {waits_for}; any node can still go back",
+    "upgraded": "all nodes read format {newest}, and any can still go back; to end that: "
+    "comity upgrade finalize{url}",
+    "stranded": "format {format} is final, and node {waits_for} cannot read it: start the newer version",
+    "final": "the cluster writes format {format}, the newest that its nodes read: nothing to finalize",
+}
+"""By the state of an upgrade."""
+
+
+@app.command()
+def status(url: Url = "", as_json: AsJson = False) -> None:
+    """Show which version each node runs, whether it can go back, and what is left to do.
+
+    Exit code 1 when a node does not answer.
+    """
+    found = _standing(url)
+    if as_json:
+        typer.echo(json.dumps(found))
+    else:
+        rows = [[cell or "-" for cell in node.values()] for node in found["nodes"]]
+        typer.echo("\n".join([*aligned([list(found["nodes"][0]), *rows]), _advice(found, url)]))
+    raise typer.Exit(1 if found["state"] == "incomplete" else 0)
+
+
+@app.command()
+def finalize(url: Url = "") -> None:
+    """Have the cluster write the newest format. After that no node can go back to the version before.
+
+    Refused, with exit code 1, unless every member runs and reads that format.
+    """
+    found = _standing(url)
+    if found["waits_for"]:
+        fail("upgrade", f"nothing was done: {_advice(found, url)}", 1)
+    if found["state"] == "final":
+        typer.echo(_advice(found, url))
+    else:
+        typer.echo(f"finalized: the cluster writes format {ask('upgrade', url, 'COMITY.FINALIZE')}")
+
+
+def _standing(url: str) -> dict[str, Any]:
+    try:
+        nodes = [_node(each) for each in survey(url)]
+    except ValueError as error:
+        fail("upgrade", str(error), 2)
+    except NobodyAnswers as error:
+        fail("upgrade", str(error), 1)
+    written, newest = (max(node[what] or 0 for node in nodes) for what in ("writes", "reads"))
+    if waits_for := [node["node"] for node in nodes if node["reads"] is None]:
+        state = "incomplete"
+    elif waits_for := [node["node"] for node in nodes if node["reads"] < newest]:
+        state = "mixed" if written < newest else "stranded"
+    else:
+        state = "upgraded" if written < newest else "final"
+    return {"state": state, "format": written, "newest": newest, "waits_for": waits_for, "nodes": nodes}
+
+
+def _node(seen: Seen) -> dict[str, Any]:
+    said = seen.status or {}
+    return {
+        "node": seen.node,
+        "redis": seen.redis,
+        "version": said.get("version"),
+        "writes": said.get("format"),
+        # Versions before format 6 do not tell: they go on to their newest by themselves.
+        "reads": said.get("newest_format", said.get("format")),
+    }
+
+
+def _advice(found: dict[str, Any], url: str) -> str:
+    words = found | {"waits_for": ", ".join(map(str, found["waits_for"])), "url": again(url)}
+    return ADVICE[found["state"]].format_map(words)

@@ -1,0 +1,32 @@
+"""COMITY.FINALIZE: the end of an upgrade."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from comity.formats import resp
+from comity.node.clients.connection import Connection
+from comity.node.commands.decisions import Decisions
+from comity.node.commands.own import Commands, Handler
+from comity.node.control.formats import ClusterFormat
+
+
+@dataclass(eq=False)
+class UpgradeCommands(Commands):
+    """Has the cluster go on to the newest format of this node's version."""
+
+    decisions: Decisions
+    format: ClusterFormat
+
+    def __post_init__(self) -> None:
+        self.handlers: dict[str, Handler] = {"comity.finalize": self._finalize}
+
+    def _finalize(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        newest = self.format.newest
+        return self.decisions.change(
+            connection,
+            self.format.finalized,
+            f"format {newest}",
+            lambda catalogue: catalogue.format >= newest,
+            resp.integer(newest),
+        )

@@ -1,0 +1,112 @@
+"""Two versions as real processes, and the commands with which an operator goes from one to the other."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from tests.chaos.test_real_cluster import comity as run
+from tests.unit.console.test_options import said
+
+import comity
+from comity.console.chaos.cluster import Cluster, Node
+from comity.console.chaos.processes import wait_until
+from comity.formats.versions import READ
+
+pytestmark = pytest.mark.slow
+
+LAST_RELEASE = "87442b2"
+"""Until there is a tag: a revision that has the format before."""
+
+
+@pytest.fixture
+def earlier(tmp_path: Path) -> Path:
+    """This code, told to read one format less."""
+    package = shutil.copytree(Path(comity.__file__).parent, tmp_path / "earlier" / "comity")
+    with (package / "formats" / "versions.py").open("a") as file:
+        file.write("READ = Formats(READ.oldest, READ.newest - 1)\n")
+    return package.parent
+
+
+def install(node: Node, package: Path | None) -> None:
+    node.stop()
+    node.package = package
+    node.start()
+
+
+def test_an_operator_finalizes_and_then_has_a_history_of_settings(
+    earlier: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def typed(line: str, code: int = 0) -> str:
+        ended, out, err = said(capsys, *line.split(), "--url", first.endpoint.redis_address)
+        assert ended == code, out + err
+        return out + err
+
+    with Cluster(2) as cluster:
+        first, second = cluster.nodes
+        second.package = earlier
+        cluster.start()
+        assert "waits for the upgrade of node 2" in typed("upgrade finalize", 1)
+        second.stop()
+        assert "no answer from node 2" in typed("upgrade status", 1)
+        install(second, None)
+        cluster.wait_ready()
+        assert json.loads(typed("upgrade status --json"))["state"] == "upgraded"
+        assert f"finalized: the cluster writes format {READ.newest}" in typed("upgrade finalize")
+        assert "nothing to finalize" in typed("upgrade finalize")
+
+        typed("config set slowlog-log-slower-than -1")
+        typed("config set timeout 60 --on 2")
+        assert "lacks a value" in typed("config set timeout", 2)
+        assert json.loads(typed("config get timeout --json"))["timeout"]["exceptions"] == {"2": "60"}
+        assert "change 2 is undone: timeout 60 -> (not set)" in typed("config undo")
+        assert "change 1 is undone" in typed("config undo")
+        assert "no change is left" in typed("config undo", 2)
+        typed("config undo 3")
+        assert "timeout (not set) -> 60 (undoes 3)" in typed("config history")
+        typed("config reset timeout --on 2")
+        assert json.loads(typed("config get --changed --json")) == {}
+
+        install(second, earlier)
+        wait_until(lambda: not second.running, 20, "the earlier version to give up")
+        assert "start a newer version" in second.tail()
+
+
+def test_an_embedded_store_goes_on_to_the_newest_format_by_itself(earlier: Path) -> None:
+    with Cluster(1) as cluster:
+        (node,) = cluster.nodes
+        node.package = earlier
+        cluster.start()
+        node.stop()
+        with comity.open(str(node.data)) as store:
+            assert store.node.shell is not None
+            assert store.node.shell.host.context.format == READ.newest
+
+
+@pytest.mark.parametrize("source", ["nothing.whl", "no-such-revision"])
+def test_a_version_that_is_not_there_is_refused_by_name(source: str, tmp_path: Path) -> None:
+    done = run("chaos", "--earlier", source, "--history", str(tmp_path / "history"))
+    assert done.returncode == 2
+    assert f"--earlier {source}" in done.stderr
+
+
+def rolled(source: str, faults: str, directory: Path) -> str:
+    options = ("--faults", faults, "--minutes", "0.3", "--history", str(directory / "history.jsonl"))
+    done = run("chaos", "--earlier", source, *options, timeout_s=600)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert f"from format {READ.newest - 1} to {READ.newest}" in done.stdout
+    return done.stdout
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("faults", ["none", "kill,pause,move"])
+def test_nothing_is_lost_between_the_last_release_and_this_one(faults: str, tmp_path: Path) -> None:
+    rolled(LAST_RELEASE, faults, tmp_path)
+
+
+@pytest.mark.soak
+def test_nodes_of_this_version_stop_without_an_error_to_a_client(earlier: Path, tmp_path: Path) -> None:
+    wheel = Path(shutil.make_archive(str(earlier), "zip", earlier)).rename(tmp_path / "comity.whl")
+    assert "TRYAGAIN" not in rolled(str(wheel), "none", tmp_path)

@@ -1,0 +1,121 @@
+"""Changes of settings are remembered and can be undone; single nodes may have exceptions."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+from tests.unit.node.small_cluster import Cluster
+from tests.unit.node.test_waiting import agreed
+from tests.unit.security.users import Guarded
+
+from comity.keyspaces.definition import encode
+from comity.keyspaces.revisions import MOST_REVISIONS, REVISION_BYTES
+from comity.node.settings import SETTINGS, Setting, anything
+
+OK = b"+OK\r\n"
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    return agreed(Cluster(3))
+
+
+def config(cluster: Cluster, words: str) -> bytes:
+    return cluster.call(1, ("CONFIG", *words.split()), within_ms=500)
+
+
+def history(cluster: Cluster, node: int = 1) -> Any:
+    return json.loads(cluster.call(node, ("CONFIG", "HISTORY")).split(b"\r\n")[1])
+
+
+def timeouts(cluster: Cluster) -> list[int]:
+    cluster.run(300)
+    return [int(cluster.call(node, ("CONFIG", "GET", "timeout")).split()[-1]) for node in (1, 2, 3)]
+
+
+def test_every_node_tells_who_changed_what_and_when_also_after_a_crash() -> None:
+    cluster = Guarded()
+    cluster.order(1, "ACL", "SETUSER", "app", "+config|set")
+    connection, at_ms = cluster.login(2), cluster.wall_ms
+    assert cluster.ask(2, connection, "CONFIG", "SET", "maxmemory", "1kb", "timeout", 0) == OK
+    for words in ("CONFIG UNDO 1", "CONFIG SETON 1 timeout 1", "CONFIG HISTORY", "COMITY.FINALIZE"):
+        assert cluster.denies(*words.split())
+    cluster.kill(3)
+    cluster.start(3)
+    cluster.run(2000)
+    change = {"number": 1, "at_ms": at_ms, "user": "app", "address": "test", "node": 0, "undoes": 0}
+    assert history(cluster, 3) == [change | {"before": {"maxmemory": None}, "after": {"maxmemory": "1024"}}]
+
+
+def test_an_exception_holds_on_its_node_alone_until_it_is_reset(cluster: Cluster) -> None:
+    for words, expected in (
+        ("SETON 2 timeout 0", [0, 0, 0]),
+        ("SET timeout 60", [60, 0, 60]),
+        ("RESET 2 timeout", [60, 60, 60]),
+        ("UNDO 3", [60, 0, 60]),
+        ("RESET 0 timeout", [0, 0, 0]),
+    ):
+        assert config(cluster, words) == OK
+        assert timeouts(cluster) == expected
+
+
+def test_undo_takes_back_one_change_and_never_a_later_one(cluster: Cluster) -> None:
+    for words in ("SET timeout 10 maxmemory 1gb", "SET timeout 20", "SET slowlog-max-len 5"):
+        assert config(cluster, words) == OK
+    assert b"timeout was changed again after change 1" in config(cluster, "UNDO 1")
+    assert config(cluster, "UNDO 2") == config(cluster, "UNDO 1") == OK
+    assert b"as it was before change 1 already" in config(cluster, "UNDO 1")
+    assert cluster.hosts[1].context.settings.given == {"slowlog-max-len": "5"}
+    assert [each["undoes"] for each in history(cluster)] == [0, 0, 0, 2, 1]
+
+
+def test_changes_that_cross_are_remembered_one_after_the_other(cluster: Cluster) -> None:
+    leader = cluster.elect()
+    other = leader % 3 + 1
+    cluster.cut.add((leader, other))
+    assert cluster.call(leader, ("CONFIG", "SET", "timeout", 10)) == OK
+    cluster.cut.clear()
+    assert history(cluster, other) == []
+    assert cluster.call(other, ("CONFIG", "SET", "timeout", 20), within_ms=2000) == OK
+    assert [each["before"] for each in history(cluster, other)] == [{"timeout": None}, {"timeout": "10"}]
+
+
+@pytest.mark.parametrize(
+    ("words", "why"),
+    [
+        ("SETON 4 timeout 1", b"there is no node 4; the members are 1, 2, 3"),
+        ("SETON one timeout 1", b"not an integer"),
+        ("SETON 1 timeout 1 maxmemory 1", b"the same on all nodes"),
+        ("SETON 1 timeout soon", b"couldn't be parsed"),
+        ("SETON 1 timeout 1 timeout", b"wrong number"),
+        ("RESET 0 nothing", b"Unknown option"),
+        ("RESET 0 maxclients", b"immutable"),
+        ("UNDO 1", b"there is no change 1"),
+    ],
+)
+def test_what_cannot_be_changes_nothing(cluster: Cluster, words: str, why: bytes) -> None:
+    before = cluster.hosts[1].control.catalogue
+    assert why in config(cluster, words)
+    assert cluster.hosts[1].control.catalogue == before
+
+
+def test_the_history_is_bounded_in_changes_and_in_bytes() -> None:
+    cluster = agreed(Cluster(1))
+    for seconds in range(1, MOST_REVISIONS + 3):
+        config(cluster, f"SET timeout {seconds}")
+    assert b"the history has changes 3 to 102" in config(cluster, "UNDO 2")
+    for count in range(50):
+        config(cluster, f"SET comity-audit-commands {count:0250}")
+    assert len(encode(cluster.hosts[1].control.catalogue.revisions)) <= REVISION_BYTES
+    assert config(cluster, "UNDO 152") == OK
+
+
+def test_what_a_program_keeps_is_in_no_history(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(SETTINGS, "kept", Setting("", anything, "", recorded=False))
+    for words in ("SET kept a", "SET kept b timeout 5", "UNDO 1"):
+        assert config(cluster, words) == OK
+    assert [each["after"] for each in history(cluster)] == [{"timeout": "5"}, {"timeout": None}]
+    assert cluster.hosts[1].context.settings.given == {"kept": "b"}
+    assert b"the same on all nodes" in config(cluster, "SETON 1 kept c")
