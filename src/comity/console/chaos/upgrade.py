@@ -8,6 +8,7 @@ import time
 import zipfile
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import redis
@@ -20,9 +21,9 @@ BUILD_TIMEOUT_S = 300.0
 FINALIZE_TIMEOUT_S = 10.0
 REST_S = 0.5
 """Between two nodes, at least: clients find their way to the one that is back."""
-PASSING = ("LOADING", "TRYAGAIN this node is stopping")
-"""The first is what Redis too says while it starts. Versions before format 6 say the second where later ones
-close the connection."""
+PAUSE_MS = 15_000
+PASSING = "LOADING"
+"""What Redis too says while it starts, and its clients take for a failed connection."""
 
 
 class NoSuchVersion(ValueError):
@@ -100,6 +101,9 @@ class Upgrade(Nemesis):
         if self._families and self._draw.random() < 0.5:
             node.kill()  # The other version finds a log to replay.
         else:
+            if node.package is not None:  # Versions before format 6 refuse commands while they stop.
+                with suppress(redis.RedisError), node.client() as client:
+                    client.client_pause(PAUSE_MS)
             node.stop()
         node.package = None if forth else self._earlier
         node.start()
@@ -137,7 +141,7 @@ class Upgrade(Nemesis):
 
     def verdict(self, errors: Counter[str]) -> tuple[str, list[str]]:
         """(what was seen, what is wrong). errors: the error replies that clients got. Where there were no
-        faults, only a node that stops or starts may have refused anything."""
+        faults, only a node that starts may have refused anything."""
         seen = "; ".join(f"{count:,} times {error}" for error, count in errors.most_common())
         wrong = [
             f"a client got an error although nothing failed: {error}"
