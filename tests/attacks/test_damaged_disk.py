@@ -67,7 +67,7 @@ def test_a_log_that_lacks_a_durable_end_is_refused_and_goes_on_without_it_when_t
             shutil.rmtree(node.data)
             shutil.copytree(tmp_path / "whole", node.data)
             cut(node.data)
-            said = refused(node, "it ends with frame ", " were durable", "remove this node from its cluster")
+            said = refused(node, "it ends with frame ", " were durable", "comity rebuild")
         Path(said.partition("can do without them, remove ")[2].partition(" and start again")[0]).unlink()
         node.start().ready()
         assert node.call("GET", "key18") == b"vvvvv"
@@ -93,9 +93,7 @@ def test_a_member_with_a_damaged_disk_is_replaced_as_its_refusal_says(tmp_path: 
         assert lost.stop() == 0
         write_some(nodes.leader())
         damage(lost.data)
-        refused(
-            lost, "remove this node from its cluster and add one of another number with an empty directory"
-        )
+        refused(lost, "comity rebuild")
         replace(nodes, lost, tmp_path)
 
 

@@ -381,7 +381,7 @@ def test_a_member_that_comes_back_with_an_empty_directory_is_refused_and_says_wh
 
         reason = until("the node says why it does not serve", says)
         assert f"node {wiped.number} is back with an empty data directory" in reason
-        assert f"comity member remove {wiped.number}" in reason
+        assert "comity rebuild" in reason
         for node in others:
             assert node.call("GET", "a") == b"1"
             assert node.call("SET", "a", "1") in {b"OK", "OK"}

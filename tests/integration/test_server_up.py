@@ -245,7 +245,7 @@ def test_members_whose_data_is_gone_are_named(tmp_path: Path) -> None:
             up.end(signal.SIGTERM)
             shutil.rmtree(data / f"node-{lost}")
             up = Up(data, base=up.base)
-            assert "comity member remove 2" in up.heard("node 2 belongs to the cluster and does not answer")
+            assert "comity rebuild 2" in up.heard("node 2 belongs to the cluster and does not answer")
         up.heard("node 3 belongs to the cluster and does not answer")
     finally:
         up.process.kill()

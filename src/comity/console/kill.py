@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from comity.console.local_data import number_at, places_in
 from comity.console.port import fail
 from comity.server.datadir import user_of
 
@@ -21,7 +22,8 @@ def kill(
 
     `comity up` starts it again after a moment, unless it was told --no-restart.
     """
-    process = user_of(str(data / f"node-{node}"))
+    place = next((place for place in places_in(data) if number_at(data, place) == node), node)
+    process = user_of(str(data / f"node-{place}"))
     if not process:
         fail("kill", f"nothing runs on {data}/node-{node} now; name the --data of your comity up", 1)
     os.kill(process, signal.SIGKILL)

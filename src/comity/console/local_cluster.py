@@ -8,13 +8,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 from comity.console.child import Child
 from comity.console.http import ask, order
-from comity.console.login import current
+from comity.console.local_data import number_at, places_in, running
+from comity.console.login import Login, current
 from comity.console.parent import Parent
 from comity.console.vacancy import taken, vacant
 
@@ -60,6 +61,9 @@ class LocalCluster:
         self.restart = restart
         self.parent = Parent(parent)
         self.children: dict[int, Child] = {}
+        """By place, which is a node's number until it is rebuilt."""
+        self.numbers: dict[int, int] = {}
+        """By place, the number that its node has in the cluster."""
         self.beside: list[int] = []
         """Nodes of this cluster that another process has started."""
         self.told: dict[int, str] = {}
@@ -95,13 +99,16 @@ class LocalCluster:
         except OSError as error:
             say(f"{self.data} cannot be created: {error.strerror}; choose another with --data")
             return 2
-        members = ",".join(f"{node}={self.address(node, 100)}/{self.address(node)}" for node in numbers)
-        try:
+        self.numbers = {node: number_at(self.data, node) for node in numbers}
+        url = Login(self.secrets is not None).url(",".join(map(self.address, sorted({1, *numbers}))))
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(running(self.data, url))
+            except OSError as error:  # On a full disk the nodes still serve reads.
+                say(f"`comity down` may not find this process, {os.getpid()}: {error.strerror}")
+            stack.callback(self._stop)
             for node in own:
-                child = self.children[node] = Child(
-                    node, self._command(node, members), self.data / f"node-{node}.log"
-                )
-                child.start()
+                self._start(node)
             if not self._wait_ready():
                 return 0 if self.stopping else 1
             self._tell_addresses()
@@ -109,8 +116,14 @@ class LocalCluster:
             if self.watches:
                 self._begin_to_watch()
             return self._watch()
-        finally:
-            self._stop()
+
+    def _start(self, node: int) -> None:
+        members = ",".join(
+            f"{number}={self.address(place, 100)}/{self.address(place)}"
+            for place, number in self.numbers.items()
+        )
+        self.children[node] = Child(node, self._command(node, members), self.data / f"node-{node}.log")
+        self.children[node].start()
 
     def _on_signal(self, number: int, frame: object) -> None:
         self.signalled = True
@@ -120,7 +133,7 @@ class LocalCluster:
         command += ["--data", str(self.data / f"node-{node}"), "--members", members]
         command += ["--redis", self.address(node), "--peer", self.address(node, 100)]
         if self.secrets is not None:
-            command += ["--secrets", str(self.secrets / f"node-{node}")]
+            command += ["--secrets", str(self.secrets / f"node-{self.numbers.get(node, node)}")]
         if CLUSTER_PORT in self.ports:
             command += ["--cluster-port", self.address(node, CLUSTER_PORT[1]).rpartition(":")[2]]
         return [*command, "--admin", self.address(node, 200), *self.shared]
@@ -172,8 +185,8 @@ class LocalCluster:
 
     def _status(self, serving: bool = True) -> dict[str, Any]:
         """What a node says that serves, or at least runs; nothing where none answers."""
-        running = [node for node, child in self.children.items() if child.code is None]
-        own = [node for node in running if self.children[node].ready or not serving]
+        alive = [node for node, child in self.children.items() if child.code is None]
+        own = [node for node in alive if self.children[node].ready or not serving]
         for node in [*own, *self.beside]:
             if status := ask(self.address(node, 200), "/status"):
                 return status
@@ -186,13 +199,12 @@ class LocalCluster:
     def _tell_missing(self) -> None:
         """Say which members run neither here nor elsewhere, for there is no data of them to run them with."""
         status = self._status(serving=False)
-        known = {*self.children, *self.beside}
+        known = {*self.numbers, *self.numbers.values()}
         for node in sorted(_members_in(status) - known):
             if not status["links"].get(str(node)):
                 say(
                     f"node {node} belongs to the cluster and does not answer, and {self.data}/node-{node} is "
-                    f"not there: put it back, or replace the node (comity member remove {node}, then add one "
-                    "of another number)"
+                    f"not there: put it back, or rebuild the node (comity rebuild {node} --data {self.data})"
                 )
 
     def _tell_addresses(self) -> None:
@@ -202,11 +214,13 @@ class LocalCluster:
         """
         status = self._status()
         known = status.get("addresses", {})
-        for node in self.children:
-            now = {"peer": self.address(node, 100), "redis": self.address(node)}
+        places = {number: place for place, number in self.numbers.items()}
+        for place in self.children:
+            node, now = self.numbers[place], {"peer": self.address(place, 100), "redis": self.address(place)}
             if now.items() <= known.get(str(node), now).items():
                 continue
-            leader = self.address(status["groups"]["default"]["leader"], 200)
+            leads = status["groups"]["default"]["leader"]
+            leader = self.address(places.get(leads, leads), 200)
             code, answer = order(leader, "/members", {"action": "add", "node": node, **now})
             if code != 200:
                 say(
@@ -217,7 +231,7 @@ class LocalCluster:
     def _part_with_strangers(self) -> bool:
         """Stop nodes that were removed from the cluster while their data stayed; False if nobody knows."""
         members = self._members()
-        for node in [node for node in self.children if members and node not in members]:
+        for node in [node for node in self.children if members and self.numbers[node] not in members]:
             say(
                 f"node {node} was removed from the cluster, so it is not run; nobody needs "
                 f"{self.data}/node-{node} any more"
@@ -261,13 +275,13 @@ class LocalCluster:
         )
         if keyspaces:
             said += " keyspaces=" + ",".join(f"{name}={kind}" for name, kind in keyspaces.items())
-        _print(f"ready {said} data={self.data}", sys.stdout)
         if self.secrets is not None:
-            self._say_login(self.address(nodes[0]))
-            return
+            self._say_login(self.address(nodes[0]))  # First, for --detach passes nothing on after 'ready'.
+        _print(f"ready {said} data={self.data}", sys.stdout)
         url = f"redis://{self.address(nodes[0])}"
         if (
-            sys.stderr.isatty()
+            self.secrets is None
+            and sys.stderr.isatty()
             and self.base_port != DEFAULT_BASE_PORT
             and os.environ.get("COMITY_URL") != url
         ):
@@ -307,6 +321,7 @@ class LocalCluster:
     def _watch(self) -> int:
         look_s = time.monotonic() + LOOK_S
         while not self.stopping:
+            self._start_successors()
             self._look_after()
             if time.monotonic() > look_s:
                 look_s = time.monotonic() + LOOK_S
@@ -316,6 +331,17 @@ class LocalCluster:
                 break
             time.sleep(0.1)
         return 1 if any(child.code is not None for child in self.children.values()) else 0
+
+    def _start_successors(self) -> None:
+        """Of `comity rebuild`: at once, and also where the node before was given up."""
+        for place in places_in(self.data):
+            number = number_at(self.data, place)
+            if number > self.numbers.get(place, place) and place not in self.beside:
+                say(f"node {place} is rebuilt as node {number}")
+                self.numbers[place] = number
+                if place in self.children:
+                    self._end([self.children[place]])
+                self._start(place)
 
     def _look_after(self) -> None:
         """Tell of nodes that have died, and start them again when it is time."""
@@ -328,7 +354,7 @@ class LocalCluster:
                 self._tell(child, pause_s if self._starts_again(child) else None)
             elif self._starts_again(child) and child.due:
                 members = self._members()
-                if members and node not in members:
+                if members and self.numbers[node] not in members:
                     self._part_with_strangers()
                 else:
                     child.start()

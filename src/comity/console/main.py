@@ -16,7 +16,8 @@ from comity.console.earlier_names import rewritten
 from comity.console.exits import CRASHED, INTERRUPTED, UNUSABLE
 
 COMMANDS: dict[str, tuple[str, str]] = {
-    "up": ("comity.console.up", "Start a local cluster of real processes, in the foreground."),
+    "up": ("comity.console.up", "Start a local cluster of real processes."),
+    "down": ("comity.console.down", "Stop the cluster of `comity up`."),
     "serve": ("comity.console.serve", "Run one node."),
     "init": ("comity.console.init", "Make certificates and a first user for a cluster."),
     "certs": ("comity.console.certs", "Issue, renew, list or revoke certificates."),
@@ -28,10 +29,12 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "top": ("comity.console.top", "Watch what nodes and keyspaces have to do, live."),
     "logs": ("comity.console.logs", "Show what has happened at all nodes, in causal order."),
     "alerts": ("comity.console.alerts", "Show what somebody should see to, and what to do."),
+    "doctor": ("comity.console.doctor.command", "Check this machine and the cluster; say what to do."),
     "watch": ("comity.console.watch", "Find out whether a running cluster keeps its promises."),
     "member": ("comity.console.member", "Add, promote or remove a member, or move the leadership."),
     "config": ("comity.console.config", "Show or change settings of a running cluster, or undo a change."),
     "upgrade": ("comity.console.upgrade", "See how far an upgrade is, or finalize it."),
+    "rebuild": ("comity.console.rebuild.command", "Rebuild a damaged node from the others."),
     "kill": ("comity.console.kill", "Kill a node of `comity up`, to see what the others do."),
     "keyspace": ("comity.console.keyspace", "Create, list, describe, alter or drop keyspaces."),
     "charter": ("comity.console.charter", "Create or amend a Byzantine keyspace, or see who has lied in it."),

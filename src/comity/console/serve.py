@@ -134,7 +134,7 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gat
     from comity.server.node import serve as run
     from comity.server.settings import load
 
-    settings = load(config, flags)
+    settings = load(config, flags).rebuilt()
     log = EventLog(settings.log_level, settings.log_format)
     log.bind(node=settings.node)
 

@@ -1,16 +1,17 @@
-"""`comity up`: a local cluster of real processes, in the foreground."""
+"""`comity up`: a local cluster of real processes."""
 
 from __future__ import annotations
 
 import os
-import re
 from pathlib import Path
 from secrets import token_hex
 from typing import Annotated
 
 import typer
 
+from comity.console import detached
 from comity.console.local_cluster import DEFAULT_BASE_PORT, USAGE, LocalCluster, say
+from comity.console.local_data import LOG, number_at, places_in, runner_of
 from comity.console.login import Login, use
 from comity.console.options import Config, Engine, RaftLogs, Wanted
 
@@ -19,6 +20,7 @@ DISK_KEY = "secrets/disk.key"
 
 
 def up(
+    context: typer.Context,
     nodes: Annotated[
         int | None,
         typer.Option(
@@ -61,11 +63,19 @@ def up(
     stop_with_parent: Annotated[
         int, typer.Option(metavar="PID", help="Stop when this process, the parent, is gone; 0 for never.")
     ] = 0,
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach", "-d", help="Return once it serves, and go on until `comity down`; see DATA/up.log."
+        ),
+    ] = False,
 ) -> None:
     """Start a cluster, print a line beginning with 'ready' when it serves, stop it on a signal.
 
     The nodes are those whose data is there, or 1 to --nodes where there is none.
     """
+    if detach:
+        raise typer.Exit(_detach(context, data))
     if engine == "memory":
         say("the memory engine forgets everything when it stops")
     _check(config, keyspaces, keyspace)
@@ -96,6 +106,26 @@ def up(
     raise typer.Exit(0 if stop_with_parent and local.signalled else code)
 
 
+def _detach(context: typer.Context, data: Path) -> int:
+    """The same command with the same options, in the background."""
+    if context.params["stop_with_parent"]:
+        say("--detach outlives its parent, and --stop-with-parent does not: say one of them")
+        return USAGE
+    if process := runner_of(data):
+        say(f"the cluster in {data} runs already (process {process}); `comity down --data {data}` stops it")
+        return 1
+    words = ["up"]
+    for option in context.command.params:
+        value = context.params.get(option.name or "")
+        if option.name == "detach" or value is None or value == option.default:
+            continue
+        if isinstance(value, bool):
+            words.append((option.opts if value else option.secondary_opts)[0])
+        else:
+            words += [f"{option.opts[0]}={each}" for each in (value if option.multiple else [value])]
+    return detached.detach(words, data / LOG)
+
+
 def _charter(directory: Path, name: str, numbers: list[int], host: str, base_port: int) -> None:
     """All keys are in one place here, which is for trying it."""
     from comity.console.charter import founded
@@ -114,17 +144,17 @@ def _secrets(data: Path, numbers: list[int], host: str) -> Path:
     from comity.server import keeping, tls
     from comity.server.errors import SettingsError
 
-    path = data / "secrets"
+    path, members = data / "secrets", [number_at(data, place) for place in numbers]
     hosts = list(dict.fromkeys([host, "localhost", "127.0.0.1"]))
     try:
         if (path / tls.AUTHORITY).exists():
             kept = keeping.Keeping(path)
-            for node in numbers:
+            for node in members:
                 if not (path / f"node-{node}").exists():
                     kept.issue_node(node, hosts)
             kept.renew()
         else:
-            _, password = keeping.begin(path, "comity", dict.fromkeys(numbers, hosts))
+            _, password = keeping.begin(path, "comity", dict.fromkeys(members, hosts))
             keeping.write(path / keeping.PASSWORD, password.encode())
             if not any((data / f"node-{node}").exists() for node in numbers):
                 keeping.write(data / DISK_KEY, token_hex(32).encode())
@@ -153,11 +183,7 @@ def _check(config: str | None, keyspaces: str | None, keyspace: list[str] | None
 def _numbers(data: Path, engine: str, wanted: int | None) -> list[int]:
     """The nodes to run. A cluster that has begun decides itself who belongs to it: all nodes that have data
     are started, and those that were removed are found out."""
-    found = [
-        int(path.name.removeprefix("node-"))
-        for path in data.glob("node-*")
-        if re.fullmatch(r"node-[1-9]\d{0,3}", path.name) and path.is_dir()
-    ]
+    found = places_in(data)
     begun = any((data / f"node-{node}" / "identity.json").exists() for node in found)
     if engine == "memory" or not begun:
         return list(range(1, (wanted or 3) + 1))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -33,8 +32,8 @@ def vacant(
         say(f"{_running(users)} still, and {'is' if len(users) == 1 else 'are'} left alone")
     elif users:
         say(
-            f"another comity up runs the cluster in {data}: stop it, or begin one beside it with another "
-            "--data and --base-port"
+            f"another comity up runs the cluster in {data}: stop it (comity down), or begin one beside it "
+            "with another --data and --base-port"
         )
     return free
 
@@ -51,5 +50,5 @@ def taken(host: str, port: int) -> str:
         try:
             probe.bind((host.strip("[]"), port))
         except OSError as error:
-            return os.strerror(error.errno or 0)
+            return error.strerror or str(error)
     return ""

@@ -25,7 +25,7 @@ class CorruptLog(FormatError):
         super().__init__(
             f"{name}: corrupt at byte {offset}: {reason}. "
             "Acknowledged writes may be lost if this node goes on; "
-            "remove it from the cluster and add a new one in its place, or restore the file"
+            "rebuild it from the others with `comity rebuild`, or restore the file"
         )
 
 

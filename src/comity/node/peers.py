@@ -161,8 +161,8 @@ class Peers:
             return ""
         return (
             f"node {peer} is back with an empty data directory, or an old copy of it: what it has "
-            "acknowledged and voted for is forgotten. Give it its own directory, or remove it "
-            f"(comity member remove {peer}) and add a node of another number"
+            "acknowledged and voted for is forgotten. Give it its own directory, or rebuild it from the "
+            "others with `comity rebuild`"
         )
 
     def refused(self, peer: NodeId, reason: str) -> None:

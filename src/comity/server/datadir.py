@@ -7,6 +7,7 @@ DIR/wal/*.wal       the journal's segments
 DIR/written         how far the journal is known to have been durable
 DIR/state/          the state engine (RocksDB)
 DIR/reserve         room to go on with when the disk is full
+DIR/successor.json  of a node that was rebuilt, and DIR/damaged-N/ what it had (`comity.server.successor`)
 """
 
 from __future__ import annotations
@@ -17,12 +18,14 @@ import fcntl
 import json
 import os
 import secrets
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 
 from comity.node import Bounds
 from comity.server.errors import CorruptDataError, DataDirectoryError
+from comity.server.successor import successor_in, sync_directory
 from comity.store.errors import REPLACE
 
 FORMAT = 1
@@ -50,18 +53,41 @@ ALONE = Beginning("", joining=False)
 def beginning(path: str, node: int) -> Beginning | None:
     """What a directory remembers of this node's first start; None for a new one, and for another node's or an
     unreadable one, which `DataDirectory` refuses."""
+    found = identity_of(path)
     try:
-        with open(os.path.join(path, _IDENTITY), encoding="utf-8") as file:
-            found = json.load(file)
         return Beginning(str(found["members"]), bool(found["joining"])) if found["node"] == node else None
-    except (OSError, ValueError, KeyError, TypeError):
+    except KeyError:
         return None
 
 
-def user_of(path: str) -> int:
+def identity_of(path: str) -> dict[str, Any]:
+    """What a directory says of itself; nothing where that cannot be read."""
+    try:
+        found = json.loads(Path(path, _IDENTITY).read_bytes())
+    except (OSError, ValueError):
+        return {}
+    return found if isinstance(found, dict) else {}
+
+
+def first_addresses(path: str) -> list[str]:
+    """The Redis addresses of the members that the node of a directory began with."""
+    members = str(identity_of(path).get("members", "")).split(",")
+    return [address for member in members if (address := member.partition("/")[2])]
+
+
+def written_in(path: str) -> int:
+    """The sequence of a frame of a directory's journal that was durable; 0 where that is not known."""
+    try:
+        with open(os.path.join(path, "written"), "rb") as file:
+            return int(file.read(64))
+    except (OSError, ValueError):
+        return 0
+
+
+def user_of(path: str, lock_name: str = _LOCK) -> int:
     """The process that uses a data directory now, 0 for none. The number in its lock alone does not tell: it
     stays there when the process is killed, and may be another's by now."""
-    lock = os.path.join(path, _LOCK)
+    lock = os.path.join(path, lock_name)
     try:
         with open(lock, encoding="ascii") as file:
             process = int(file.read())
@@ -101,6 +127,7 @@ class DataDirectory:
         self._refuse_foreign()
         self._lock()
         try:
+            self._succeed(node)
             self._identify(cluster, node, began)
             self._make_rooms()
         except BaseException:
@@ -126,11 +153,7 @@ class DataDirectory:
 
     def written(self) -> int:
         """The sequence of a frame of the journal that was durable; 0 where that is not known."""
-        try:
-            with open(self.written_path, "rb") as file:
-                return int(file.read(64))
-        except (OSError, ValueError):
-            return 0
+        return written_in(self.path)
 
     def segment_names(self) -> list[str]:
         """The names of the segments, oldest first; refuses a file that is not one."""
@@ -217,6 +240,9 @@ class DataDirectory:
         present = sorted(os.listdir(self.path))
         if _IDENTITY in present:
             return
+        successor = successor_in(self.path)
+        if successor is not None and not (successor.begun and {"wal", "state"} & set(present)):
+            return
         strange = [name for name in present if name not in {_LOCK, _IDENTITY + ".new", "lost+found"}]
         if strange:
             shown = ", ".join(strange[:3]) + (", ..." if len(strange) > 3 else "")
@@ -250,6 +276,19 @@ class DataDirectory:
             if error.errno not in {errno.ENOSPC, errno.EDQUOT}:  # The pid is only a courtesy.
                 self.close()
                 raise self._unusable(path, error) from error
+
+    def _succeed(self, node: int) -> None:
+        successor = successor_in(self.path)
+        if successor is None or successor.begun:
+            return
+        if successor.node != node:
+            raise DataDirectoryError(
+                f"data directory {self.path} is being rebuilt", f"start it again, as --node {successor.place}"
+            )
+        try:
+            successor.begin(Path(self.path))
+        except OSError as error:
+            raise self._unusable(error.filename or self.path, error) from error
 
     def _identify(self, cluster: str, node: int, began: Beginning) -> None:
         path = os.path.join(self.path, _IDENTITY)
@@ -297,7 +336,7 @@ class DataDirectory:
                 file.flush()
                 os.fsync(file.fileno())
             os.replace(draft, path)
-            self._sync_directory(self.path)
+            sync_directory(self.path)
         except OSError as error:
             raise self._unusable(path, error) from error
 
@@ -307,16 +346,9 @@ class DataDirectory:
                 continue
             try:
                 os.mkdir(path, 0o750)
-                self._sync_directory(self.path)
+                sync_directory(self.path)
             except OSError as error:
                 raise self._unusable(path, error) from error
-
-    def _sync_directory(self, path: str) -> None:
-        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
 
     def _unusable(self, path: str, error: OSError) -> DataDirectoryError:
         if error.errno in {errno.ENOSPC, errno.EDQUOT}:

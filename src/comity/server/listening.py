@@ -53,11 +53,16 @@ class Descriptors(NamedTuple):
     """Tables that the state engine keeps open."""
 
 
+def descriptors_for(clients: int) -> int:
+    """How many a node needs to take so many clients."""
+    return OWN_DESCRIPTORS + MOST_TABLES + clients + ACCEPTED_AT_ONCE
+
+
 def share_descriptors(clients: int) -> Descriptors:
     """Take as many descriptors as `clients` connections need, if this process may, and keep enough of them
     for what is not a client. Raises `StartError` where that leaves next to none."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OWN_DESCRIPTORS + MOST_TABLES + clients + ACCEPTED_AT_ONCE
+    wanted = descriptors_for(clients)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))

@@ -176,7 +176,8 @@ class Node:
             who = tls.identity
             raise SettingsError(
                 f"secrets: {tls.path(CERTIFICATE)} is of node {who.name} of cluster {who.cluster!r}, and "
-                f"this is node {wanted.name} of cluster {wanted.cluster!r}"
+                f"this is node {wanted.name} of cluster {wanted.cluster!r}",
+                f"give it its own: `comity certs issue {wanted.name}=HOST` makes one",
             )
 
     async def serving(self) -> None:

@@ -22,6 +22,7 @@ from comity.server.datadir import Beginning
 from comity.server.errors import SettingsError
 from comity.server.listening import split_address
 from comity.server.reserve import RESERVE_BYTES
+from comity.server.successor import successor_in
 from comity.server.tls import CLUSTER_KEY, USERS
 from comity.server.wishes import wish, wishes_from
 
@@ -156,6 +157,21 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         """What the data directory of a new node remembers of these settings."""
         members = (f"{member.node}={member.peer}/{member.redis}" for member in self.membership())
         return Beginning(",".join(members), self.joining)
+
+    def rebuilt(self) -> Settings:
+        """These settings for the successor that `comity rebuild` has put in their node's place, if any."""
+        successor = successor_in(self.data) if self.engine != "memory" else None
+        if successor is None or self.node not in (successor.place, successor.node):
+            return self
+        members = {member.node: member for member in map(_member, successor.members.split(","))}
+        now = {member.node: member for member in self.membership() if self.members}
+        if successor.place in now:
+            now[successor.node] = now[successor.place]
+        places = {node: now.get(node, member) for node, member in members.items()}
+        text = ",".join(f"{node}={member.peer}/{member.redis}" for node, member in places.items())
+        return msgspec.structs.replace(
+            self, node=successor.node, members=text, joining=True, invitation=successor.invitation
+        )
 
     def since(self, began: Beginning | None) -> Settings:
         """These settings for a node that has begun already, None for a new one. Who the first members were is

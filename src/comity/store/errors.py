@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-REPLACE = "remove this node from its cluster and add one of another number with an empty directory"
-"""What to do about a node whose disk has lost or damaged something: see docs/how-to/replace-a-node.md."""
+REPLACE = "rebuild this node from the others with `comity rebuild`"
+"""What to do about a node whose disk has lost or damaged something: see docs/how-to/rebuild-a-node.md."""
 
 
 class StoreError(Exception):

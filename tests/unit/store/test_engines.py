@@ -319,7 +319,7 @@ def test_a_damaged_database_is_an_error_and_never_missing_keys(tmp_path: Path) -
     with pytest.raises(EngineError, match="damaged") as caught:
         list(RocksEngine(str(tmp_path)).scan(b"", b"\xff"))
     assert caught.value.damage
-    assert "remove this node from its cluster and add one of another number" in caught.value.advice
+    assert "comity rebuild" in caught.value.advice
 
 
 def test_an_error_is_one_line_with_its_advice(tmp_path: Path) -> None:
@@ -327,7 +327,7 @@ def test_an_error_is_one_line_with_its_advice(tmp_path: Path) -> None:
     engine.write([(b"a", b"1")])
     engine.close()
     max(tmp_path.glob("*.sst")).write_bytes(b"junk")
-    with pytest.raises(EngineError, match="remove this node from its cluster") as caught:
+    with pytest.raises(EngineError, match="comity rebuild") as caught:
         RocksEngine(str(tmp_path))
     assert "\n" not in str(caught.value)
 

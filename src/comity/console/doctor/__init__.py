@@ -1,0 +1,1 @@
+"""`comity doctor`: what is wrong with this `machine` and with the `cluster`, and what to do."""

@@ -1,0 +1,93 @@
+"""Checks of a cluster that runs, from where this command is."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator, Mapping, Sequence
+
+from comity.console import http
+from comity.console.doctor.findings import FINE, PROBLEM, WARNING, Finding, judged
+from comity.console.nodes import STATUS_TIMEOUT_S, Seen
+from comity.console.port import connect
+from comity.version import __version__
+
+APART_MS = 500
+"""Clocks that are kept in time are much closer."""
+
+
+def nodes(seen: Sequence[Seen]) -> Iterator[Finding]:
+    """Whether all members serve."""
+    for each in seen:
+        if each.status is None:
+            remedy = "start it; if it ends again, its last line says why"
+            yield Finding(PROBLEM, "nodes", f"node {each.node} does not answer at {each.redis}", remedy)
+        elif not each.status["ready"]:
+            text = f"node {each.node} does not serve: {each.status['health']}"
+            yield Finding(PROBLEM, "nodes", text, "start the nodes that are away, and see `comity logs`")
+        elif each.status["insecure"]:
+            text = f"whoever reaches node {each.node} may do everything"
+            yield Finding(WARNING, "nodes", text, "`comity init` makes certificates and a first user")
+    if all(each.status and each.status["ready"] for each in seen):
+        yield Finding(FINE, "nodes", f"all members serve: {', '.join(str(each.node) for each in seen)}")
+
+
+def links(seen: Sequence[Seen]) -> Iterator[Finding]:
+    """Whether the nodes that answer reach one another, and their admin ports are reached from here."""
+    answering = [(each, each.status) for each in seen if each.status is not None]
+    found = []
+    for each, status in answering:
+        for other, _ in answering:
+            if other.node in each.addresses and status["links"].get(str(other.node)) is False:
+                address = each.addresses[other.node]["peer"]
+                text = f"node {each.node} does not reach node {other.node} at {address}"
+                remedy = "let that port through the firewall, or correct it with `comity member move`"
+                found.append(Finding(PROBLEM, "ports", text, remedy))
+        if not each.admin or (http.ask(each.admin, "/status") or {}).get("node") != each.node:
+            text = f"no admin port of node {each.node} is reached from here"
+            remedy = "give it an --admin that is: `comity member` and `comity rebuild` need the leader's"
+            found.append(Finding(WARNING, "ports", text, remedy))
+    yield from found or [Finding(FINE, "ports", "the nodes that answer reach one another")]
+
+
+def versions(seen: Sequence[Seen]) -> Iterator[Finding]:
+    """Whether all run the same."""
+    running = {__version__: ["this command"]}
+    for each in seen:
+        if each.status is not None:
+            running.setdefault(each.status["version"], []).append(f"node {each.node}")
+    text = "; ".join(f"{version}: {', '.join(names)}" for version, names in running.items())
+    yield judged(len(running) > 1, WARNING, "versions", text, "finish the upgrade, one node at a time")
+
+
+def clocks_and_alerts(seen: Sequence[Seen]) -> Iterator[Finding]:
+    """One answer of each node has both."""
+    ahead_ms: dict[int, tuple[float, float]] = {}
+    alerts: dict[str, Finding] = {}
+    for each in seen:
+        if each.status is None:
+            continue
+        with connect(each.redis, STATUS_TIMEOUT_S) as client:
+            client.ping()
+            before_ms = 1000 * time.time()
+            told = json.loads(client.execute_command("COMITY.CLUSTER"))
+            ahead_ms[each.node] = (told["at_ms"] - 1000 * time.time(), told["at_ms"] + 1 - before_ms)
+        for alert in told["alerts"]:
+            remedy = told["remedies"].get(alert["name"].partition(" ")[0], "see `comity alerts`")
+            alerts[alert["name"]] = Finding(PROBLEM, "alerts", f"{alert['name']}: {alert['text']}", remedy)
+    yield clocks(ahead_ms)
+    yield from alerts.values() or [Finding(FINE, "alerts", "none")]
+
+
+def clocks(ahead_ms: Mapping[int, tuple[float, float]]) -> Finding:
+    """ahead_ms: by node, how far its clock is ahead of this machine's, at least and at most. A slow answer
+    makes that range wide, and is not taken for a wrong clock."""
+    first = max(ahead_ms, key=lambda node: ahead_ms[node][0])
+    last = min(ahead_ms, key=lambda node: ahead_ms[node][1])
+    if (apart_ms := ahead_ms[first][0] - ahead_ms[last][1]) > APART_MS:
+        text = f"the clock of node {first} is {apart_ms:.0f} ms ahead of that of node {last}"
+        return Finding(
+            WARNING, "clocks", text, "run chronyd or systemd-timesyncd: keys expire by these clocks"
+        )
+    ends = [end for both in ahead_ms.values() for end in both]
+    return Finding(FINE, "clocks", f"those of the nodes are within {max(ends) - min(ends):.0f} ms")

@@ -1,0 +1,41 @@
+"""`comity down`: the end of a `comity up`, from any terminal."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from comity.console.local_data import LOCK, places_in, runner_of
+from comity.console.port import fail
+from comity.server.datadir import user_of
+
+TIMEOUT_S = 30.0
+"""`comity up` kills nodes that do not stop well before that."""
+
+
+def down(
+    data: Annotated[Path, typer.Option(help="The --data of `comity up`.")] = Path("comity-data"),
+) -> None:
+    """Stop the cluster of `comity up`, and wait until its nodes have ended. Their data stay."""
+    if not os.path.exists(data / LOCK):
+        fail("down", f"no `comity up` has run in {data}; name its --data", 1)
+    if not os.access(data / LOCK, os.W_OK):
+        fail("down", f"the cluster in {data} is another user's; run this as that user", 1)
+    if process := runner_of(data):
+        with suppress(ProcessLookupError):
+            os.kill(process, signal.SIGTERM)
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while runner_of(data) == process:
+            if time.monotonic() > deadline_s:
+                fail("down", f"it has not stopped in {TIMEOUT_S:g} s; `kill -9 {process}` loses nothing", 1)
+            time.sleep(0.02)
+    typer.echo(f"stopped; the data stay in {data}" if process else f"no `comity up` runs in {data}")
+    for place, directory in places_in(data).items():
+        if other := user_of(str(directory)):
+            typer.echo(f"node {place} was started in another way, and runs on: process {other}")

@@ -1,0 +1,158 @@
+"""`comity rebuild`, `up --detach`, `down` and `doctor`, on real processes."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from tests.integration.nodes import served, until
+from tests.integration.test_server_up import COMITY, free_base
+
+from comity.console.local_data import places_in, runner_of
+from comity.server.datadir import user_of
+
+KINDS = {
+    "orders": "REPLICATION raft SHARDS 2",
+    "locks": "REPLICATION paxos",
+    "chat": "REPLICATION chain",
+    "pinned": "REPLICATION primary-backup REPLICAS 2 NODES 2,3",
+    "stock": "REPLICATION quorum",
+    "carts": "REPLICATION gossip",
+}
+
+
+def comity(*words: object, code: int = 0) -> str:
+    done = subprocess.run(
+        [*COMITY, *map(str, words)], capture_output=True, text=True, timeout=90, check=False
+    )
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@contextmanager
+def detached(data: Path, *flags: str) -> Iterator[int]:
+    base = free_base()
+    try:
+        said = comity("up", "--detach", "--no-watch", "--data", data, "--base-port", base, *flags)
+        assert said.startswith("ready redis=")
+        assert ("COMITY_URL='rediss://admin:" in said) == ("--secure" in flags)
+        yield base
+    finally:
+        comity("down", "--data", data)
+    assert not runner_of(data)
+    assert not any(user_of(str(each)) for each in places_in(data).values())
+
+
+def damage(directory: Path) -> tuple[str, bytes]:
+    until("the end of the node", lambda: not user_of(str(directory)))
+    segment = min(directory.glob("wal/*"))
+    content = bytearray(segment.read_bytes())
+    content[40] ^= 1
+    segment.write_bytes(content)
+    return segment.name, bytes(content)
+
+
+def ask(port: int, *words: str) -> Any:
+    client: Any = redis.Redis(port=port, protocol=2, decode_responses=True)
+    with client:
+        return client.execute_command(*words)
+
+
+def voters(port: int, log: str = "default") -> Any:
+    return json.loads(ask(port, "COMITY.STATUS"))["groups"][log]["members"]["voters"]
+
+
+@pytest.mark.slow
+def test_one_command_brings_every_kind_of_keyspace_back_to_a_damaged_node(tmp_path: Path) -> None:
+    keys = [f"{name}:{number}" for name in (*KINDS, "fixed", "plain") for number in range(5)]
+    with detached(tmp_path, "--no-restart", "--keyspaces", "fixed") as base:
+        for name, words in KINDS.items():
+            ask(base, "KEYSPACE", "CREATE", name, *words.split())
+        for key in keys:
+            ask(base, "SET", key, key)
+        assert "node 3 works" in comity("rebuild", 3, "--data", tmp_path, code=1)
+        comity("kill", 3, "--data", tmp_path)
+        segment, content = damage(tmp_path / "node-3")
+        assert f"-> comity rebuild 3 --data {tmp_path}" in comity("doctor", "--data", tmp_path, code=1)
+
+        said = comity("rebuild", 3, "--data", tmp_path, "--seconds", 40)
+
+        assert "'carts' acknowledges at one node" in said
+        assert (tmp_path / "node-3/damaged-3/wal" / segment).read_bytes() == content
+        assert voters(base) == voters(base, "fixed") == [1, 2, 1003]
+        for name in KINDS:
+            assert 1003 in json.loads(ask(base, "KEYSPACE", "INFO", name))["view"]["nodes"], name
+        comity("kill", 2, "--data", tmp_path)  # No majority without the successor; it alone has `pinned`.
+        assert [ask(base + 2, "GET", key) for key in keys] == keys
+
+
+@pytest.mark.soak
+def test_a_served_node_keeps_its_settings_and_an_interrupted_rebuild_goes_on(tmp_path: Path) -> None:
+    with served(tmp_path, 3) as nodes:
+        first, _, third = nodes.all
+        ask(first.port, "SET", "kept", "yes")
+        third.stop()
+        damage(third.data)
+        assert "`comity rebuild`" in third.start().ended()[1]
+        assert "start it as always" in comity("rebuild", 3, "--data", third.data, "--seconds", 0, code=1)
+        assert "is not finished" in comity("doctor", "--data", third.data, code=1)
+        third.start()
+        comity("rebuild", 3, "--data", third.data, "--seconds", 30)
+        assert voters(third.port) == [1, 2, 1003]
+
+        third.kill()
+        shutil.rmtree(third.data)  # A new disk: the node runs, under a number that is nobody's.
+        until("its start", third.start().status)
+        assert "stopped process" in comity("rebuild", 3, "--data", third.data, "--seconds", 0, code=1)
+        third.ended()
+        third.start()
+        comity("rebuild", 3, "--data", third.data, "--seconds", 30)
+        first.stop()
+        assert (voters(third.port), ask(third.port, "GET", "kept")) == ([1, 2, 2003], "yes")
+
+
+@pytest.mark.soak
+def test_nothing_is_changed_where_the_others_cannot_do_without_the_node(tmp_path: Path) -> None:
+    with served(tmp_path, 3) as nodes:
+        first, second, third = nodes.all
+        ask(first.port, "KEYSPACE", "CREATE", "alone", "REPLICAS", "1", "NODES", "3")
+        third.stop()
+        before = sorted(third.data.rglob("*"))
+        assert "keyspace 'alone" in comity("rebuild", 3, "--data", third.data, "--force", code=1)
+        assert "belongs to node 3" in comity("rebuild", 2, "--data", third.data, code=2)
+        second.stop()
+        until("no leader", lambda: not (first.status() or {})["groups"]["default"]["leader"])
+        assert "comity recover" in comity("rebuild", 3, "--data", third.data, "--force", code=1)
+        assert sorted(third.data.rglob("*")) == before
+        assert list((first.status() or {})["addresses"]) == ["1", "2", "3"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("flags", [(), ("--secure",)])
+def test_every_node_may_be_rebuilt_in_turn_and_the_cluster_started_again(
+    tmp_path: Path, flags: tuple[str, ...]
+) -> None:
+    with detached(tmp_path, *flags):
+        assert "runs already" in comity("up", "--detach", "--data", tmp_path, code=1)
+        assert not (tmp_path / "up.log").stat().st_mode & 0o077
+    shutil.rmtree(tmp_path / "node-2")
+    with detached(tmp_path, *flags) as base:
+        for place in (2, 1, 3):
+            comity("rebuild", place, "--data", tmp_path, "--force", "--seconds", 30)
+    with socket.create_server(("127.0.0.1", base)), detached(tmp_path, *flags):  # So: at other ports.
+        said = comity("doctor", "--data", tmp_path)
+        assert "all members serve: 1001, 1002, 1003" in said
+        assert "damaged-1 keeps" in said
+
+
+def test_a_detached_start_that_fails_says_why_and_ends_with_its_code(tmp_path: Path) -> None:
+    assert "nonsense" in comity("up", "--detach", "--data", tmp_path, "--keyspace", "a=nonsense", code=2)
+    assert "no `comity up` has run" in comity("down", "--data", tmp_path, code=1)

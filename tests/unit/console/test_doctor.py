@@ -1,0 +1,56 @@
+"""`comity doctor` finds what is wrong, and says what to do."""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+import sys
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from comity.console.doctor import cluster, machine
+from comity.console.nodes import Seen
+
+
+def test_a_taken_port_a_low_limit_and_leftovers_are_found_before_a_node_runs(tmp_path: Path) -> None:
+    (tmp_path / "damaged-1").mkdir()
+    config = tmp_path / "comity.toml"
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        address = f"127.0.0.1:{other.getsockname()[1]}"
+        config.write_text(f'data = "{tmp_path}"\npeer = "{address}"\nredis = "127.0.0.9:10999"\nadmin = ""')
+        command = f"ulimit -n 500; {sys.executable} -m comity.console.main doctor --json --config {config}"
+        done = subprocess.run(command, shell=True, capture_output=True, check=False)
+    found = {each["subject"]: each["text"] for each in json.loads(done.stdout) if each["remedy"]}
+    assert done.returncode == 1
+    assert address in found["ports"]
+    assert "may open 500 files" in found["limits"]
+    assert "damaged-1" in found["leftovers"]
+    assert sorted(each.name for each in tmp_path.iterdir()) == ["comity.toml", "damaged-1"]
+
+
+def test_a_slow_disk_is_told_and_not_measured_for_long(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("time.monotonic", count(step=0.25).__next__)
+    *_, speed = machine.disk(tmp_path / "not" / "yet")
+    assert speed.level == "warning"
+    assert "250.0 ms, the slowest of 4" in speed.text
+
+
+def test_a_wrong_clock_is_told_and_a_slow_answer_is_not_taken_for_one() -> None:
+    assert "node 2 is 899 ms ahead of that of node 1" in cluster.clocks({1: (0, 1), 2: (900, 901)}).text
+    assert cluster.clocks({1: (0, 1), 2: (-5, 1800)}).level == "ok"
+
+
+def test_other_versions_and_links_that_work_one_way_are_told() -> None:
+    addresses = {node: {"peer": f"host{node}:1", "admin": ""} for node in "12"}
+    seen = [
+        Seen(1, "", {"version": "8.0.0", "addresses": addresses, "links": {"2": False}}),
+        Seen(2, "", {"version": "9.0.0", "addresses": addresses, "links": {"1": True}}),
+    ]
+    assert [each.level for each in cluster.versions(seen)] == ["warning"]
+    problems = [each.text for each in cluster.links(seen) if each.level == "problem"]
+    assert problems == ["node 1 does not reach node 2 at host2:1"]

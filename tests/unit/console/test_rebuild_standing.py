@@ -1,0 +1,56 @@
+"""When the others can do without a node, and what becomes of its files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from comity.console.nodes import Seen
+from comity.console.overview import Known
+from comity.console.rebuild.standing import Standing
+from comity.server.datadir import DataDirectory
+from comity.server.errors import DataDirectoryError
+from comity.server.successor import Successor
+
+
+@pytest.mark.parametrize(
+    ("replication", "options", "nodes", "refused"),
+    [
+        ("raft", {}, [1, 2, 3], False),
+        ("raft", {}, [1, 3], True),
+        ("raft", {}, [5], False),
+        ("paxos", {}, [1, 3, 5], True),
+        ("chain", {}, [1, 3, 5], False),
+        ("chain", {}, [3, 5], True),
+        ("gossip", {}, [3], True),
+        ("quorum", {}, [1, 2, 3], False),
+        ("quorum", {"n": 1}, [1, 2, 3], True),
+    ],
+)
+def test_node_3_is_given_up_only_where_enough_copies_are_left_while_5_is_away(
+    replication: str, options: dict[str, int], nodes: list[int], refused: bool
+) -> None:
+    groups = {
+        "default": {"protocol": "raft", "leader": 1, "members": {"voters": [1, 2, 3, 4, 5]}},
+        "orders:7": {"protocol": replication, "nodes": nodes},
+    }
+    seen = {node: Seen(node, "", {"groups": groups}) for node in (1, 2, 4)}
+    standing = Standing(seen[1], seen, [Known("orders", replication, "", "active", {"options": options})])
+    assert bool(list(standing.objections([3]))) == refused
+
+
+def test_damaged_files_are_put_aside_once_also_across_a_crash(tmp_path: Path) -> None:
+    DataDirectory(str(tmp_path), "comity", 3).close()
+    for name in ("wal/old", "state/old", "notes"):
+        (tmp_path / name).touch()
+    Successor(place=3, node=1003, replaces=3, members="").write(tmp_path)
+    (tmp_path / "damaged-3").mkdir()
+    (tmp_path / "wal").rename(tmp_path / "damaged-3/wal")  # So far had it come.
+    with pytest.raises(DataDirectoryError, match="is being rebuilt"):
+        DataDirectory(str(tmp_path), "comity", 3)
+    DataDirectory(str(tmp_path), "comity", 1003).close()
+    (tmp_path / "state/new").touch()
+    DataDirectory(str(tmp_path), "comity", 1003).close()
+    for name in ("damaged-3/wal/old", "damaged-3/state/old", "notes", "state/new"):
+        assert (tmp_path / name).exists()
