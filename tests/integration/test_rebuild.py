@@ -134,20 +134,28 @@ def test_nothing_is_changed_where_the_others_cannot_do_without_the_node(tmp_path
         assert sorted(third.data.rglob("*")) == before
         assert list((first.status() or {})["addresses"]) == ["1", "2", "3"]
 
+        second.start().ready()
+        ask(first.port, "KEYSPACE", "DROP", "alone", "DELETE")  # It cannot end while node 3 is a member.
+        assert "start it as always" in comity("rebuild", 3, "--data", third.data, "--seconds", 0, code=1)
+        third.start()
+        comity("rebuild", 3, "--data", third.data, "--seconds", 30)
+        until("the end of the keyspace", lambda: len(ask(third.port, "KEYSPACE", "LIST")) == 1)
+
 
 @pytest.mark.soak
 @pytest.mark.parametrize("flags", [(), ("--secure",)])
 def test_every_node_may_be_rebuilt_in_turn_and_the_cluster_started_again(
     tmp_path: Path, flags: tuple[str, ...]
 ) -> None:
-    with detached(tmp_path, *flags):
+    with detached(tmp_path, *flags) as before:
         assert "runs already" in comity("up", "--detach", "--data", tmp_path, code=1)
         assert not (tmp_path / "up.log").stat().st_mode & 0o077
     shutil.rmtree(tmp_path / "node-2")
-    with detached(tmp_path, *flags) as base:
+    # Each start is at other ports.
+    with socket.create_server(("127.0.0.1", before)), detached(tmp_path, *flags) as base:
         for place in (2, 1, 3):
             comity("rebuild", place, "--data", tmp_path, "--force", "--seconds", 30)
-    with socket.create_server(("127.0.0.1", base)), detached(tmp_path, *flags):  # So: at other ports.
+    with socket.create_server(("127.0.0.1", base)), detached(tmp_path, *flags):
         said = comity("doctor", "--data", tmp_path)
         assert "all members serve: 1001, 1002, 1003" in said
         assert "damaged-1 keeps" in said

@@ -14,7 +14,7 @@ from typing import Any
 
 from comity.console.child import Child
 from comity.console.http import ask, order
-from comity.console.local_data import number_at, places_in, running
+from comity.console.local_data import PORTS, number_at, places_in, running
 from comity.console.login import Login, current
 from comity.console.parent import Parent
 from comity.console.vacancy import taken, vacant
@@ -28,7 +28,6 @@ PATIENT_S = 3.0
 LOOK_S = 5.0
 """How often the cluster is asked who belongs to it."""
 DEFAULT_BASE_PORT = 7001
-PORTS = (("Redis", 0), ("peer", 100), ("admin", 200))
 CLUSTER_PORT = ("cluster", 300)
 USAGE = 2
 """How a node ends that was given settings it cannot use. Starting it again would not help."""

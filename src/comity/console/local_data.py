@@ -14,12 +14,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from comity.console.login import Login
+from comity.console.login import Login, login_in
 from comity.server.datadir import user_of
 from comity.server.errors import StartError
 from comity.server.successor import successor_in
 
 LOCK, URL, LOG = "up.lock", "up.url", "up.log"
+PORTS = (("Redis", 0), ("peer", 100), ("admin", 200))
 
 
 def places_in(data: Path) -> dict[int, Path]:
@@ -51,6 +52,12 @@ def running(data: Path, url: str) -> Iterator[None]:
         lock.write(b"%d\n" % os.getpid())
         (data / URL).write_text(url, encoding="utf-8")
         yield
+
+
+def addresses_at(url: str, place: int) -> dict[str, str]:
+    """Where the node in a place listens, by the names of its settings. url: as `url_of` has it."""
+    host, _, base_port = login_in(url)[1].split(",")[0].rpartition(":")
+    return {name.lower(): f"{host}:{int(base_port) + offset + place - 1}" for name, offset in PORTS}
 
 
 def url_of(data: Path) -> str:

@@ -166,9 +166,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         members = {member.node: member for member in map(_member, successor.members.split(","))}
         now = {member.node: member for member in self.membership() if self.members}
         if successor.place in now:
-            now[successor.node] = now[successor.place]
-        places = {node: now.get(node, member) for node, member in members.items()}
-        text = ",".join(f"{node}={member.peer}/{member.redis}" for node, member in places.items())
+            now[successor.node] = now.pop(successor.place)
+        text = ",".join(f"{node}={member.peer}/{member.redis}" for node, member in (members | now).items())
         return msgspec.structs.replace(
             self, node=successor.node, members=text, joining=True, invitation=successor.invitation
         )

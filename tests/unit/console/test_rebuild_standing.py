@@ -28,14 +28,14 @@ from comity.server.successor import Successor
         ("quorum", {"n": 1}, [1, 2, 3], True),
     ],
 )
-def test_node_3_is_given_up_only_where_enough_copies_are_left_while_5_is_away(
+def test_node_3_is_given_up_only_where_enough_copies_are_left_while_5_is_refused(
     replication: str, options: dict[str, int], nodes: list[int], refused: bool
 ) -> None:
     groups = {
         "default": {"protocol": "raft", "leader": 1, "members": {"voters": [1, 2, 3, 4, 5]}},
         "orders:7": {"protocol": replication, "nodes": nodes},
     }
-    seen = {node: Seen(node, "", {"groups": groups}) for node in (1, 2, 4)}
+    seen = {node: Seen(node, "", {"groups": groups, "links": {"1": node != 5}}) for node in (1, 2, 4, 5)}
     standing = Standing(seen[1], seen, [Known("orders", replication, "", "active", {"options": options})])
     assert bool(list(standing.objections([3]))) == refused
 

@@ -13,11 +13,10 @@ import typer
 
 from comity.console.doctor import cluster, machine
 from comity.console.doctor.findings import FINE, PROBLEM, WARNING, Finding
-from comity.console.local_cluster import PORTS
-from comity.console.local_data import places_in, url_of
+from comity.console.local_data import addresses_at, places_in, url_of
 from comity.console.nodes import NobodyAnswers, Seen, survey
 from comity.console.options import AsJson, Config, Url
-from comity.console.port import explained, fail, nodes_at
+from comity.console.port import DEFAULT_NODES, explained, fail, nodes_at
 from comity.node import Bounds
 from comity.server.datadir import first_addresses, identity_of, user_of
 from comity.server.errors import StartError
@@ -85,9 +84,8 @@ def _found(data: Path, elsewhere: bool) -> tuple[list[Local], str]:
     url, places = url_of(data), places_in(data)
     if not places and not elsewhere:
         places = {place: data / f"node-{place}" for place in (1, 2, 3)}
-    host, _, base_port = nodes_at(url)[0].rpartition(":")
     return [
-        Local(place, directory, [f"{host}:{int(base_port) + place - 1 + offset}" for _, offset in PORTS])
+        Local(place, directory, list(addresses_at(url or DEFAULT_NODES[0], place).values()))
         for place, directory in places.items()
     ], url
 

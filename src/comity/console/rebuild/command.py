@@ -13,7 +13,7 @@ import redis
 import typer
 
 from comity.console import http
-from comity.console.local_data import places_in, url_of
+from comity.console.local_data import addresses_at, places_in, url_of
 from comity.console.login import current
 from comity.console.nodes import NobodyAnswers, Seen, survey
 from comity.console.options import Url
@@ -54,9 +54,10 @@ def rebuild(
         successor = successor_in(directory)
         _check_directory(directory, node, successor, local)
         addresses = first_addresses(str(directory))
-        if local and (own := url_of(data)):
+        if own := url_of(data):
             # A COMITY_URL may be that of another cluster; it counts where it is about this one.
             url, addresses = url if url and set(nodes_at(url)) & set(nodes_at(own)) else own, []
+        ports = addresses_at(own, node) if own else {}
         standing = _first_standing(url or ",".join(addresses))
         url = current().url(",".join(each.redis for each in standing.answering.values()))
         line = standing.in_place(node)
@@ -65,7 +66,8 @@ def rebuild(
         under_way = len(line) > 1 or (standing.works(line[0]) and not force)
         if successor is None or successor.node != line[-1] or not under_way:
             _check_cluster(standing, line, addresses, force)
-            successor = _appoint(standing, node, directory, data / "secrets")
+            where = {port: (ports or standing.leader.addresses[line[-1]])[port] for port in ("peer", "redis")}
+            successor = _appoint(standing, node, where, directory, data / "secrets")
         if not successor.begun and (process := user_of(str(directory))):
             _stop_predecessor(directory, process)
     except (StartError, OSError) as error:
@@ -144,17 +146,22 @@ def _first_standing(url: str) -> Standing:
     return standing
 
 
-def _appoint(standing: Standing, place: int, directory: Path, secrets: Path) -> Successor:
+def _appoint(
+    standing: Standing, place: int, where: dict[str, str], directory: Path, secrets: Path
+) -> Successor:
     """Make a learner of a new number at the node's addresses, and leave word of that in its directory."""
     leader, line = standing.leader, standing.in_place(place)
-    node, where = line[-1] + STEP, leader.addresses[line[-1]]
+    node = line[-1] + STEP
     while node in leader.addresses:
         node += STEP
     invitation = ""
     if current().secure or current().password:
         invitation = ask("rebuild", current().url(leader.redis), "COMITY.TOKEN", "INVITE", str(node))
-    if trouble := _order(leader, {"action": "add", "node": node, **where}):
-        fail("rebuild", f"node {node} could not be added: {trouble}", 1)
+    # `comity up` may have taken other ports while the node was away.
+    moved = [each for each in line if leader.addresses[each]["peer"] != where["peer"]]
+    for each in (*moved, node):
+        if trouble := _order(leader, {"action": "add", "node": each, **where}):
+            fail("rebuild", f"the cluster does not take node {each} at {where['peer']}: {trouble}", 1)
     typer.echo(f"node {node} takes the place of node {line[0]}, at {where['redis']}")
     for warning in standing.warnings():
         typer.echo(warning)

@@ -35,8 +35,12 @@ class Standing:
         return [node for node in line if addresses[node]["peer"] == addresses[line[0]]["peer"]]
 
     def works(self, node: int) -> bool:
-        """Whether it answers and follows the leader; one that is back with an empty disk does not."""
-        return node in self.answering and bool(self.answering[node].keyspaces["default"].get("leader"))
+        """Whether it answers, and the leader listens to it. One that is back with an empty disk still hears
+        the leader, but its own link is refused."""
+        status = self.answering[node].status if node in self.answering else None
+        return status is not None and (
+            node == self.leader.node or bool(status["links"].get(str(self.leader.node)))
+        )
 
     def objections(self, leaving: Collection[int]) -> Iterator[str]:
         """Why the others cannot do without these members."""
@@ -69,8 +73,9 @@ class Standing:
 
     def _holders(self) -> Iterator[tuple[str, str, Sequence[int]]]:
         """(name, protocol, nodes) of each group; of one that is moving, also the nodes that it leaves."""
+        deleted = {each.name for each in self.keyspaces if each.move.get("to") == "nothing"}
         for name, group in self.leader.keyspaces.items():
-            if not is_chartered(PROTOCOLS[group["protocol"]]):
+            if not is_chartered(PROTOCOLS[group["protocol"]]) and name.partition(":")[0] not in deleted:
                 members = group.get("members", {})
                 yield name, group["protocol"], group.get("nodes") or members.get("voters", ())
                 yield name, group["protocol"], members.get("outgoing", ())
