@@ -12,7 +12,7 @@ ARGS   ?=
 FOR_USERS      := $(VENV)/.user
 FOR_DEVELOPERS := $(VENV)/.developer
 
-.PHONY: help up demo setup test lint format docs proof bench soak lock clean again
+.PHONY: help up demo setup test lint format docs proof bench soak dist release lock clean again
 
 help:
 	@echo "make up      three nodes on this machine, Redis ports 7001 to 7003, data in comity-data, until Ctrl-C"
@@ -25,6 +25,7 @@ help:
 	@echo "make proof   every kind of keyspace in 1,000 seeds, every mutant, and the page that says so (an hour)"
 	@echo "make bench   throughput and latency beside etcd, Redis and PySyncObj"
 	@echo "make soak    long campaigns: thousands of seeds, mutants, chaos on real processes"
+	@echo "make dist    the wheel and the source archive; make release VERSION=... also checks and tags"
 
 # The shell becomes comity, whose parent then is make: however make ends, no node stays behind.
 up: $(FOR_USERS)
@@ -52,15 +53,15 @@ test: setup
 	$(BIN)/python -m pytest -m "not soak" -n $(JOBS) --dist worksteal
 
 lint: setup
-	$(BIN)/ruff check src tests benchmarks docs tools
-	$(BIN)/ruff format --check src tests benchmarks docs tools
+	$(BIN)/ruff check src tests benchmarks docs tools deploy
+	$(BIN)/ruff format --check src tests benchmarks docs tools deploy
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python tools/circles.py
 
 format: setup
-	$(BIN)/ruff check --fix src tests benchmarks docs tools
-	$(BIN)/ruff format src tests benchmarks docs tools
+	$(BIN)/ruff check --fix src tests benchmarks docs tools deploy
+	$(BIN)/ruff format src tests benchmarks docs tools deploy
 
 docs: setup
 	$(BIN)/comity demo --picture docs/images/demo.svg
@@ -88,7 +89,7 @@ bench: setup
 
 soak: setup
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check "psycopg[binary]>=3.1" \
-		rq celery huey dramatiq flask-limiter django-redis "moto[s3]" flask-cors
+		rq celery huey dramatiq flask-limiter django-redis kubernetes-validate "moto[s3]" flask-cors
 	$(BIN)/python -m pytest -m soak
 	$(BIN)/python examples/locked_dict.py
 	$(BIN)/python examples/sqlite_transactions.py
@@ -103,6 +104,16 @@ soak: setup
 	$(BIN)/comity chaos --byzantine --minutes 5
 	$(BIN)/comity chaos --minutes 5
 	$(BIN)/comity chaos --all-keyspaces --minutes 5
+
+# The wheel is built from the source archive, which shows that the archive is whole.
+dist: $(FOR_USERS)
+	@$(PIP) build
+	rm -rf dist
+	$(BIN)/python -m build
+	cd dist && sha256sum comity-* > SHA256SUMS
+
+release:
+	@$(PYTHON) tools/release.py $(VERSION)
 
 lock:
 	$(PYTHON) tools/environment.py .lock-venv

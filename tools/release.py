@@ -1,0 +1,75 @@
+"""Make a release: its version, its part of the changelog, wheel and source archive, a commit and a tag.
+
+    make release VERSION=0.2.0
+
+Nothing is pushed or uploaded. Where a step fails, the files are as they were.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+
+CHANGELOG = Path("CHANGELOG.md")
+UNRELEASED, BREAKING = "## Unreleased\n", "### Before you upgrade\n"
+NUMBER = r"(?:0|[1-9]\d*)"
+VERSION = rf"{NUMBER}\.{NUMBER}\.{NUMBER}"
+VERSIONED = {
+    Path("src/comity/version.py"): '__version__ = "',
+    Path("deploy/kubernetes/comity.yaml"): "/comity:",
+}
+"""The files that name the version, each with what stands before it."""
+
+
+def notes_for(version: str, changelog: str) -> str:
+    """What the changelog says is unreleased. Raises `ValueError` where that cannot have this version."""
+    if not re.fullmatch(VERSION, version):
+        raise ValueError(f"{version!r} is not MAJOR.MINOR.PATCH; say: make release VERSION=0.2.0")
+    notes = changelog.partition(UNRELEASED)[2].partition("\n## ")[0].strip()
+    if not notes:
+        raise ValueError(f"{CHANGELOG} has nothing under Unreleased; say there what has changed")
+    if last := re.search(rf"^## ({VERSION})", changelog, re.MULTILINE):
+        major, minor, patch = map(int, last[1].split("."))
+        allowed = [f"{major + 1}.0.0", f"{major}.{minor + 1}.0", f"{major}.{minor}.{patch + 1}"]
+        if BREAKING in notes:
+            allowed = allowed[: 1 if major else 2]
+        if version not in allowed:
+            raise ValueError(f"with these changes {last[1]} is followed by {' or '.join(allowed)}")
+    return notes
+
+
+def git(*words: str) -> str:
+    """What it prints."""
+    return subprocess.run(["git", *words], check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def release(version: str) -> None:
+    """Raises `ValueError` and `subprocess.CalledProcessError`."""
+    changelog = CHANGELOG.read_text()
+    notes = notes_for(version, changelog)
+    if git("status", "--porcelain"):
+        raise ValueError("there are changes that are not committed; see git status")
+    if git("tag", "--list", f"v{version}"):
+        raise ValueError(f"there is a tag v{version} already; choose the next version")
+    try:
+        heading = f"{UNRELEASED}\n## {version} ({datetime.now(UTC):%Y-%m-%d})\n"
+        CHANGELOG.write_text(changelog.replace(UNRELEASED, heading, 1))
+        for path, before in VERSIONED.items():
+            path.write_text(re.sub(re.escape(before) + VERSION, before + version, path.read_text()))
+        subprocess.run(["make", "lint", "test", "dist"], check=True)
+        git("commit", "--all", "--message", f"Release {version}")
+    except BaseException:
+        git("checkout", "HEAD", "--", *map(str, (CHANGELOG, *VERSIONED)))
+        raise
+    git("tag", "--cleanup=whitespace", "--message", f"comity {version}\n\n{notes}", f"v{version}")
+    print(f"tagged v{version}, and dist/ has its files; next: git push --follow-tags")
+
+
+if __name__ == "__main__":
+    try:
+        release(" ".join(sys.argv[1:]))
+    except (ValueError, subprocess.CalledProcessError) as error:
+        sys.exit(f"no release: {error}")
