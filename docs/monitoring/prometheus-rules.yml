@@ -62,3 +62,13 @@ groups:
         for: 60s
         annotations:
           summary: "More than a quarter of the commands of a node are about one key, and the node is busy all the time. The dashboard says which key, under Commands. Only the application can help: keep the value in its memory for a moment (client-side caching), or spread it over several keys."
+      - alert: ComityBackupOld
+        expr: "min(comity_backup_age_seconds) > 30"
+        for: 0s
+        annotations:
+          summary: "The newest moment that can be restored whole is more than half a minute old. `comity backup status` says why: its process is gone, the target takes nothing, or a keyspace cannot be read (what then)."
+      - alert: ComityBackupUnverified
+        expr: "max(comity_backup_unverified) > 0"
+        for: 0s
+        annotations:
+          summary: "The back-up was restored into a scratch cluster, and that has failed. `comity backup verify` names what is wrong. New snapshots are taken by themselves, so later moments do not depend on what is damaged."

@@ -12,6 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 from comity.backup.errors import BackupError, TargetError
 from comity.server.keeping import write
+from comity.server.successor import sync_directory
 
 
 class Target(Protocol):
@@ -76,15 +77,6 @@ class Folder:
         with _trying(self.url):
             for name in names:
                 (self.path / name).unlink(missing_ok=True)
-
-
-def sync_directory(path: Path) -> None:
-    """Have the names in it survive a crash."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 class Bucket:

@@ -17,7 +17,6 @@ import typer
 from comity.backup.errors import BackupError, when
 from comity.backup.founding import found
 from comity.backup.survivors import Remains, foremost, has_others, opened, salvage
-from comity.backup.targets import sync_directory
 from comity.console.options import AsJson, RaftLogs
 from comity.console.port import CONNECT_TIMEOUT_S, fail
 from comity.console.restoring import bar, disk_key, record_of, scratch, told
@@ -27,6 +26,7 @@ from comity.replica import ReplicaError
 from comity.server.datadir import user_of
 from comity.server.errors import CorruptDataError, StartError
 from comity.server.settings import Settings
+from comity.server.successor import successor_in, sync_directory
 from comity.store.errors import StoreError
 
 ACROSS = (
@@ -79,9 +79,10 @@ def recover(
         agreed = yes or (sys.stdin.isatty() and typer.confirm(question, err=True))
         report = {"recovered": agreed, "lost_nodes": lost, "groups": [each._asdict() for each in remains]}
         if agreed:
-            config = host.config
+            config, rebuilt = host.config, successor_in(str(home))
+            node = rebuilt.place if rebuilt else config.node  # As its settings have it.
             settings = Settings(
-                data=str(room / "node"), cluster=config.cluster, node=config.node, encryption_key=key
+                data=str(room / "node"), cluster=config.cluster, node=node, encryption_key=key
             )
             with bar("recovering") as advance:
                 record = record_of([f"recovered without {gone}", *_table(remains), *notes])
@@ -96,7 +97,7 @@ def recover(
         fail("recover", f"nothing was done. If {gone} are lost for good, say --yes", 1)
     if not as_json:
         typer.echo(
-            f"recovered: node {config.node} is a cluster of its own. Start it as before, then add members.\n"
+            f"recovered: node {node} is a cluster of its own. Start it as before, then add members.\n"
             f"What was there is in {home / ending}; the record: comity audit show {home / 'audit'}"
         )
 

@@ -18,7 +18,6 @@ from comity.backup.founding import AT_ONCE, AT_ONCE_BYTES, found
 from comity.backup.image import Image
 from comity.backup.packs import WHOLE, Moment, Name
 from comity.backup.replay import moment_in, replay
-from comity.backup.targets import sync_directory
 from comity.console.nodes import survey
 from comity.console.options import AsJson, Url
 from comity.console.port import ask, connect, fail
@@ -37,6 +36,7 @@ from comity.console.restoring import (
 )
 from comity.keyspaces.definition import KeyspaceError, check_name
 from comity.server.settings import Settings
+from comity.server.successor import sync_directory
 
 
 def restore(
@@ -76,10 +76,8 @@ def restore(
             raise BackupError(f"{data} has nodes already; choose a new directory with --data")
         else:
             data.mkdir(parents=True, exist_ok=True)
-        with scratch(data, sealed=bool(disk_key(data, data_key) if data else encryption_key)) as (
-            path,
-            engine,
-        ):
+        sealing = disk_key(data, data_key) if data else encryption_key
+        with scratch(data, sealed=bool(sealing)) as (path, engine):
             with bar("replaying") as advance:
                 image = replay(archive, listing, pack, engine, advance, str(path))
             if keyspace and keyspace not in image.placed:
@@ -97,9 +95,7 @@ def restore(
             if data is None:
                 keys = {name: _beside(image, keyspace, name, url)}
             else:
-                settings = Settings(
-                    data=str(path / "node"), cluster=cluster, encryption_key=disk_key(data, data_key)
-                )
+                settings = Settings(data=str(path / "node"), cluster=cluster, encryption_key=sealing)
                 record = record_of([f"restored from {archive.url} as of {when(pack.at_ms)}", *notes])
                 with bar("restoring") as advance:
                     keys = found(image, settings, record, advance)
