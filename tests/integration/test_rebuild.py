@@ -124,6 +124,7 @@ def test_nothing_is_changed_where_the_others_cannot_do_without_the_node(tmp_path
     with served(tmp_path, 3) as nodes:
         first, second, third = nodes.all
         ask(first.port, "KEYSPACE", "CREATE", "alone", "REPLICAS", "1", "NODES", "3")
+        until("its creation", lambda: "move" not in json.loads(ask(first.port, "KEYSPACE", "INFO", "alone")))
         third.stop()
         before = sorted(third.data.rglob("*"))
         assert "keyspace 'alone" in comity("rebuild", 3, "--data", third.data, "--force", code=1)

@@ -292,4 +292,4 @@ def test_the_words_of_damage_say_where_and_what_to_do() -> None:
         scan(NAME, flipped(data, 300), FIRST, True)
     text = str(caught.value)
     assert text.startswith(f"{NAME}: corrupt at byte 0: ")
-    assert "remove it from the cluster" in text
+    assert "comity rebuild" in text

@@ -84,7 +84,11 @@ class Standing:
 
     def logs(self) -> list[str]:
         """The keyspaces whose members are changed by orders, `default` last. Others follow unasked."""
-        raft = [each for each in self.keyspaces if each.replication == "raft" and "number" in each.info]
+        raft = [
+            each
+            for each in self.keyspaces
+            if each.replication == "raft" and "number" in each.info and not each.move
+        ]
         return [
             *(each.name for each in raft if "view" not in each.info and each.name != "default"),
             "default",
@@ -116,7 +120,8 @@ class Standing:
         """Keyspaces whose NODES name a node that was replaced, each with those that it is to have."""
         members = self.leader.addresses
         for each in self.keyspaces:
-            homes = each.info.get("homes", ())
+            # To alter one that is being dropped would create it again.
+            homes = () if each.move.get("to") == "nothing" else each.info.get("homes", ())
             if any(home not in members and (home - place) % STEP == 0 for home in homes):
                 yield each.name, sorted({node, *(home for home in homes if home in members)})
 
