@@ -35,8 +35,8 @@ CHECKSUM_BYTES = 16
 MOST_BYTES = 1 << 30
 """Of a body: one entry or value of any size that a node takes may end a pack."""
 AHEAD = 8
-GAP_MS = 15_000
-"""An idle cluster has moments nearer to one another than that."""
+GAP_MS = 5000
+"""Moments that are further apart have a gap between them, which is told of."""
 
 Kept = TypeVar("Kept")
 

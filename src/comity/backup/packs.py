@@ -121,13 +121,11 @@ class Packer:
         self._number = 1
         self._size = 0
         self.pieces: list[AnyPiece] = []
-        self.news = False
-        """Whether anything was added since the last moment."""
 
     def add(self, piece: AnyPiece, size: int) -> None:
         """One of about that many bytes."""
         self.pieces.append(piece)
-        self._size, self.news = self._size + size, True
+        self._size += size
         if self._size >= PACK_BYTES:
             self.fresh()
 
@@ -141,7 +139,6 @@ class Packer:
         """first: the oldest pack that this or a later moment needs."""
         kind = WHOLE if all(share.exact for share in moment.shares.values()) else PARTIAL
         self._close(Name(self.run, self._number, first, moment.at_ms, kind), moment)
-        self.news = False
 
     def _close(self, name: Name, moment: Moment | None) -> None:
         self._write(name, Pack(READ.newest, self.pieces, moment))

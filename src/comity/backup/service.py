@@ -54,20 +54,18 @@ class Service:
         self.stopping = False
         self._renew_s = time.monotonic() + plan.snapshot_s
         self._rested_s = 0.0
-        self._newest_ms = self._verified_ms = 0
+        self._verified_ms = 0
         self._refuted = ""
 
     def progress(self) -> Progress:
         """How it goes."""
         spool, taker = self.spool, self.taker
-        delivered = spool.newest_ms == taker.written_ms
-        newest_ms = self._newest_ms = max(self._newest_ms, taker.whole_ms if delivered else spool.newest_ms)
         full = f"{spool.path} is full, so nothing is fetched; " if spool.full else ""
         return Progress(
             target=spool.archive.url[:TEXT],
             process=f"{os.getpid()} on {socket.gethostname()}",
-            newest_ms=newest_ms,
-            age_ms=max(0, self.nodes.wall_ms() - newest_ms),
+            newest_ms=spool.newest_ms,
+            age_ms=max(0, self.nodes.wall_ms() - spool.newest_ms),
             waiting_bytes=spool.size,
             trouble=(full + (spool.trouble or taker.trouble))[:TEXT],
             verified_ms=self._verified_ms,
@@ -129,7 +127,7 @@ class Service:
     def _verify(self) -> None:
         while self.plan.verify_s:
             time.sleep(min(HOUR_S, self.plan.verify_s) if self._refuted else self.plan.verify_s)
-            if not self._newest_ms:
+            if not self.spool.newest_ms:
                 continue
             self._refuted = self.verify()
             self.say(self._refuted or "verified")

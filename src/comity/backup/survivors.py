@@ -94,7 +94,7 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Remains]
             lost = "ALL of it: no survivor has a replica"
         elif group.holders:
             image.machines[number] = _registers(number, replicas, engine)
-            lost = "writes that had not reached the first of these nodes which has their key"
+            lost = f"writes that had not reached node {replicas[0].context.node}"
             lost += "; keys that none of them holds" if group.holders < len(group.nodes) else ""
         else:
             replicas = [max(replicas, key=_length)]

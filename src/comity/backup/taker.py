@@ -30,8 +30,6 @@ PAUSE_S, PAUSES = 0.01, 50
 REGISTERS_S = 2.0
 PARTIAL_S = 3.0
 """After so long without a whole moment, those are kept in which some group is behind."""
-IDLE_S = 10.0
-"""Where nothing changes, only so often a moment is written."""
 SAMPLES = 4
 
 
@@ -46,11 +44,7 @@ class Taker:
         """Whether the nodes that answer want another back-up, or none."""
         self.trouble = ""
         """Why the last moment was not whole."""
-        self.written_ms = self.whole_ms = 0
-        """The last whole moment that was packed, and up to when nothing is known to have changed since."""
         self._whole_s = nodes.now_s()
-        self._written_s = -IDLE_S
-        self._shares: dict[int, Share] = {}
         self._news = 0
         """The first version of the catalogue of which nodes are to tell their groups."""
         self._addresses: dict[int, str] = {}
@@ -179,13 +173,10 @@ class Taker:
         self.trouble = f"{why}: keyspace {', '.join(behind[:10])}" if behind else ""
         if behind and (now_s < self._whole_s + PARTIAL_S or moment.shares[0].base is None):
             return False
-        if self.packer.news or moment.shares != self._shares or now_s >= self._written_s + IDLE_S:
-            starts = [copy.base or copy.renewal for copy in self._copies.values()]
-            self.packer.end_with(moment, min(start.first for start in starts if start is not None))
-            self._shares, self._written_s = moment.shares, now_s
-            self.written_ms = self.written_ms if behind else moment.at_ms
+        starts = [copy.base or copy.renewal for copy in self._copies.values()]
+        self.packer.end_with(moment, min(start.first for start in starts if start is not None))
         if not behind:
-            self.whole_ms, self._whole_s = moment.at_ms, now_s
+            self._whole_s = now_s
         return True
 
     def renew(self) -> None:

@@ -204,6 +204,7 @@ class LocalCluster:
                 say(
                     f"node {node} belongs to the cluster and does not answer, and {self.data}/node-{node} is "
                     f"not there: put it back, or rebuild the node (comity rebuild {node} --data {self.data})"
+                    "; where most nodes are lost: comity recover"
                 )
 
     def _tell_addresses(self) -> None:

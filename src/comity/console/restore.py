@@ -87,6 +87,10 @@ def restore(
             notes = _notes(
                 image, moment, with_kept(image, keyspace) if keyspace else image.placed, listing, partial
             )
+            if data is not None and image.catalogue.users:
+                notes.append("users have the passwords that they had then")
+            if data is not None and encryption_key and not sealing:
+                notes.append(f"the back-up is encrypted, and {data} is NOT: see --data-key")
             if at and time_of(at) - pack.at_ms > GAP_MS:
                 notes.append(
                     f"that is {(time_of(at) - pack.at_ms) // 1000:,} s before --at: the back-up has nothing "

@@ -158,6 +158,13 @@ def _secrets(data: Path, numbers: list[int], host: str) -> Path:
             keeping.write(path / keeping.PASSWORD, password.encode())
             if not any((data / f"node-{node}").exists() for node in numbers):
                 keeping.write(data / DISK_KEY, token_hex(32).encode())
+            else:
+                say(
+                    f"if this cluster has users already, the new password is not theirs: correct "
+                    f"{path / keeping.PASSWORD}"
+                )
+        if not (data / DISK_KEY).exists():
+            say(f"the data in {data} are NOT sealed, for they were begun without a key")
         password = (path / keeping.PASSWORD).read_text(encoding="ascii")
     except (SettingsError, OSError) as error:
         say(str(error))

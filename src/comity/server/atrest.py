@@ -76,7 +76,8 @@ class DataKeys:
             if not created:
                 raise DataDirectoryError(
                     f"{directory} was begun without encryption, and what is there stays as it is",
-                    "start this node with an empty directory: it gets everything from the others",
+                    "start it without the key, or have it get everything anew from the others: comity "
+                    "rebuild",
                 )
             self._keys = {1: secrets.token_bytes(KEY_BYTES)}
             self._names = secrets.token_bytes(NAMES_KEY_BYTES)

@@ -87,7 +87,9 @@ def log(directory: Path, rebuild: str) -> Iterator[Finding]:
             text = f"{directory}/wal/{error.name} is damaged: {error.reason}"
             yield Finding(PROBLEM, "data", text, rebuild)
     else:
-        yield Finding(FINE, "data", f"the log in {directory} is sound")
+        yield Finding(
+            FINE, "data", f"the log in {directory} is sound; its state is checked when the node starts"
+        )
 
 
 def leftovers(directory: Path, rebuild: str, members: Collection[int]) -> Iterator[Finding]:
@@ -96,12 +98,14 @@ def leftovers(directory: Path, rebuild: str, members: Collection[int]) -> Iterat
     if successor is not None and (not successor.begun or successor.replaces in members):
         yield Finding(PROBLEM, "leftovers", f"the rebuild of {directory} is not finished", rebuild)
         return
-    if node and members and node not in members:
+    if node and members and node not in members and not user_of(str(directory)):
         text = f"{directory} has the data of node {node}, which is no member of this cluster"
-        yield Finding(WARNING, "leftovers", text, "if that node was removed, remove the directory")
-    for aside in sorted(directory.glob(f"{ASIDE}*")):
+        yield Finding(
+            WARNING, "leftovers", text, "if it is of this cluster and was removed, remove the directory"
+        )
+    for aside in sorted([*directory.glob(f"{ASIDE}*"), *directory.glob("before-recovery-*")]):
         size = sum(path.lstat().st_size for path in aside.rglob("*"))
-        text = f"{aside} keeps {size / 1e6:.0f} MB from before a rebuild"
+        text = f"{aside} keeps {size / 1e6:.0f} MB from before a rebuild or a recovery"
         yield Finding(WARNING, "leftovers", text, "remove it, unless you want to look into the damage")
 
 
