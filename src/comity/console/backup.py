@@ -285,6 +285,7 @@ def verify(
     else:
         typer.echo(
             f"verified {when(name.at_ms)} UTC: {sum(keys.values()):,} keys are the same in a scratch "
-            f"cluster, {image.samples:,} samples of live replicas agree"
+            "cluster"
+            + (f", {image.samples:,} samples of live replicas agree" if image.samples else "")
             + (f", all {len(listing):,} packs are intact" if everything else "")
         )

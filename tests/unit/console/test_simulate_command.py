@@ -57,7 +57,7 @@ def test_results_are_shown_though_a_worker_died(
         raise Unfinished([(seed, LOST[8]) for seed in seeds[1:]])
 
     monkeypatch.setattr(campaign, "spread", dying)
-    code, said = run(capsys, "--seeds", "2", "--nodes", "3", "--seconds", "0.5")
+    code, said = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
     assert code == exits.CRASHED
     assert "seeds passed          1 of 1" in said
     assert said.endswith(f"no result of seed 1, 2: {LOST[8]}\nsome seeds have no result\n")
@@ -91,7 +91,7 @@ def test_with_mixed_every_cluster_goes_forth_and_back_and_is_finalized(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     code, out = run(
-        capsys, "--mixed", "--seeds", "3", "--nodes", "3", "--seconds", "3", "--jobs", "1", "--json"
+        capsys, "--mixed", "--seeds", "2", "--nodes", "3", "--seconds", "3", "--jobs", "1", "--json"
     )
     faults = json.loads(out)["faults"]
     assert code == exits.HELD

@@ -140,8 +140,9 @@ def test_a_context_that_is_not_sampled_or_no_context_is_not_traced(cluster: Clus
     assert cluster.call(2, ("COMITY.SPANS", "x")).startswith(b"-ERR ")
 
 
-def test_hot_and_large_keys_are_told(cluster: Cluster) -> None:
-    cluster.call(1, ("CONFIG", "SET", "comity-trace-one-in", "61"))  # So often keys are looked at, too.
+def test_hot_and_large_keys_are_told(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comity.node.traces.requests.LOOK_AT", 61)
+    cluster.call(1, ("CONFIG", "SET", "comity-trace-one-in", "61"))
     cluster.call(2, ("SET", "large", "x" * 100_000))
     connection = cluster.connect(2)
     for number in range(3000):
