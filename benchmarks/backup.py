@@ -14,8 +14,7 @@ from contextlib import ExitStack
 from statistics import mean, stdev
 from typing import Any
 
-from benchmarks.load import KEYS, VALUE_BYTES
-from benchmarks.seeing import running
+from benchmarks.seeing import load_on
 from benchmarks.systems import Comity
 
 
@@ -29,8 +28,7 @@ class Loaded:
         self.address = leader.endpoint.redis_address
         self.client: Any = stack.enter_context(leader.client())
         self.client.execute_command("KEYSPACE", "CREATE", "second")  # One log alone needs no barrier.
-        words = ("-p", leader.endpoint.redis_port, "-c", 64, "-d", VALUE_BYTES, "-r", KEYS, "-n", 10**9)
-        self.load = stack.enter_context(running("redis-benchmark", *words, "-t", "set"))
+        self.load = stack.enter_context(load_on(leader, "set"))
         self.rate()
 
     def backup(self, *words: str) -> None:
