@@ -70,7 +70,7 @@ class Events:
             if self._told.get(peer) != self.newest:
                 self._told[peer] = self.newest
                 envelopes.insert(0, (0, KIND_TIME, encode(EventTime(self.newest))))
-        self.untold = any(self._told.get(peer) != self.newest for peer in peers)
+                self.untold = any(self._told.get(peer) != self.newest for peer in peers)
 
     def on_time(self, peer: int, number: int, body: bytes | memoryview) -> None:
         """What a peer says next may be the consequence of an event of that time."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 from heapq import heappop, heappush
+from operator import attrgetter
 
 import msgspec
 
@@ -80,6 +81,7 @@ COPIED_PART = 32
 PASSES_PER_TURN = 4
 APPLY_BYTES_PER_TURN = 64 << 10
 """Shared by the groups that had more to apply than they did in the turn before."""
+_DUE_NS: Callable[[object], int] = attrgetter("due_ns")
 STOP_GRACE_NS = 3_000_000_000
 
 
@@ -483,7 +485,7 @@ class Host:
         return turn
 
     def _next_deadline(self) -> int:
-        deadline = min(self.jobs.deadline_ns(), self.access.until_ns, *[part.due_ns for part in self._timed])
+        deadline = min(self.jobs.deadline_ns(), self.access.until_ns, *map(_DUE_NS, self._timed))
         if self.context.stopping and self.context.now_ns < self._stop_deadline_ns:
             # Once it has passed, only jobs are waited for.
             deadline = min(deadline, self._stop_deadline_ns, self.farewell.due_ns)

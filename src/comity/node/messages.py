@@ -248,7 +248,7 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
     history: Word = ""
 
 
-class Span(msgspec.Struct, frozen=True):
+class Span(msgspec.Struct, frozen=True, gc=False):
     """A step of a request, as OpenTelemetry has it. trace, span, parent: hexadecimal. began_us: since 1970.
     links: to other requests that it was a step of, each as a `traceparent`. failed: how, "" where it has
     not."""

@@ -104,7 +104,15 @@ class ClientTable:
 
     def keep(self, client: bytes, sequence: int, protocol: int, answer: bytes, now_ms: int) -> None:
         """A request was carried out with this answer."""
-        self._keep(client, {sequence: (protocol, answer)}, sequence, now_ms)
+        row = self.rows.get(client)
+        oldest, kept = sequence - self.limits.client_answers, (protocol, answer)
+        if row is None or sequence != row.last + 1 or row.answers.get(oldest) != kept:
+            self._keep(client, {sequence: kept}, sequence, now_ms)
+            return
+        # As for a steady writer: it takes the place of an equal answer, so nothing grows.
+        self.rows.move_to_end(client)
+        row.used = self.uses = self.uses + 1
+        row.last, row.answers[sequence], self.changed[client] = sequence, row.answers.pop(oldest), None
 
     def _keep(self, client: bytes, answers: dict[int, Kept], last: int, now_ms: int) -> None:
         limits = self.limits

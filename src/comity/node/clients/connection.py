@@ -195,7 +195,8 @@ class Connection(msgspec.Struct, eq=False):
     def forget(self) -> None:
         """Let go of everything it has sent that is not begun."""
         self.queue.clear()
-        self.parser = RequestParser()
+        if self.relayed == NOBODY:
+            self.parser = RequestParser()
         self.partial_bytes = 0
         self.forget_transaction()
 

@@ -42,6 +42,8 @@ class Relays:
     kept_bytes: int = 0
     """Answers that wait for the others of their relay."""
     _seen: dict[int, Seen] = field(default_factory=dict)
+    _unfed: resp.RequestParser = field(default_factory=resp.RequestParser)
+    """Their commands come parsed, and to make a parser takes longer than to carry one out."""
 
     def on_relay(self, peer: int, number: int, body: bytes | memoryview) -> None:
         """Carry out commands for another node's client; the answers go back once all are there."""
@@ -83,7 +85,7 @@ class Relays:
             self.clients.answer(connection, refusal)
 
     def _connection(self, peer: int, number: int, relay: messages.Relay) -> Connection:
-        connection = Connection(-self.context.request(), "", resp.RequestParser(), self.context.now_ns)
+        connection = Connection(-self.context.request(), "", self._unfed, self.context.now_ns)
         connection.protocol = relay.protocol
         connection.level = relay.level
         connection.read_quorum, connection.write_quorum = relay.quorums
@@ -92,7 +94,7 @@ class Relays:
         if relay.user:
             connection.rights = self.gate.access.users.get(relay.user, NO_RIGHTS)
         connection.queue = deque(relay.commands)
-        connection.queue_bytes = sum(len(word) for args in relay.commands for word in args)
+        connection.queue_bytes = sum([len(word) for args in relay.commands for word in args])
         connection.relayed = number
         connection.importing = relay.importing
         if relay.trace and (found := read_mark(relay.trace)) is not None:

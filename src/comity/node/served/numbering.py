@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import msgspec
 
+from comity.formats.resp import OK
 from comity.node.clients.connection import Run
 from comity.node.clients.routes import LOG, READ
 from comity.node.context import Context
@@ -68,9 +69,8 @@ class Numbering:
 
     def ask(self, run: Run, target: int, logged: bool) -> Asked:
         """A run as it is sent. logged: whether there is a log that knows such names."""
-        kinds = [route.kind for route, _, _ in run.looked]
-        plain = all(OURS.isdisjoint(route.command.flags) for route, _, _ in run.looked)
-        if len(kinds) != len(run.commands) or run.connection.importing or not plain:
+        kinds = [route.kind for route, _, _ in run.looked if OURS.isdisjoint(route.command.flags)]
+        if len(kinds) != len(run.commands) or run.connection.importing:
             return Asked(run, target, run.commands, repeatable=run.commands[0][0] in IDEMPOTENT)
         if LOG not in kinds:
             return Asked(run, target, run.commands, repeatable=logged or set(kinds) <= {READ})
@@ -93,10 +93,13 @@ class Numbering:
     def answered(self, asked: Asked, replies: list[bytes]) -> bool:
         """Let its names be used again, where nothing of it can still be under way. Whether it was done: a log
         forgets names that it has not heard for long, and then does nothing."""
-        if asked.repeated:
+        if asked.repeated or not asked.names:
             return True
-        if asked.names and replies == [FORGOTTEN]:
+        if replies == [FORGOTTEN]:
             return False
+        if replies == [OK]:
+            self._free += asked.names
+            return True
         looked = zip(asked.run.looked, replies, strict=False)
         answers = [reply for (route, _, _), reply in looked if route.kind == LOG]
         for (name, used), reply in zip(asked.names, answers, strict=False):

@@ -7,6 +7,7 @@ twice: reads, and what a log knows by its number. Of all else it is unknown then
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from comity.node import messages
@@ -141,16 +142,20 @@ class Remote(Served):
         """What was asked again came earlier than what is under way behind which it stands now."""
         self.requests = dict(sorted(self.requests.items(), key=lambda each: each[1].run.arrived_ns))
 
-    def _able(self) -> list[int]:
+    def _able(self) -> Sequence[int]:
         """The holders that can be expected to answer soon; any where none can."""
         peers, now = self.peers, self.context.now_ns
-        holders = [node for node in self.holders if node in peers.members] or list(self.holders)
-        linked = [node for node in holders if node in peers.up] or holders
+        linked: Sequence[int] = self.holders
+        if not (peers.up.issuperset(linked) and peers.members.issuperset(linked)):
+            linked = [node for node in linked if node in peers.members] or linked
+            linked = [node for node in linked if node in peers.up] or linked
         linked = [node for node in linked if now - peers.since_ns.get(node, 0) >= NEW_NS] or linked
+        if not self._behind_ns:
+            return linked
         late = {node for node, since_ns in self._behind_ns.items() if now - since_ns < BEHIND_NS}
         return [node for node in linked if node not in late] or linked[:1]
 
-    def _target(self, able: list[int], run: Run, level: str) -> int:
+    def _target(self, able: Sequence[int], run: Run, level: str) -> int:
         """Who is asked: the leader where it has to decide, else one of those that are nearest. Each of these
         is as good for a session: that shows what it has seen, and the holder waits until it has as much."""
         if self.logged and self.first in able and (run.mode != READ or level == LINEARIZABLE):

@@ -241,9 +241,9 @@ class Writes:
     def _trace(self, pending: Pending) -> None:
         """Note what becomes of a batch, where it has a command in it that is traced."""
         runs = [run for run in pending.builder.runs if run.connection.trace and run.trace]
-        marks = [run.trace.mark for run in runs if run.trace is not None]
-        if not marks:
+        if not runs:
             return
+        marks = [run.trace.mark for run in runs if run.trace is not None]
         spans, count = self.context.spans, len(pending.builder.commands)
         for run, mark in zip(runs, marks, strict=True):
             if run.arrived_ns < pending.closed_ns:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import shake_128
-from itertools import islice
-from typing import NamedTuple, Protocol
+from itertools import chain, islice
+from typing import Protocol
 
 import msgspec
 
@@ -25,7 +25,7 @@ _NOTHING = {"0" * 32, "0" * 16}
 _TRACE = re.compile("[0-9a-f]{32}")
 
 
-class Mark(NamedTuple):
+class Mark(msgspec.Struct, frozen=True, gc=False):
     """A step as others name it. trace, span: hexadecimal."""
 
     trace: str
@@ -70,6 +70,14 @@ class Clocks(Protocol):
     wall_ms: int
 
 
+def _names(seed: bytes) -> Iterator[list[str]]:
+    """Eight random bytes each, hexadecimal; many are drawn at once."""
+    draws = shake_128(seed)
+    while True:
+        draws.update(b".")
+        yield draws.digest(8 * 256).hex(" ", 8).split()
+
+
 class Spans:
     """Those of one node."""
 
@@ -90,8 +98,7 @@ class Spans:
         self._requests: deque[tuple[int, Span]] = deque(maxlen=KEPT)
         """Those of clients, and which of all each was: a follower would look through all and find none."""
         self._clocks = clocks
-        self._draws = shake_128(seed)
-        self._names: list[str] = []
+        self._name = chain.from_iterable(_names(seed)).__next__
         self._ahead_ns = 0
         """How far Unix time is ahead of the node's clock."""
 
@@ -99,26 +106,16 @@ class Spans:
         self, name: str, parent: Mark | None = None, began_ns: int | None = None, **fields: str | int
     ) -> Open:
         """Something begins, or has begun. parent: of what it is a part."""
-        mark = Mark(parent.trace if parent is not None else self._name() + self._name(), self._name())
-        found = Open(
-            mark,
-            parent.span if parent is not None else "",
-            name,
-            self._clocks.now_ns if began_ns is None else began_ns,
-            fields,
-        )
-        oldest = next(iter(self.open.values()), found)
-        if len(self.open) >= MOST_OPEN or self._clocks.now_ns - oldest.began_ns > LONGEST_NS:
-            self.end(oldest, LOST)
-        self.open[mark.span] = found
+        now_ns, draw = self._clocks.now_ns, self._name
+        trace, above = (draw() + draw(), "") if parent is None else (parent.trace, parent.span)
+        own = draw()
+        found = Open(Mark(trace, own), above, name, now_ns if began_ns is None else began_ns, fields)
+        for oldest in self.open.values():
+            if now_ns - oldest.began_ns > LONGEST_NS or len(self.open) >= MOST_OPEN:
+                self.end(oldest, LOST)
+            break
+        self.open[own] = found
         return found
-
-    def _name(self) -> str:
-        """Eight random bytes, hexadecimal; many are drawn at once."""
-        if not self._names:
-            self._draws.update(b".")
-            self._names = self._draws.digest(8 * 256).hex(" ", 8).split()
-        return self._names.pop()
 
     def join(
         self, name: str, requests: Sequence[Mark], began_ns: int | None = None, **fields: str | int
@@ -126,16 +123,25 @@ class Spans:
         """Something begins that is done for several requests at once: it is a part of the first, and has
         links to the others."""
         found = self.begin(name, requests[0], began_ns, **fields)
-        found.links = list(requests[1 : MOST_LINKS + 1])
+        if len(requests) > 1:
+            found.links = list(requests[1 : MOST_LINKS + 1])
         return found
 
     def end(self, step: Open, failed: str = "") -> None:
         """It is over."""
-        if self.open.pop(step.mark.span, None) is None:
+        mark = step.mark
+        if self.open.pop(mark.span, None) is None:
             return
         links = [link.write() for link in step.links] if step.links else []
         self._keep(
-            *step.mark, step.parent, step.name, step.began_ns, step.fields, links, failed or step.failed
+            mark.trace,
+            mark.span,
+            step.parent,
+            step.name,
+            step.began_ns,
+            step.fields,
+            links,
+            failed or step.failed,
         )
 
     def _keep(
@@ -154,7 +160,8 @@ class Spans:
         if not 0 <= self._ahead_ns - ahead_ns < 2_000_000:
             # Unix time is told in whole milliseconds: what is most ahead is nearest to the truth.
             self._ahead_ns = ahead_ns
-        began_us, took_us = (began_ns + self._ahead_ns) // 1000, max(0, now_ns - began_ns) // 1000
+        began_us = (began_ns + self._ahead_ns) // 1000
+        took_us = (now_ns - began_ns) // 1000 if now_ns > began_ns else 0
         span = Span(trace, own, parent, self.node, name, began_us, took_us, fields, links, failed)
         self.kept.append(span)
         self._count += 1
