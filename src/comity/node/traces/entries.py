@@ -40,7 +40,8 @@ class Entries:
         self._follow(index, Entry(step.mark, step))
         self.spans.write(step.mark, log.name)
         told = messages.encode(Traced(index, step.mark.write()))
-        for node in log.core.members.everyone():
+        members = log.core.members
+        for node in members.everyone() if members.outgoing or members.learners else members.voters:
             if node != context.node:
                 context.send(node, log.number, messages.KIND_TRACED, told)
 

@@ -19,9 +19,11 @@ MOST_OPEN, LONGEST_NS = 1000, 600_000_000_000
 """So many steps can be under way, and for so long: what is older has been lost, as with a group that is
 gone."""
 MOST_LINKS = 32
+AT_ONCE = 128
 LOST = "nobody has seen its end"
-_WRITTEN = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?")
-_NOTHING = {"0" * 32, "0" * 16}
+_WRITTEN = re.compile(
+    r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
+)
 _TRACE = re.compile("[0-9a-f]{32}")
 
 
@@ -39,10 +41,10 @@ class Mark(msgspec.Struct, frozen=True, gc=False):
 def read_mark(text: str) -> tuple[Mark, bool] | None:
     """(what a `traceparent` names, whether that is traced); None where it is none."""
     found = _WRITTEN.fullmatch(text)
-    if found is None or text.startswith("ff") or not _NOTHING.isdisjoint(found.groups()):
+    if found is None:
         return None
     trace, span, flags, rest = found.groups()
-    return (Mark(trace, span), int(flags, 16) & 1 == 1) if rest is None or text[:2] != "00" else None
+    return (Mark(trace, span), flags[1] in "13579bdf") if rest is None or text[:2] != "00" else None
 
 
 def is_trace(name: str) -> bool:
@@ -50,15 +52,18 @@ def is_trace(name: str) -> bool:
     return _TRACE.fullmatch(name) is not None
 
 
-class Open(msgspec.Struct, eq=False):
-    """A step that is not over. until: of a client's request, how many answers it has had by then."""
+class Open(msgspec.Struct, eq=False, gc=False):
+    """A step that is not over, or only just. until: of a client's request, how many answers it has had by
+    then."""
 
     mark: Mark
     parent: str
     name: str
     began_ns: int
     fields: dict[str, str | int]
-    links: list[Mark] = []
+    ended_ns: int = 0
+    ended_ms: int = 0
+    links: Sequence[Mark] = ()
     failed: str = ""
     until: int = 0
 
@@ -85,14 +90,14 @@ class Spans:
         self.node = node
         self.open: dict[str, Open] = {}
         """Where there are none, nobody has to look whether what he does is traced."""
-        self.kept: deque[Span] = deque(maxlen=KEPT)
-        self.unsent: deque[Span] | None = None
-        """What a shell is to bring to a collector; None where there is none."""
+        self._ended: list[Open] = []
+        self._kept: deque[Span] = deque(maxlen=KEPT)
+        self._unsent: deque[Span] | None = None
         self.dropped = 0
         """Steps that no collector has got, for there were too many."""
-        self.unwritten: list[Open] = []
+        self.unwritten: list[tuple[Mark, str, int]] = []
         """Steps that are over with the next write of the log,"""
-        self.writing: list[Open] = []
+        self.writing: list[tuple[Mark, str, int]] = []
         """and with the one under way."""
         self._count = 0
         self._requests: deque[tuple[int, Span]] = deque(maxlen=KEPT)
@@ -132,48 +137,58 @@ class Spans:
         mark = step.mark
         if self.open.pop(mark.span, None) is None:
             return
-        links = [link.write() for link in step.links] if step.links else []
-        self._keep(
-            mark.trace,
-            mark.span,
-            step.parent,
-            step.name,
-            step.began_ns,
-            step.fields,
-            links,
-            failed or step.failed,
-        )
-
-    def _keep(
-        self,
-        trace: str,
-        own: str,
-        parent: str,
-        name: str,
-        began_ns: int,
-        fields: dict[str, str | int],
-        links: list[str],
-        failed: str,
-    ) -> None:
-        now_ns = self._clocks.now_ns
-        ahead_ns = self._clocks.wall_ms * 1_000_000 - now_ns
-        if not 0 <= self._ahead_ns - ahead_ns < 2_000_000:
-            # Unix time is told in whole milliseconds: what is most ahead is nearest to the truth.
-            self._ahead_ns = ahead_ns
-        began_us = (began_ns + self._ahead_ns) // 1000
-        took_us = (now_ns - began_ns) // 1000 if now_ns > began_ns else 0
-        span = Span(trace, own, parent, self.node, name, began_us, took_us, fields, links, failed)
-        self.kept.append(span)
-        self._count += 1
-        if "client" in fields:
-            self._requests.append((self._count, span))
-        if self.unsent is not None:
-            self.dropped += len(self.unsent) == KEPT
-            self.unsent.append(span)
+        step.ended_ns, step.ended_ms = self._clocks.now_ns, self._clocks.wall_ms
+        step.failed = failed or step.failed
+        self._ended.append(step)
+        if len(self._ended) >= AT_ONCE:
+            self._keep()
 
     def note(self, name: str, parent: Mark, began_ns: int, **fields: str | int) -> None:
         """Something is over that began then."""
-        self._keep(parent.trace, self._name(), parent.span, name, began_ns, fields, [], "")
+        clocks, mark = self._clocks, Mark(parent.trace, self._name())
+        self._ended.append(Open(mark, parent.span, name, began_ns, fields, clocks.now_ns, clocks.wall_ms))
+        if len(self._ended) >= AT_ONCE:
+            self._keep()
+
+    def _keep(self) -> None:
+        """Make spans of steps that are over, many at a time: code that runs seldom runs slowly."""
+        ended, self._ended = self._ended, []
+        for step in ended:
+            ahead_ns = step.ended_ms * 1_000_000 - step.ended_ns
+            if not 0 <= self._ahead_ns - ahead_ns < 2_000_000:
+                # Unix time is told in whole milliseconds: what is most ahead is nearest to the truth.
+                self._ahead_ns = ahead_ns
+            span = Span(
+                step.mark.trace,
+                step.mark.span,
+                step.parent,
+                self.node,
+                step.name,
+                (step.began_ns + self._ahead_ns) // 1000,
+                max(0, step.ended_ns - step.began_ns) // 1000,
+                step.fields,
+                [link.write() for link in step.links] if step.links else [],
+                step.failed,
+            )
+            self._kept.append(span)
+            self._count += 1
+            if "client" in step.fields:
+                self._requests.append((self._count, span))
+            if self._unsent is not None:
+                self.dropped += len(self._unsent) == KEPT
+                self._unsent.append(span)
+
+    @property
+    def kept(self) -> deque[Span]:
+        """The last that are over."""
+        self._keep()
+        return self._kept
+
+    @property
+    def unsent(self) -> deque[Span] | None:
+        """What a shell is to bring to a collector; None where there is none."""
+        self._keep()
+        return self._unsent
 
     def of(self, trace: str) -> list[Span]:
         """All that is remembered of one."""
@@ -182,7 +197,7 @@ class Spans:
     def export(self, *, wanted: bool) -> None:
         """A shell will bring them to a collector, or there is none."""
         if wanted != (self.unsent is not None):
-            self.unsent = deque(maxlen=KEPT) if wanted else None
+            self._unsent = deque(maxlen=KEPT) if wanted else None
 
     def take(self) -> list[Span]:
         """What is to be brought there now."""
@@ -193,7 +208,8 @@ class Spans:
 
     def newest(self, most: int) -> Iterable[Span]:
         """The last requests of clients, the newest first."""
-        oldest = self._count - len(self.kept)
+        self._keep()
+        oldest = self._count - len(self._kept)
         return [span for number, span in islice(reversed(self._requests), most) if number > oldest]
 
     # -- the disk
@@ -201,19 +217,16 @@ class Spans:
     def write(self, parent: Mark, keyspace: str) -> None:
         """The next write of the log has something in it that is traced."""
         if len(self.unwritten) < MOST_OPEN:
-            self.unwritten.append(self.begin("log write", parent, keyspace=keyspace))
+            self.unwritten.append((parent, keyspace, self._clocks.now_ns))
 
     def write_begins(self, due: bool) -> None:
         """due: whether there was anything to be written."""
         if due:
             self.writing += self.unwritten
-        else:
-            for step in self.unwritten:
-                self.open.pop(step.mark.span, None)
         self.unwritten = []
 
     def written(self) -> None:
         """The write under way is durable."""
         done, self.writing = self.writing, []
-        for step in done:
-            self.end(step)
+        for parent, keyspace, began_ns in done:
+            self.note("log write", parent, began_ns, keyspace=keyspace)
