@@ -33,8 +33,6 @@ FILES = (
 )
 """Those that send commands through a client to one server without modules."""
 MARKS = "not onlycluster and not redismod and not ssl and not replica and not cp_integration"
-DIFFERS = "::test_acl_log"
-"""It counts what a user is denied, and comity's clients also ask for COMMAND and COMITY.ROUTES."""
 OUTCOME = re.compile(r"^(PASSED|FAILED|ERROR) (tests/.*?)(?: - .*)?$", re.MULTILINE)
 
 
@@ -81,7 +79,7 @@ def passed(source: Path, file: str, *plugin: str) -> tuple[set[str], str]:
 
 
 def main() -> int:
-    """1 where a test passes with redis-py's client only, and no reason is known."""
+    """1 where a test passes with redis-py's client only."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("source", type=Path, help="the sources of redis-py")
     parser.add_argument("--only", nargs="+", default=FILES, metavar="FILE")
@@ -95,7 +93,7 @@ def main() -> int:
             log = (chosen.source / file).with_suffix(".log")
             log.write_text(said)
             print(*(f"  {name}" for name in sorted(stock - own)), f"  see {log}", sep="\n")
-        worse += sum(DIFFERS not in name for name in stock - own)
+        worse += len(stock - own)
     return int(worse > 0)
 
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import redis
+from redis.exceptions import NoPermissionError
 
 from comity.client.commands import Commands
 from comity.client.members import Member, Members
@@ -98,7 +99,9 @@ class Guide:
         try:
             routes = _answer(connection, "COMITY.ROUTES")
             if not self.commands.learned:
-                self.commands.learn(_answer(connection, "COMMAND") or ())
+                self._learn_commands(connection)
+        except NoPermissionError:
+            routes = None
         except (redis.RedisError, OSError):
             connection.disconnect()
             member.unreachable = True
@@ -109,6 +112,12 @@ class Guide:
         nodes, keyspaces, (_, count, took_us) = routes
         member.says(count, took_us)
         return nodes, keyspaces
+
+    def _learn_commands(self, connection: Any) -> None:
+        try:
+            self.commands.learn(_answer(connection, "COMMAND") or ())
+        except NoPermissionError:
+            self.commands.learn(())
 
 
 def _follow(reference: weakref.ref[Guide], closed: threading.Event) -> None:
@@ -125,9 +134,11 @@ def _follow(reference: weakref.ref[Guide], closed: threading.Event) -> None:
 
 
 def _answer(connection: Any, command: str) -> Any:
-    """None where the server is Redis itself, or the user may not ask."""
+    """None where the server is Redis itself. Raises `NoPermissionError`."""
     connection.send_command(command)
     try:
         return connection.read_response()
+    except NoPermissionError:
+        raise
     except redis.ResponseError:
         return None

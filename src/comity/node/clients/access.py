@@ -182,7 +182,8 @@ class Access:
         self, connection: Connection, rights: Rights, missing: str, where: str, name: bytes
     ) -> None:
         self.context.metrics.commands_denied += 1
-        self.denials.add(connection, missing, where, name, rights.name)
+        if (missing, name) != ("command", b"comity.routes"):  # Clients ask that unbidden, and can do without.
+            self.denials.add(connection, missing, where, name, rights.name)
         what = f"{missing} {name[:128].decode('utf-8', 'backslashreplace')}"
         self.clients.audit.note(DENIED, rights.name, connection.address, what, allowed=False)
 
