@@ -41,7 +41,7 @@ class Taker:
     ) -> None:
         self.nodes, self.seeds, self.packer, self.progress = nodes, seeds, packer, progress
         self.dismissed = False
-        """Whether the nodes that answer want another back-up, or none."""
+        """Whether the nodes that have answered last want another back-up, or none."""
         self.trouble = ""
         """Why the last moment was not whole."""
         self._whole_s = nodes.now_s()
@@ -72,7 +72,7 @@ class Taker:
         )
         self._known |= {at: each.node for at, each in told.items()}
         ours = {at: each for at, each in told.items() if each.run == self.packer.run}
-        self.dismissed = bool(told) and not ours
+        self.dismissed = not ours if told else self.dismissed
         return ours
 
     def _adopt(self, told: Collection[Greeting]) -> None:
@@ -99,7 +99,7 @@ class Taker:
         nodes, present = self.nodes, self.greet()
         if not present:
             self.trouble = f"no node takes part ({nodes.trouble})"
-            return False
+            return nodes.now_s() > self._whole_s + PARTIAL_S
         self._adopt(present.values())
         since_ms = nodes.wall_ms()
         standings = self._barrier(present)

@@ -34,6 +34,8 @@ from comity.node.settings import SettingError, memory
 FIRST_S = 20.0
 """So long `start` waits for the first moment, and `stop` for the last."""
 ALIVE_MS = 5000
+HEARD_S = 1.5
+"""By then the process has heard that it is to end; if the cluster went first, it would wait for that."""
 
 app = typer.Typer(add_completion=False)
 
@@ -189,6 +191,7 @@ def stop(url: Url = "") -> None:
         time.sleep(0.1)
         progress = _progress("backup stop", url) or Progress()
     ask("backup stop", url, "CONFIG", "SET", RUN, "")
+    time.sleep(HEARD_S)
     newest = (
         f"its newest moment is {when(progress.newest_ms)} UTC" if progress.newest_ms else "it has no moment"
     )

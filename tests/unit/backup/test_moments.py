@@ -302,3 +302,12 @@ def test_that_trial_catches_deliberate_bugs(
     mutate(monkeypatch)
     with pytest.raises(AssertionError, match="never was"):
         list(map(trial, range(20)))
+
+
+def test_a_back_up_that_was_stopped_does_not_wait_for_a_cluster_that_goes_down_then() -> None:
+    backup = started()
+    backup.do("CONFIG", "SET", "comity-backup-run", "")
+    backup.once()
+    backup.unreached = {1, 2, 3}
+    backup.once()
+    assert backup.taker.dismissed
