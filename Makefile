@@ -17,7 +17,7 @@ FOR_DEVELOPERS := $(VENV)/.developer
 help:
 	@echo "make up      three nodes on this machine, Redis ports 7001 to 7003, data in comity-data, until Ctrl-C"
 	@echo "make demo    three nodes, the leader killed, every acknowledged write checked (half a minute)"
-	@echo "make test    what must hold on every commit (under five minutes)"
+	@echo "make test    what must hold on every commit (up to a quarter of an hour on two cores)"
 	@echo
 	@echo "make setup   what developers need, into $(VENV)"
 	@echo "make lint    ruff, mypy --strict, import-linter, circles of imports"
