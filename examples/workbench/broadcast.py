@@ -1,0 +1,40 @@
+"""Tells each neighbour of a new message until it is acknowledged; with the argument `once`, only once."""
+
+import sys
+
+from node import Node
+
+node = Node()
+neighbours, messages, acknowledged = [], set(), set()
+
+
+@node.on
+def topology(request):
+    neighbours[:] = request["body"]["topology"][node.name]
+    node.reply(request)
+
+
+@node.on
+def broadcast(request):
+    node.reply(request)
+    if (message := request["body"]["message"]) not in messages:
+        messages.add(message)
+        for neighbour in neighbours:
+            if neighbour != request["src"]:
+                tell(neighbour, message)
+
+
+def tell(neighbour, message):
+    if (neighbour, message) not in acknowledged:
+        body = {"type": "broadcast", "message": message}
+        node.send(neighbour, body, lambda _: acknowledged.add((neighbour, message)))
+        if "once" not in sys.argv:
+            node.after(0.5, lambda: tell(neighbour, message))
+
+
+@node.on
+def read(request):
+    node.reply(request, messages=sorted(messages))
+
+
+node.run()

@@ -1,0 +1,196 @@
+"""One run, without I/O. A shell gives it lines and the time, and takes the inboxes and the orders."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from comity.checkers import NEMESIS, Event, EventType
+from comity.replica import Stream
+from comity.workbench import faults
+from comity.workbench.clients import FINAL_ATTEMPTS, Clients
+from comity.workbench.messages import Body, Message, Misbehaved, line_of, nonsense, printable
+from comity.workbench.network import Network
+from comity.workbench.services import SERVICES
+from comity.workbench.settings import FAULTS, NEVER, Fault, Settings, nanoseconds
+from comity.workbench.workloads.base import FINAL, Workload
+
+GREETER = "c0"
+"""The client that sends init."""
+FINAL_SECONDS = 30
+"""What all final requests may take, beside the time-outs of one."""
+
+
+class Greeting(msgspec.Struct):
+    """What a node that starts still has to answer, the first of it by a deadline."""
+
+    bodies: list[Body]
+    deadline_ns: int = NEVER
+    number: int = 0
+
+
+class Bench:
+    """Time begins at 0. Its methods raise `Misbehaved`."""
+
+    def __init__(self, settings: Settings, workload: Workload) -> None:
+        self.settings, self.workload = settings, workload
+        self.clients = Clients(settings, workload)
+        self.network = Network(settings, [GREETER, *self.clients.all])
+        self.services = {name: kind(Stream(settings.seed, name)) for name, kind in SERVICES.items()}
+        self.now_ns = 0
+        self.done = False
+        self.orders: list[tuple[str, str]] = []
+        """For the shell: start, kill, pause or resume, and a node."""
+        self.paused: set[str] = set()
+        self._starting: dict[str, Greeting] = {}
+        self._story = self._phases()
+        self._story_ns = 0
+
+    @property
+    def deadline_ns(self) -> int:
+        """When `advance` is to be called at the latest."""
+        greetings = (each.deadline_ns for node, each in self._starting.items() if node not in self.paused)
+        return min(self._story_ns, self.network.deadline_ns, self.clients.deadline_ns, *greetings)
+
+    def hear(self, now_ns: int, node: str, lines: Sequence[bytes]) -> None:
+        """Take the lines that a node has printed."""
+        network = self.network
+        before = network.sent(node, "nodes") if node in network.down else None
+        network.send(now_ns, node, lines)
+        if before is not None and network.sent(node, "nodes") > before:
+            network.down.discard(node)  # It asks its peers before it answers init, so it must hear them.
+
+    def advance(self, now_ns: int) -> None:
+        """Do everything that is due."""
+        self.now_ns = now_ns
+        self._deliver()
+        for client, line in self.clients.advance(now_ns, {*self.network.down, *self._starting}):
+            self.network.send(now_ns, client, [line])
+        self._deliver()
+        self._story_ns = next(self._story, NEVER)
+        for node, greeting in self._starting.items():
+            if greeting.deadline_ns <= now_ns and node not in self.paused:
+                raise Misbehaved(
+                    node,
+                    f"has not answered {greeting.bodies[0]['type']} in {self.settings.start_seconds:g} s.\n"
+                    "Does it end each message with a newline, and flush standard output? "
+                    "A program that starts slowly needs a higher --start-seconds.",
+                )
+
+    def _phases(self) -> Iterator[int]:
+        """The run from beginning to end. It is resumed at every turn, and yields when it must be."""
+        settings, clients = self.settings, self.clients
+        for node in settings.names:
+            self._start(node)
+        while self._starting:
+            yield NEVER
+        began_ns = self.now_ns
+        self.network.loss = settings.loss
+        clients.begin(began_ns, final=False)
+        for fault in faults.plan(settings):
+            yield from self._until(began_ns + nanoseconds(fault.begin_seconds))
+            self._begin(fault)
+            yield from self._until(began_ns + nanoseconds(fault.end_seconds))
+            self._end(fault)
+        yield from self._until(began_ns + nanoseconds(settings.seconds))
+        clients.stop()
+        self.network.loss = 0
+        while clients.waiting or self._starting:
+            yield NEVER
+        if self.workload.settles:
+            yield from self._until(self.now_ns + nanoseconds(settings.settle_seconds))
+            self._note(FINAL, None)
+            clients.begin(self.now_ns, final=True)
+            end_ns = self.now_ns + nanoseconds(FINAL_SECONDS + FINAL_ATTEMPTS * settings.timeout_seconds)
+            while (clients.waiting or clients.idle) and self.now_ns < end_ns:
+                yield end_ns
+        self.done = True
+
+    def _until(self, time_ns: int) -> Iterator[int]:
+        yield time_ns  # Even where it has passed: the shell carries out one step's orders before the next.
+        while self.now_ns < time_ns:
+            yield time_ns
+
+    def _begin(self, fault: Fault) -> None:
+        self._note(fault.kind, faults.described(fault, self.settings.names))
+        if fault.kind == "partition":
+            self.network.cut = faults.cut_links(fault, self.settings.names)
+            return
+        for node in fault.nodes:
+            self.orders.append((fault.kind, node))
+            if fault.kind == "pause":
+                self.paused.add(node)
+            else:
+                self.network.down.add(node)
+                self._starting.pop(node, None)
+
+    def _end(self, fault: Fault) -> None:
+        self._note(FAULTS[fault.kind], " ".join(fault.nodes))
+        self.network.cut, self.paused = set(), set()
+        for node in fault.nodes:
+            if fault.kind == "kill":
+                self._start(node)
+            elif fault.kind == "pause":
+                self.orders.append(("resume", node))
+                if node in self._starting:
+                    self._starting[node].deadline_ns = self.now_ns + nanoseconds(self.settings.start_seconds)
+
+    def _note(self, what: str, value: str | None) -> None:
+        self.clients.history.add(Event(NEMESIS, EventType.INFO, what, None, value, self.now_ns))
+
+    def _start(self, node: str) -> None:
+        self.orders.append(("start", node))
+        self.network.inboxes[node].clear()
+        init = {"type": "init", "node_id": node, "node_ids": self.settings.names}
+        self._starting[node] = Greeting([init, *self.workload.greetings(node)])
+        self._greet(node)
+
+    def _greet(self, node: str) -> None:
+        greeting = self._starting[node]
+        greeting.number += 1
+        greeting.deadline_ns = self.now_ns + nanoseconds(self.settings.start_seconds)
+        body = {**greeting.bodies[0], "msg_id": greeting.number}
+        self.network.send(self.now_ns, GREETER, [line_of(GREETER, node, body)])
+
+    def _greeted(self, message: Message) -> None:
+        node, body = message.sender, message.opened().body
+        greeting = self._starting.get(node)
+        if greeting is None or body.get("in_reply_to") in range(1, greeting.number):
+            return
+        asked = greeting.bodies.pop(0)["type"]
+        if (body.get("type"), body.get("in_reply_to")) != (f"{asked}_ok", greeting.number):
+            raise Misbehaved(
+                node,
+                f"must answer {asked} with type {asked}_ok and in_reply_to {greeting.number}, not with:\n"
+                f"  {printable(message.line)}",
+            )
+        if greeting.bodies:
+            self._greet(node)
+        else:
+            del self._starting[node]
+            self.network.down.discard(node)
+
+    def _deliver(self) -> None:
+        while self.network.deadline_ns <= self.now_ns:
+            for message in self.network.deliver(self.now_ns):
+                if message.receiver in self.services:
+                    self._serve(message)
+                elif message.receiver == GREETER:
+                    self._greeted(message)
+                else:
+                    self.clients.receive(self.now_ns, message)
+
+    def _serve(self, message: Message) -> None:
+        name, request = message.receiver, message.opened()
+        if request.src in self.services:  # Two services would answer one another for ever.
+            raise Misbehaved(message.sender, f"names a service as src:\n  {printable(message.line)}")
+        try:
+            reply = self.services[name].answer(self.now_ns, request.src, request.body)
+            if "msg_id" in request.body:
+                reply["in_reply_to"] = request.body["msg_id"]
+            self.network.send(self.now_ns, name, [line_of(name, request.src, reply)])
+        except RecursionError as error:
+            raise nonsense(message.sender, message.line, error) from None
+        if self.services[name].held_bytes > (most := self.settings.bounds.service_bytes):
+            raise Misbehaved(message.sender, f"has filled {name}, which holds {most:,} bytes. Write less.")

@@ -1,0 +1,179 @@
+"""Clients follow the scripts of a workload, one request at a time each, and record what they are told."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from typing import Any
+
+import msgspec
+
+from comity.checkers import Event, EventType, HistoryBuilder, freeze
+from comity.replica import Stream
+from comity.workbench.messages import (
+    DEFINITE,
+    OVERHEAD_BYTES,
+    UNREADABLE,
+    Body,
+    Message,
+    Misbehaved,
+    line_of,
+    printable,
+)
+from comity.workbench.settings import DISTRIBUTIONS, NEVER, Settings, nanoseconds
+from comity.workbench.workloads.base import Request, Script, Workload
+
+FINAL_ATTEMPTS = 5
+RETRY_NS = 200_000_000
+CATCH_UP_NS = 20_000_000
+"""Requests that could not be made in time are made up for, but not those of longer ago."""
+KINDS_OF_ERROR = 20
+
+
+class Client(msgspec.Struct):
+    """It speaks to one node."""
+
+    name: str
+    node: str
+    script: Script
+    final: bool = False
+    result: Any = None
+    """Of its last request, for the script."""
+    again: Request | None = None
+    """A final request that has failed."""
+    failures: int = 0
+    number: int = 0
+    """The msg_id of its last request."""
+    unknown: int = 0
+    """How many of its operations have an unknown outcome. It is a new process of the history after each."""
+
+    @property
+    def process(self) -> str:
+        """Its name in the history."""
+        return f"{self.node}/{self.name}" + (f".{self.unknown}" if self.unknown else "")
+
+
+class Clients:
+    """All clients of a run: those of the load, and one at each node for the final requests."""
+
+    def __init__(self, settings: Settings, workload: Workload) -> None:
+        self.settings = settings
+        self.history = HistoryBuilder()
+        self.history_bytes = 0
+        self.errors: Counter[str] = Counter()
+        self.all: dict[str, Client] = {}
+        for number in range(settings.clients or 2 * settings.nodes):
+            node = settings.names[number % settings.nodes]
+            self._add(node, workload.requests(node, Stream(settings.seed, f"client {number}")), False)
+        self.unfinished = settings.names if workload.settles else []
+        """The nodes that have not answered all their final requests."""
+        for node in self.unfinished:
+            self._add(node, workload.final(node), True)
+        self.idle: list[Client] = []
+        self.waiting: dict[str, tuple[Request, int]] = {}
+        """Client -> its request and when that times out; the earliest first."""
+        self._next_ns = NEVER
+        self._stream = Stream(settings.seed, "pace")
+
+    def _add(self, node: str, script: Script, final: bool) -> None:
+        name = f"c{len(self.all) + 1}"
+        self.all[name] = Client(name, node, script, final)
+
+    @property
+    def deadline_ns(self) -> int:
+        """When the next request is made or times out."""
+        timeout_ns = next((at_ns for _, at_ns in self.waiting.values()), NEVER)
+        return min(timeout_ns, self._next_ns if self.idle else NEVER)
+
+    def begin(self, now_ns: int, *, final: bool) -> None:
+        """Start the load, or the final requests."""
+        self.idle = [client for client in self.all.values() if client.final == final]
+        self._next_ns = now_ns
+
+    def stop(self) -> None:
+        """Make no more requests."""
+        self._next_ns = NEVER
+
+    def advance(self, now_ns: int, absent: Collection[str]) -> list[tuple[str, bytes]]:
+        """Time requests out, and return new ones as (client, line). Clients of absent nodes miss a turn."""
+        for name in [name for name, (_, at_ns) in self.waiting.items() if at_ns <= now_ns]:
+            self._fail(now_ns, self.all[name], "no answer in time", definite=False)
+        asked, skipped = [], []
+        self._next_ns = max(self._next_ns, now_ns - CATCH_UP_NS)
+        while self.idle and self._next_ns <= now_ns:
+            client = self.idle.pop(self._stream.below(len(self.idle)))
+            if not client.final:
+                self._next_ns += nanoseconds(DISTRIBUTIONS["exponential"](self._stream) / self.settings.rate)
+            if self.history_bytes > self.settings.bounds.history_bytes * (2 if client.final else 1):
+                continue
+            if client.node in absent:
+                skipped.append(client)
+            elif request := client.again or self._next_request(client):
+                client.number += 1
+                self.waiting[client.name] = request, now_ns + nanoseconds(self.settings.timeout_seconds)
+                self._record(now_ns, client, EventType.INVOKE, request, request.value)
+                body = {**request.body, "msg_id": client.number}
+                asked.append((client.name, line_of(client.name, client.node, body)))
+        self.idle += skipped
+        return asked
+
+    def receive(self, now_ns: int, message: Message) -> None:
+        """Take an answer. One that is late or repeated is ignored; a malformed one raises `Misbehaved`."""
+        client, body = self.all[message.receiver], message.opened().body
+        try:
+            number = body.get("in_reply_to")
+            if type(number) is not int or not 0 < number <= client.number:
+                raise ValueError("in_reply_to must be the msg_id of a request of that client")
+            if number == client.number and client.name in self.waiting:
+                self.history_bytes += len(message.line)
+                self._answered(now_ns, client, body)
+        except UNREADABLE as error:
+            words = f"gave a malformed answer ({error}):\n  {printable(message.line)}"
+            if client.name in self.waiting:
+                asked = {**self.waiting[client.name][0].body, "msg_id": client.number}
+                words += f"\nThe request was:\n  {printable(line_of(client.name, client.node, asked))}"
+            raise Misbehaved(message.sender, words) from None
+
+    def _next_request(self, client: Client) -> Request | None:
+        try:
+            return client.script.send(client.result)
+        except StopIteration:
+            if client.final:
+                self.unfinished.remove(client.node)
+            return None
+
+    def _answered(self, now_ns: int, client: Client, body: Body) -> None:
+        request, _ = self.waiting[client.name]
+        wanted, code = f"{request.body['type']}_ok", body.get("code")
+        if body.get("type") == wanted:
+            result = request.result(body) if request.result else request.value
+        elif body.get("type") != "error" or type(code) is not int:
+            raise ValueError(f"type must be {wanted}, or error with an integer code")
+        elif code == request.nothing:
+            result = None
+        else:
+            self._fail(now_ns, client, f"error {code}", definite=code in DEFINITE)
+            return
+        self._record(now_ns, client, EventType.OK, request, result)
+        del self.waiting[client.name]
+        client.result, client.again, client.failures = result, None, 0
+        self.idle.append(client)
+
+    def _fail(self, now_ns: int, client: Client, reason: str, *, definite: bool) -> None:
+        request, _ = self.waiting.pop(client.name)
+        self.errors[reason if reason in self.errors or len(self.errors) < KINDS_OF_ERROR else "others"] += 1
+        self._record(now_ns, client, EventType.FAIL if definite else EventType.INFO, request, request.value)
+        client.unknown += not definite
+        client.result = None
+        if client.final:
+            client.again = request
+            client.failures += 1
+            self._next_ns = now_ns + RETRY_NS
+        if client.failures < FINAL_ATTEMPTS:
+            self.idle.append(client)
+
+    def _record(self, now_ns: int, client: Client, kind: EventType, request: Request, value: Any) -> None:
+        self.history_bytes += OVERHEAD_BYTES
+        self.history.add(
+            Event(client.process, kind, request.body["type"], request.key, freeze(value), now_ns)
+        )

@@ -1,0 +1,45 @@
+"""Which faults a run has. They follow from its settings alone, whatever the program does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from comity.replica import Stream
+from comity.workbench.settings import Fault, Settings
+
+
+def plan(settings: Settings) -> Iterator[Fault]:
+    """Calm and a fault in turns. Every kind that was asked for happens, however short the run is."""
+    yield from settings.schedule
+    if not settings.faults:
+        return
+    stream = Stream(settings.seed, "faults")
+    kinds = stream.shuffled(settings.faults)
+    turns = max(len(kinds), round(settings.seconds / settings.fault_seconds / 2))
+    length = settings.seconds / turns
+    for turn in range(turns):
+        kind, nodes = kinds[turn % len(kinds)], stream.shuffled(settings.names)
+        most = len(nodes) // 2 if kind == "partition" else max(1, (len(nodes) - 1) // 2)
+        count = stream.between(1, most)
+        shape = stream.pick(("split", "split", "bridge", "one way")) if kind == "partition" else ""
+        others = nodes[count + 1 :] if shape == "bridge" else []
+        begin, end = (turn + 0.3 + 0.4 * stream.unit()) * length, (turn + 1) * length
+        yield Fault(kind, begin, end, tuple(sorted(nodes[:count])), tuple(sorted(others)), shape == "one way")
+
+
+def _others(fault: Fault, names: Sequence[str]) -> Sequence[str]:
+    return fault.others or [name for name in names if name not in fault.nodes]
+
+
+def cut_links(fault: Fault, names: Sequence[str]) -> set[tuple[str, str]]:
+    """The (sender, receiver) pairs that a partition cuts."""
+    links = {(node, other) for node in fault.nodes for other in _others(fault, names)}
+    return links if fault.one_way else links | {(other, node) for node, other in links}
+
+
+def described(fault: Fault, names: Sequence[str]) -> str:
+    """Whom it hits, in words."""
+    nodes = " ".join(fault.nodes)
+    if fault.kind != "partition":
+        return nodes
+    return f"{nodes} {'unheard by' if fault.one_way else 'cut off from'} {' '.join(_others(fault, names))}"

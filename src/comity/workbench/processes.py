@@ -1,0 +1,153 @@
+"""A node as a process. No pipe blocks, so no program can hold the workbench up."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from selectors import EVENT_READ, EVENT_WRITE, BaseSelector
+from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
+
+from comity.workbench.messages import Misbehaved, printable
+from comity.workbench.settings import Settings, Unusable
+
+CHUNK_BYTES = 1 << 16
+TAIL_BYTES = 2000
+GUARD = ("/bin/sh", "-c", "trap '' HUP; read line; kill -s KILL 0")
+"""Leads a node's process group, and ends it when its own input ends: even where the workbench is killed."""
+
+
+class Log:
+    """The standard error of a node, over all its lives: the beginning and the end."""
+
+    def __init__(self, path: Path, most_bytes: int) -> None:
+        self.tail = b""
+        self._file = path.open("wb", buffering=0)
+        self._room = most_bytes
+
+    def write(self, data: bytes) -> None:
+        """Keep what there is room for."""
+        self._file.write(data[: max(0, self._room)])
+        self._room -= len(data)
+        self.tail = (self.tail + data)[-TAIL_BYTES:]
+
+    def close(self) -> None:
+        """Add the end, where it had no room."""
+        with self._file:
+            if self._room < -TAIL_BYTES:
+                self._file.write(f"\n[{-self._room - TAIL_BYTES:,} bytes are left out]\n".encode())
+            if self._room < 0:
+                self._file.write(self.tail[self._room :])
+
+
+class Process:
+    """One life of a node. The selector's data of each pipe is this object."""
+
+    def __init__(
+        self,
+        node: str,
+        command: Sequence[str],
+        home: Path,
+        log: Log,
+        settings: Settings,
+        selector: BaseSelector,
+    ) -> None:
+        self.node, self._log, self._selector = node, log, selector
+        self.wake_ns = 0
+        """When it wants its next tick of the virtual clock."""
+        self._line_bytes = settings.bounds.line_bytes
+        self._unfinished = b""
+        self._blocked = False
+        told = {"WORKBENCH_SEED": str(settings.seed), "PYTHONHASHSEED": str(settings.seed % 2**32)}
+        environment = {**os.environ, **told, "WORKBENCH_CLOCK": settings.clock}
+        self._guard = Popen(GUARD, stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL, process_group=0)
+        try:
+            self._child = child = Popen(
+                command,
+                stdin=PIPE,
+                stdout=PIPE,
+                stderr=PIPE,
+                cwd=home,
+                env=environment,
+                process_group=self._guard.pid,
+            )
+        except OSError as error:
+            self._guard.communicate()
+            hint = "A script must begin with #! and an interpreter that exists."
+            raise Unusable(f"{command[0]} cannot be started: {error.strerror}. {hint}") from None
+        pipes = [pipe.fileno() for pipe in (child.stdin, child.stdout, child.stderr) if pipe]
+        self._input, self._output, self._errors = pipes
+        for pipe in pipes:
+            os.set_blocking(pipe, False)
+        selector.register(self._output, EVENT_READ, self)
+        selector.register(self._errors, EVENT_READ, self)
+
+    def write(self, inbox: bytearray) -> None:
+        """Move as much of the inbox into the pipe as fits; the selector tells when more does."""
+        try:
+            del inbox[: os.write(self._input, inbox)]
+        except BlockingIOError:
+            pass
+        except BrokenPipeError:
+            raise self._ended("input") from None
+        if inbox and not self._blocked:
+            self._selector.register(self._input, EVENT_WRITE, self)
+        elif self._blocked and not inbox:
+            self._selector.unregister(self._input)
+        self._blocked = bool(inbox)
+
+    def read(self, pipe: int) -> list[bytes]:
+        """See to a pipe that is ready, and return the whole lines of standard output."""
+        if pipe == self._input:
+            return []
+        data = os.read(pipe, CHUNK_BYTES)
+        if pipe == self._errors:
+            self._log.write(data)
+            if not data:
+                self._selector.unregister(pipe)
+            return []
+        if not data:
+            raise self._ended("output")
+        lines = (self._unfinished + data).split(b"\n")
+        if len(lines[0]) > self._line_bytes:
+            raise Misbehaved(
+                self.node,
+                f"printed a line of more than {self._line_bytes:,} bytes:\n  {printable(lines[0])}\n"
+                "End each message with a newline, and send a large state in parts.",
+            )
+        self._unfinished = lines.pop()
+        return lines
+
+    def pause(self) -> None:
+        """Stop it and its children, but not their guard."""
+        os.killpg(self._guard.pid, signal.SIGSTOP)
+        self._guard.send_signal(signal.SIGCONT)
+
+    def resume(self) -> None:
+        """Let them go on."""
+        os.killpg(self._guard.pid, signal.SIGCONT)
+
+    def kill(self) -> None:
+        """End it and its children at once."""
+        with self._guard, self._child:
+            with suppress(ProcessLookupError):
+                os.killpg(self._guard.pid, signal.SIGKILL)
+            self._child.kill()  # It may have left its group.
+            for pipe in (self._input, self._output, self._errors):
+                with suppress(KeyError):
+                    self._selector.unregister(pipe)
+            with suppress(OSError):
+                self._log.write(os.read(self._errors, CHUNK_BYTES))
+
+    def _ended(self, pipe: str) -> Misbehaved:
+        try:
+            code = self._child.wait(2)
+        except TimeoutExpired:
+            return Misbehaved(self.node, f"has closed its standard {pipe}, which must stay open.")
+        if code < 0:
+            return Misbehaved(self.node, f"has crashed with signal {-code} ({signal.strsignal(-code)}).")
+        if code:
+            return Misbehaved(self.node, f"has crashed with exit code {code}.")
+        return Misbehaved(self.node, "has ended. A node must go on reading its standard input.")

@@ -1,0 +1,60 @@
+"""From the file that somebody names to a command that starts a node."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from comity.workbench.messages import printable
+from comity.workbench.settings import Unusable
+
+Program = str | Path | Sequence[str | Path]
+"""A file, or a file and its arguments."""
+
+INTERPRETERS = {".py": sys.executable, ".js": "node", ".mjs": "node", ".cjs": "node", ".rb": "ruby"}
+BUILD_SECONDS = 600
+
+
+def words_of(program: Program) -> list[str]:
+    """The file, then its arguments."""
+    return [str(program)] if isinstance(program, str | Path) else [str(word) for word in program]
+
+
+def command_of(program: Program, built: Path) -> list[str]:
+    """What starts it, from any directory. built: where a compiler may write it. Raises `Unusable`."""
+    name, *arguments = words_of(program)
+    path = Path(name if Path(name).exists() else shutil.which(name) or name).absolute()
+    if not path.is_file():
+        raise Unusable(f"{name} is no file: name the program that is one node")
+    if path.suffix in INTERPRETERS:
+        return [_installed(INTERPRETERS[path.suffix], name), str(path), *arguments]
+    if path.suffix == ".go":
+        _build_go(path, built)
+        return [str(built), *arguments]
+    if not os.access(path, os.X_OK):
+        raise Unusable(f"{name} is not executable (chmod +x), and is none of {', '.join(INTERPRETERS)}, .go")
+    return [str(path), *arguments]
+
+
+def _installed(tool: str, name: str) -> str:
+    if found := shutil.which(tool):
+        return os.path.abspath(found)
+    raise Unusable(f"{name} needs {tool}, which is not on the PATH: install it")
+
+
+def _build_go(path: Path, built: Path) -> None:
+    """In a module the file stands for its package; elsewhere it is built alone."""
+    in_module = any((folder / "go.mod").exists() for folder in path.parents)
+    command = [_installed("go", path.name), "build", "-o", str(built), "." if in_module else str(path)]
+    try:
+        subprocess.run(command, cwd=path.parent, capture_output=True, timeout=BUILD_SECONDS, check=True)
+    except subprocess.CalledProcessError as error:
+        raise Unusable(f"{path.name} does not build:\n{printable(error.stderr.strip(), 4000)}") from None
+    except subprocess.TimeoutExpired:
+        raise Unusable(
+            f"go build took over {BUILD_SECONDS} s: build {path.name}, and name the result"
+        ) from None

@@ -1,0 +1,132 @@
+"""The folder of a run. Its page needs no other file and has no script; what programs printed is escaped."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from html import escape
+from importlib.resources import files
+from pathlib import Path
+from urllib.parse import quote
+
+import msgspec
+
+from comity.checkers import Operation, Status, Verdict, write_history
+from comity.checkers.report.html import write_page
+from comity.checkers.report.picture import picture
+from comity.workbench import pictures
+from comity.workbench.result import Result
+
+PAGE = "report.html"
+HEADLINES = {
+    "valid": ("The promise was kept", "valid"),
+    "violation": ("The promise was broken", "violation"),
+    "misbehaved": ("The program misbehaved", "violation"),
+    "unknown": ("Undecided", "unknown"),
+    "untested": ("The promise was not tested", "unknown"),
+}
+STYLE = """
+main{max-width:1156px}main>svg,main>img{display:block;max-width:100%;height:auto;margin:0 0 22px}
+pre{font:13px/1.5 var(--mono);white-space:pre-wrap;overflow-wrap:anywhere}a{color:var(--accent)}
+.tables{display:grid;grid-template-columns:repeat(auto-fit,minmax(300px,1fr));gap:0 18px}
+table{width:100%;border-collapse:collapse;font-size:13.5px;margin-bottom:14px}
+td,th{text-align:right;padding:2px 0 2px 8px;border-bottom:1px solid var(--line)}
+td:first-child,th:first-child{text-align:left;padding-left:0}summary{cursor:pointer}
+"""
+"""Beside that of the checkers' page."""
+
+
+def write(result: Result, folder: Path) -> None:
+    """Write everything but the logs, which are there. Raises `OSError`."""
+    (folder / "result.json").write_text(json.dumps(result.to_json(), indent=1) + "\n")
+    write_history(result.history, folder / "history.jsonl")
+    with (folder / "messages.jsonl").open("wb") as file:
+        for message in result.messages:
+            file.write(
+                msgspec.json.encode(msgspec.structs.replace(message, line=msgspec.Raw(message.line))) + b"\n"
+            )
+    if analysis := result.judgement.analysis:
+        write_page(folder / "history.html", result.program, result.history, analysis)
+    why, guilty = "", []
+    if result.judgement.status is Status.VIOLATION:
+        verdict = result.judgement.verdicts[0]
+        guilty = _guilty(verdict)
+        why = picture(
+            result.history, verdict if analysis else msgspec.structs.replace(verdict, model="as promised")
+        )
+        (folder / "why.svg").write_text(why, encoding="utf-8")
+    names = sorted(path.name for path in folder.iterdir() if path.is_file())
+    (folder / PAGE).write_text(
+        "\n".join(_page(result, why, guilty, names)), encoding="utf-8", errors="replace"
+    )
+
+
+def _guilty(verdict: Verdict) -> list[Operation]:
+    return list(verdict.stuck or [edge.source for edge in verdict.cycle] or verdict.witness)[-2:]
+
+
+def _page(result: Result, why: str, guilty: Sequence[Operation], names: Sequence[str]) -> Iterator[str]:
+    headline, tone = HEADLINES[result.status]
+    lead, _, more = result.explanation.partition("\n")
+    style = (files("comity.checkers.report") / "page.css").read_text(encoding="utf-8") + STYLE
+    yield '<!doctype html><html lang="en"><meta charset="utf-8">'
+    yield '<meta name="viewport" content="width=device-width">'
+    yield f"<title>{escape(result.workload)}: {result.status}</title><style>{style}</style><main>"
+    yield f'<div class="over"><b>comity workbench</b> {escape(result.workload)}'
+    yield f'<span class="file">{escape(result.program)}</span></div>'
+    yield f'<h1 class="{tone}">{headline}</h1><p id="lead">{escape(lead)}</p>'
+    if more:
+        yield f'<pre class="panel">{escape(more)}</pre>'
+    yield '<p id="facts">' + "".join(f'<a href="{quote(name)}">{escape(name)}</a>' for name in names) + "</p>"
+    if why:  # As an image, for its style is not that of the page.
+        yield f'<img alt="The operations that show it" src="data:image/svg+xml,{quote(why)}">'
+    operations = result.history.operations
+    if operations:
+        yield pictures.latencies(result, guilty)
+    if guilty or result.valid:
+        yield from (pictures.conversation(result, each) for each in guilty or operations[:1])
+    else:
+        yield pictures.conversation(result, None)
+    if (kept := len(result.messages)) < result.figures["messages"]:
+        yield f"<p>Only the first {kept:,} messages were kept. A shorter run shows them all.</p>"
+    yield from _tables(result)
+    for verdict in result.judgement.verdicts[1:]:
+        yield _folded(f"Also found: {verdict.anomaly or verdict.status}", verdict.explanation)
+    for node, log in result.logs.items():
+        if log:
+            yield _folded(f"The end of {node}'s standard error", log)
+    yield "</main></html>"
+
+
+def _tables(result: Result) -> Iterator[str]:
+    outcomes = [(f, *counts.values()) for f, counts in result.outcomes.items()]
+    settings = msgspec.structs.asdict(result.settings) | {"faults": ",".join(result.settings.faults)}
+    options = [(name.replace("_", "-"), value) for name, value in settings.items() if value or name == "seed"]
+    faults = [
+        (f"{event.f} {event.value or ''}", f"{(event.time or 0) / 1e9:.2f}")
+        for _, event in result.history.faults
+    ]
+    panels = (
+        _table(("Requests", "ok", "refused", "unknown"), outcomes)
+        + _table(("Errors", ""), result.errors.items())
+        + _table(("First faults", "second"), faults[:10]),
+        _table(
+            ("Figures", ""),
+            ((name.replace("_", " "), f"{value:,}") for name, value in result.figures.items()),
+        ),
+        _table(("Options", ""), (each for each in options if each[0] not in ("bounds", "schedule"))),
+    )
+    yield (
+        '<div class="tables">'
+        + "".join(f'<div class="panel">{each}</div>' for each in panels if each)
+        + "</div>"
+    )
+
+
+def _table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    body = "".join("<tr>" + "".join(f"<td>{escape(str(cell))}" for cell in row) for row in rows)
+    return body and f"<table><tr><th>{'<th>'.join(heads)}{body}</table>"
+
+
+def _folded(summary: str, words: str) -> str:
+    return f"<details><summary>{escape(summary)}</summary><pre>{escape(words)}</pre></details>"

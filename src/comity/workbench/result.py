@@ -1,0 +1,132 @@
+"""What came of a run. A program that answers nothing breaks no promise, and still does not pass."""
+
+from __future__ import annotations
+
+from collections import Counter
+from statistics import median
+from typing import Any
+
+import msgspec
+
+from comity.checkers import History, Outcome, Status
+from comity.workbench.bench import Bench
+from comity.workbench.messages import Message, Misbehaved
+from comity.workbench.settings import Settings
+from comity.workbench.workloads.base import Judgement
+
+EXIT_STATUS = {"valid": 0, "violation": 1, "misbehaved": 1, "unknown": 3, "untested": 4}
+LAST_LINES = 12
+
+
+class Result(msgspec.Struct, frozen=True, kw_only=True):
+    """The verdict on a run, and what is needed to believe it."""
+
+    status: str
+    """One of `EXIT_STATUS`. Only valid is a pass."""
+    explanation: str
+    program: str
+    workload: str
+    settings: Settings
+    history: History
+    judgement: Judgement
+    figures: dict[str, float]
+    errors: dict[str, int]
+    """Why requests did not succeed, and how often."""
+    messages: list[Message]
+    """The first ones, up to `Bounds.journal_bytes`."""
+    logs: dict[str, str]
+    """The end of each node's standard error."""
+
+    @property
+    def valid(self) -> bool:
+        """Whether the promise was tested and kept."""
+        return self.status == "valid"
+
+    @property
+    def exit_status(self) -> int:
+        """For a command line: see docs/reference/cli.md."""
+        return EXIT_STATUS[self.status]
+
+    @property
+    def outcomes(self) -> dict[str, dict[str, int]]:
+        """For each type of request, how many were ok, fail and info."""
+        counts = Counter((each.f, each.outcome) for each in self.history.operations)
+        return {f: {outcome.value: counts[f, outcome] for outcome in Outcome} for f, _ in sorted(counts)}
+
+    def __repr__(self) -> str:
+        return f"<{self.workload}, {self.status}: {self.explanation}>"
+
+    def to_json(self) -> dict[str, Any]:
+        """Plain values for `json`."""
+        plain = ("status", "explanation", "program", "workload", "outcomes", "errors", "figures", "settings")
+        verdicts = [verdict.to_json() for verdict in self.judgement.verdicts]
+        return {**{name: msgspec.to_builtins(getattr(self, name)) for name in plain}, "verdicts": verdicts}
+
+
+def judged(program: str, bench: Bench, failure: Misbehaved | None, logs: dict[str, str]) -> Result:
+    """The result of a run that is over."""
+    history = bench.clients.history.build()
+    if failure:
+        judgement, status, explanation = Judgement(), "misbehaved", str(failure)
+        if lines := logs.get(failure.node, "").splitlines()[-LAST_LINES:]:
+            explanation += "\n  ".join(["\nIts standard error ends with:", *lines])
+    else:
+        judgement = bench.workload.judge(history)
+        status, explanation = _verdict(bench, history, judgement)
+        if bench.clients.history_bytes > bench.settings.bounds.history_bytes:
+            explanation += "\nThe history became full, so the clients stopped early: choose a lower --rate."
+    return Result(
+        status=status,
+        explanation=explanation,
+        program=program,
+        workload=bench.workload.name,
+        settings=bench.settings,
+        history=history,
+        judgement=judgement,
+        figures={
+            name: round(value, 2) for name, value in (_figures(bench, history) | judgement.figures).items()
+        },
+        errors=dict(bench.clients.errors),
+        messages=bench.network.journal,
+        logs=logs,
+    )
+
+
+def _verdict(bench: Bench, history: History, judgement: Judgement) -> tuple[str, str]:
+    if judgement.status is Status.VIOLATION:
+        return "violation", judgement.explanation
+    done = [each.f for each in history.operations if each.outcome is Outcome.OK]
+    if not history.operations:
+        return "untested", "No request was made: choose more --seconds or a higher --rate."
+    if len(done) / len(history) < (wanted := bench.settings.availability):
+        return "violation", f"{len(done):,} of {len(history):,} requests succeeded, less than {wanted:.1%}."
+    if never := sorted({each.f for each in history.operations}.difference(done)):
+        return "untested", f"No {' and no '.join(never)} has succeeded, so the promise was not tested."
+    if judgement.status is Status.UNKNOWN:
+        return "unknown", judgement.explanation
+    if silent := bench.clients.unfinished:
+        return "unknown", f"The final requests to {', '.join(silent)} were not all answered."
+    return "valid", bench.workload.promise
+
+
+def _figures(bench: Bench, history: History) -> dict[str, float]:
+    network = bench.network
+    sent = {
+        kind: sum(network.sent(sender, kind) for sender in network.links)
+        for kind in ("nodes", "services", "clients")
+    }
+    figures = {
+        "seconds": bench.now_ns / 1e9,
+        "operations": len(history),
+        "messages": sum(sent.values()),
+        "messages_between_nodes": sent["nodes"],
+        "messages_with_services": sent["services"],
+        "messages_per_operation": (sent["nodes"] + sent["services"]) / max(1, len(history)),
+        **{f"dropped_by_{reason}": count for reason, count in sorted(network.dropped.items())},
+    }
+    answered = (each for each in history.operations if each.outcome is Outcome.OK)
+    if took := [((each.completed_ns or 0) - (each.invoked_ns or 0)) / 1e6 for each in answered]:
+        figures |= {"median_latency_ms": median(took), "longest_latency_ms": max(took)}
+    if bench.settings.clock == "real":
+        figures["longest_lag_ms"] = network.late_ns / 1e6
+    return figures

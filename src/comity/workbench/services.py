@@ -1,0 +1,144 @@
+"""Stores that nodes may build on. The weak ones use the freedom they have, or they would teach nothing."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import msgspec
+
+from comity.replica import Stream
+from comity.workbench.messages import (
+    MALFORMED,
+    NO_SUCH_KEY,
+    NOT_SUPPORTED,
+    OVERHEAD_BYTES,
+    PRECONDITION_FAILED,
+    Body,
+    canonical,
+)
+
+RECENT_WRITES = 32
+"""By how many writes an answer of a weak store may be behind."""
+SPREAD_NS = 20_000_000
+"""How long a write takes to the other replicas of lww-kv, and how far their clocks may differ."""
+REPLICAS = 5
+
+
+def _error(code: int, text: str) -> Body:
+    return {"type": "error", "code": code, "text": text}
+
+
+def _applied(body: Body, value: bytes | None) -> tuple[Body, bytes | None]:
+    """The answer of a register that holds this JSON, and what is written to it, if anything."""
+    if body["type"] == "write":
+        return {"type": "write_ok"}, canonical(body["value"])
+    if value is None:
+        if body["type"] == "read" or not body.get("create_if_not_exists"):
+            return _error(NO_SUCH_KEY, "the key does not exist"), None
+    elif body["type"] == "read":
+        return {"type": "read_ok", "value": msgspec.Raw(value)}, None
+    elif value != canonical(body["from"]):
+        return _error(PRECONDITION_FAILED, "the key has another value"), None
+    return {"type": "cas_ok"}, canonical(body["to"])
+
+
+class Service:
+    """Answers each request at once."""
+
+    def __init__(self, stream: Stream) -> None:
+        self.stream = stream
+        self.held_bytes = 0
+        self.fields = {"read": ["key"], "write": ["key", "value"], "cas": ["key", "from", "to"]}
+        """The types of request that it takes, and what each must have."""
+        self.values: dict[bytes, bytes] = {}
+
+    def answer(self, now_ns: int, client: str, body: Body) -> Body:
+        """The reply to any body."""
+        if (fields := self.fields.get(str(body.get("type")))) is None:
+            return _error(NOT_SUPPORTED, f"this service takes {', '.join(self.fields)}")
+        if any(name not in body for name in fields):
+            return _error(MALFORMED, f"{body['type']} needs {', '.join(fields)}")
+        return self.serve(now_ns, client, canonical(body.get("key")), body)
+
+    def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
+        """The reply to a sound request; here, that of a linearizable store."""
+        reply, written = _applied(body, self.values.get(key))
+        if written is not None:
+            self.put(key, written)
+        return reply
+
+    def put(self, key: bytes, value: bytes) -> None:
+        """Keep a value, and count what it takes."""
+        old = self.values.get(key)
+        self.held_bytes += len(value) + (len(key) + OVERHEAD_BYTES if old is None else -len(old))
+        self.values[key] = value
+
+
+class Sequential(Service):
+    """A request that changes nothing may be served by any recent state since its client's last one."""
+
+    def __init__(self, stream: Stream) -> None:
+        super().__init__(stream)
+        self.version = 0
+        self.seen: dict[str, int] = {}
+        self.replaced: deque[tuple[int, bytes, bytes | None]] = deque(maxlen=RECENT_WRITES)
+        """A version, the key that it changed, and the value before."""
+
+    def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
+        oldest = max(self.seen.get(client, 0), self.version - len(self.replaced))
+        version = self.stream.between(oldest, self.version)
+        since = (old for made, changed, old in self.replaced if made > version and changed == key)
+        value = next(since, self.values.get(key))
+        reply, written = _applied(body, value)
+        if written not in (None, value):
+            version = self.version = self.version + 1
+            self.replaced.append((version, key, self.values.get(key)))
+            reply = super().serve(now_ns, client, key, body)
+        self.seen[client] = version
+        return reply
+
+
+class LastWriteWins(Service):
+    """Any replica answers, alone. Writes spread after a while, and that with the later stamp stays."""
+
+    def __init__(self, stream: Stream) -> None:
+        super().__init__(stream)
+        self.ahead_ns = [stream.below(SPREAD_NS) for _ in range(REPLICAS)]
+        self.stamps: dict[bytes, int] = {}
+        self.spreading: deque[tuple[int, int, bytes, bytes]] = deque()
+        """Time, replica, key and value of the writes that only one replica has."""
+
+    def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
+        spreading = self.spreading
+        while spreading and (spreading[0][0] + SPREAD_NS <= now_ns or len(spreading) > RECENT_WRITES):
+            written_ns, origin, changed, new = spreading.popleft()
+            if (stamp := written_ns + self.ahead_ns[origin]) >= self.stamps.get(changed, 0):
+                self.stamps[changed] = stamp
+                self.put(changed, new)
+        replica = self.stream.below(REPLICAS)
+        own = (write[3] for write in reversed(spreading) if write[1:3] == (replica, key))
+        reply, written = _applied(body, next(own, self.values.get(key)))
+        if written is not None:
+            spreading.append((now_ns, replica, key, written))
+        return reply
+
+
+class Timestamps(Service):
+    """Each number is higher than all before it."""
+
+    def __init__(self, stream: Stream) -> None:
+        super().__init__(stream)
+        self.fields = {"ts": []}
+        self.last = -1
+
+    def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
+        self.last += 1
+        return {"type": "ts_ok", "ts": self.last}
+
+
+SERVICES: dict[str, type[Service]] = {
+    "lin-kv": Service,
+    "seq-kv": Sequential,
+    "lww-kv": LastWriteWins,
+    "lin-tso": Timestamps,
+}

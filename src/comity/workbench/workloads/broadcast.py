@@ -1,0 +1,16 @@
+"""broadcast: a set that only grows, by other names, whose nodes are told their neighbours."""
+
+from __future__ import annotations
+
+from comity.workbench.messages import Body
+from comity.workbench.topologies import neighbours
+from comity.workbench.workloads.g_set import GrowingSet
+
+
+class Broadcast(GrowingSet):
+    name = "broadcast"
+    promise = "Every message reaches every node, and none is made up."
+    add, element, elements = "broadcast", "message", "messages"
+
+    def greetings(self, node: str) -> list[Body]:
+        return [{"type": "topology", "topology": neighbours(self.settings.topology, self.settings.names)}]

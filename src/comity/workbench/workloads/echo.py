@@ -1,0 +1,33 @@
+"""echo: the first program, which shows that the protocol is understood."""
+
+from __future__ import annotations
+
+from comity.checkers import History
+from comity.replica import Stream
+from comity.workbench.workloads.base import (
+    Judgement,
+    Request,
+    Script,
+    Workload,
+    field,
+    node_of,
+    succeeded,
+)
+
+
+class Echo(Workload):
+    name = "echo"
+    promise = "Every answer repeats its request."
+
+    def requests(self, node: str, stream: Stream) -> Script:
+        while True:
+            words = f"hello {next(self.numbers)}"
+            yield Request({"type": "echo", "echo": words}, value=words, result=field("echo"))
+
+    def judge(self, history: History) -> Judgement:
+        findings = (
+            ("wrong-echo", f"{node_of(echo)} answered {echo.value!r} with {echo.result!r:.200}.", (echo,))
+            for echo in succeeded(history, "echo")
+            if echo.result != echo.value
+        )
+        return self.found(history, findings)

@@ -1,0 +1,62 @@
+"""g-counter: a counter that only grows. Only the final reads are judged."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+
+from comity.checkers import History, Outcome
+from comity.replica import Stream
+from comity.workbench.workloads.base import (
+    Finding,
+    Judgement,
+    Request,
+    Script,
+    Workload,
+    field,
+    finals,
+    node_of,
+    succeeded,
+)
+
+
+class GrowingCounter(Workload):
+    name = "g-counter"
+    promise = "In the end every node has the sum of what was added."
+    settles = True
+    deltas = (0, 5)
+
+    def requests(self, node: str, stream: Stream) -> Script:
+        while True:
+            delta = stream.between(*self.deltas)
+            yield Request({"type": "add", "delta": delta}, value=delta)
+            while stream.chance(0.5):
+                yield from self.final(node)
+
+    def final(self, node: str) -> Script:
+        yield Request({"type": "read"}, result=field("value", int))
+
+    def judge(self, history: History) -> Judgement:
+        return self.found(history, _findings(history))
+
+
+def _findings(history: History) -> Iterator[Finding]:
+    certain = sum(add.value for add in succeeded(history, "add"))
+    unknown = [each.value for each in history.operations if each.f == "add" and each.outcome is Outcome.INFO]
+    least = certain + sum(delta for delta in unknown if delta < 0)
+    sums = 1  # Bit n says that some of the unknown additions make the sum least + n.
+    for delta in unknown:
+        sums |= sums << abs(delta)
+    reads = finals(history, "read")
+    for read in reads:
+        if read.result < least or not sums >> (read.result - least) & 1:
+            words = (
+                f"In the end {node_of(read)} has {read.result}, but what was acknowledged makes {certain}."
+            )
+            if unknown:
+                words += f" No choice among the {len(unknown)} additions of unknown outcome explains that."
+            yield "wrong-sum", words, (read,)
+    for one, other in pairwise(reads):
+        if one.result != other.result:
+            words = f"In the end {node_of(one)} has {one.result}, and {node_of(other)} has {other.result}."
+            yield "diverged", words, (one, other)

@@ -1,0 +1,80 @@
+"""g-set: a set that only grows. Reads may be stale until the nodes have had time to agree."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from statistics import median
+
+from comity.checkers import History, Operation
+from comity.replica import Stream
+from comity.workbench.workloads.base import (
+    Finding,
+    Judgement,
+    Request,
+    Script,
+    Workload,
+    field,
+    finals,
+    may_see,
+    node_of,
+    succeeded,
+)
+
+
+class GrowingSet(Workload):
+    name = "g-set"
+    promise = "Every element reaches every node, and none is made up."
+    settles = True
+    add, element, elements = "add", "element", "value"
+    """The type of the request that adds, its field, and the field of a read's reply."""
+
+    def requests(self, node: str, stream: Stream) -> Script:
+        while True:
+            number = next(self.numbers)
+            yield Request({"type": self.add, self.element: number}, value=number)
+            while stream.chance(0.5):
+                yield from self.final(node)
+
+    def final(self, node: str) -> Script:
+        # Go writes an empty slice as null.
+        listed = field(self.elements, list[int] | None)
+        yield Request({"type": "read"}, result=lambda body: listed(body) or [])
+
+    def judge(self, history: History) -> Judgement:
+        adds = {each.value: each for each in history.operations if each.f == self.add}
+        acknowledged = {each.value: each for each in succeeded(history, self.add)}
+        findings = self._findings(history, adds, acknowledged)
+        return self.found(history, findings, **_spread(acknowledged, succeeded(history, "read")))
+
+    def _findings(
+        self, history: History, adds: dict[int, Operation], acknowledged: dict[int, Operation]
+    ) -> Iterator[Finding]:
+        seen: dict[int, Operation] = {}
+        for read in sorted(succeeded(history, "read"), key=lambda each: each.completed or 0):
+            for number in sorted(set(read.result).difference(seen)):
+                seen[number] = read
+                if number not in adds or not may_see(read, adds[number]):
+                    words = f"{node_of(read)} has {number}, which was refused or which no client had sent."
+                    yield "made-up", words, (adds[number], read) if number in adds else (read,)
+        owed = seen | acknowledged
+        for read in finals(history, "read"):
+            if lost := sorted(owed.keys() - set(read.result)):
+                proof = owed[lost[0]]
+                how = "shown" if proof.f == "read" else "acknowledged"
+                words = (
+                    f"In the end {node_of(read)} lacks {len(lost)} of {len(owed)} {self.element}s. "
+                    f"The first is {lost[0]}, which {node_of(proof)} has {how}."
+                )
+                yield "lost", words, (proof, read)
+
+
+def _spread(adds: dict[int, Operation], reads: list[Operation]) -> dict[str, float]:
+    """How long after an element was sent the last read began that lacked it."""
+    took_ms = dict.fromkeys(adds, 0.0)
+    everywhere = set(adds)
+    for read in reversed(reads):
+        for number in everywhere.difference(read.result):
+            everywhere.remove(number)
+            took_ms[number] = max(0, (read.invoked_ns or 0) - (adds[number].invoked_ns or 0)) / 1e6
+    times = list(took_ms.values())
+    return {"median_spread_ms": median(times), "longest_spread_ms": max(times)} if times else {}

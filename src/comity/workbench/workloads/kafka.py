@@ -1,0 +1,156 @@
+"""kafka: a log for each key. Offsets may have gaps, and polls may be behind.
+
+The data type of that name in `comity.checkers` asks for an order in real time, which is not promised here,
+and does not know from which offset a poll was to begin.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Annotated, Any
+
+import msgspec
+
+from comity.checkers import History, Operation
+from comity.replica import Stream
+from comity.workbench.settings import Settings
+from comity.workbench.workloads.base import (
+    Finding,
+    Judgement,
+    Request,
+    Script,
+    Workload,
+    field,
+    finals,
+    may_see,
+    node_of,
+    succeeded,
+)
+
+SENDS_A_KEY = 32
+BUSY_KEYS = 3
+Offset = Annotated[int, msgspec.Meta(ge=0, lt=2**63 - 1)]
+
+
+class Kafka(Workload):
+    name = "kafka"
+    promise = "Each message has one offset of its own, and polls skip and lose none."
+    settles = True
+
+    def __init__(self, settings: Settings) -> None:
+        super().__init__(settings)
+        self.keys = [str(key) for key in range(BUSY_KEYS)]
+
+    def requests(self, node: str, stream: Stream) -> Script:
+        while True:
+            keys = self.keys[-BUSY_KEYS:]
+            body = {"type": "list_committed_offsets", "keys": keys}
+            committed = yield Request(body, value=keys, result=field("offsets", dict[str, int]))
+            offsets = {key: max(0, (committed or {}).get(key, 0)) for key in keys}
+            for _ in range(stream.between(4, 12)):
+                if stream.chance(0.6):
+                    yield self._send(stream.pick(keys))
+                elif reached := _moved_on(offsets, (yield _poll(offsets))):
+                    yield Request({"type": "commit_offsets", "offsets": reached}, value=reached)
+
+    def _send(self, key: str) -> Request:
+        number = next(self.numbers)
+        if number % SENDS_A_KEY == 0:
+            self.keys.append(str(len(self.keys)))
+        return Request({"type": "send", "key": key, "msg": number}, key, number, field("offset", Offset))
+
+    def final(self, node: str) -> Script:
+        offsets = dict.fromkeys(self.keys, 0)
+        while _moved_on(offsets, (yield _poll(offsets))):
+            pass
+
+    def judge(self, history: History) -> Judgement:
+        return self.found(history, _findings(history))
+
+
+def _poll(offsets: dict[str, int]) -> Request:
+    shape = dict[str, list[tuple[Offset, int]] | None]
+    return Request({"type": "poll", "offsets": dict(offsets)}, None, dict(offsets), field("msgs", shape))
+
+
+def _moved_on(offsets: dict[str, int], polled: dict[str, Any] | None) -> dict[str, int]:
+    """Move the offsets behind what was polled, and return the last offset of each key that had news."""
+    last = {key: max(pairs)[0] for key, pairs in (polled or {}).items() if pairs and key in offsets}
+    reached = {key: offset for key, offset in last.items() if offset >= offsets[key]}
+    offsets.update({key: offset + 1 for key, offset in reached.items()})
+    return reached
+
+
+def _entries(operations: list[Operation]) -> Iterator[tuple[str, int, int, Operation]]:
+    """Key, offset and message, wherever a send or a poll tells them."""
+    for each in operations:
+        if each.f == "send":
+            yield each.key, each.result, each.value, each
+        else:
+            yield from ((key, at, message, each) for key, pairs in each.result for at, message in pairs or ())
+
+
+def _findings(history: History) -> Iterator[Finding]:
+    sends = {(each.key, each.value): each for each in history.operations if each.f == "send"}
+    logs: dict[str, dict[int, tuple[int, Operation]]] = defaultdict(dict)
+    places: dict[int, tuple[int, Operation]] = {}
+    for key, offset, message, each in _entries(succeeded(history, "send") + succeeded(history, "poll")):
+        told = f"{node_of(each)} has message {message} at offset {offset} of key {key!r:.50}"
+        if (key, message) not in sends or not may_see(each, sends[key, message]):
+            yield "made-up", f"{told}, but it was refused, or no client had sent it.", (each,)
+        other, first = logs[key].setdefault(offset, (message, each))
+        if other != message:
+            yield "shared-offset", f"{told}, where {node_of(first)} has message {other}.", (first, each)
+        other, first = places.setdefault(message, (offset, each))
+        if other != offset:
+            yield "duplicate", f"{told}, and {node_of(first)} has it at offset {other}.", (first, each)
+    for poll in succeeded(history, "poll"):
+        yield from _of_poll(poll, logs)
+    yield from _of_sends(history)
+    yield from _of_commits(history)
+
+
+def _of_poll(poll: Operation, logs: dict[str, dict[int, tuple[int, Operation]]]) -> Iterator[Finding]:
+    asked = dict(poll.value)
+    for key, pairs in poll.result:
+        if not pairs or key not in asked:
+            continue
+        offsets = [offset for offset, _ in pairs]
+        told = (
+            f"{node_of(poll)} answered a poll of key {key!r} from {asked[key]} with offsets {offsets!s:.200}"
+        )
+        if any(one >= other for one, other in pairwise([asked[key] - 1, *offsets])):
+            yield "poll-out-of-order", f"{told}.", (poll,)
+        elif skipped := {each for each in logs[key] if asked[key] <= each < offsets[-1]}.difference(offsets):
+            yield "skipped", f"{told}, without {min(skipped)}.", (logs[key][min(skipped)][1], poll)
+
+
+def _of_sends(history: History) -> Iterator[Finding]:
+    polls = finals(history, "poll")
+    kept = {message for _, _, message, _ in _entries(polls)}
+    last_polls = {node_of(poll): poll for poll in polls}
+    ends = [poll for poll in last_polls.values() if not any(pairs for _, pairs in poll.result)]
+    latest: dict[tuple[object, str], Operation] = {}
+    for send in succeeded(history, "send"):
+        told = f"{node_of(send)} gave message {send.value} offset {send.result} of key {send.key!r}"
+        if (before := latest.get((send.process, send.key))) and before.result > send.result:
+            yield "send-out-of-order", f"{told}, after {before.result} for the same client.", (before, send)
+        latest[send.process, send.key] = send
+        if ends and send.value not in kept:
+            yield "lost", f"{told}, and in the end no node shows it.", (send, ends[0])
+
+
+def _of_commits(history: History) -> Iterator[Finding]:
+    """A committed offset may be behind. One that is ahead would have a consumer miss messages."""
+    commits: dict[str, list[tuple[int, Operation]]] = defaultdict(list)
+    for each in history.operations:
+        if each.f == "commit_offsets":
+            for key, offset in each.value:
+                commits[key].append((offset, each))
+    for listing in succeeded(history, "list_committed_offsets"):
+        for key, offset in listing.result:
+            if offset > max((at + 1 for at, commit in commits[key] if may_see(listing, commit)), default=0):
+                told = f"{node_of(listing)} has key {key!r:.50} committed up to {offset}"
+                yield "commit-ahead", f"{told}, further than any client has committed it.", (listing,)

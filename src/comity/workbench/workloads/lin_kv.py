@@ -1,0 +1,51 @@
+"""lin-kv: registers with read, write and compare-and-set."""
+
+from __future__ import annotations
+
+from comity.checkers import History
+from comity.replica import Stream
+from comity.workbench.messages import NO_SUCH_KEY
+from comity.workbench.settings import Settings
+from comity.workbench.workloads.base import (
+    Judgement,
+    Request,
+    Script,
+    Workload,
+    field,
+)
+
+OPERATIONS_A_KEY = 40
+"""Two keys are busy at a time, and then left: the search for an order is exponential in the worst case."""
+
+
+class KeyValue(Workload):
+    name = "lin-kv"
+    promise = "Reads, writes and compare-and-sets are linearizable."
+    models = ("linearizable", "sequential")
+
+    def __init__(self, settings: Settings) -> None:
+        super().__init__(settings)
+        self.latest: dict[int, int] = {}
+        """By key the value that was last acknowledged, with which a compare-and-set has a chance."""
+
+    def requests(self, node: str, stream: Stream) -> Script:
+        while True:
+            new = next(self.numbers)
+            key = new // OPERATIONS_A_KEY + stream.below(2)
+            if stream.chance(0.5):
+                if stream.chance(0.2):
+                    key = stream.below(key + 1)  # An old key shows what a fault has wiped out.
+                yield Request(
+                    {"type": "read", "key": key}, key, None, field("value", int | None), NO_SUCH_KEY
+                )
+                continue
+            if stream.chance(0.5):
+                request = Request({"type": "write", "key": key, "value": new}, key, new)
+            else:
+                old = self.latest.get(key, 0) if stream.chance(0.8) else new - stream.between(1, 8)
+                request = Request({"type": "cas", "key": key, "from": old, "to": new}, key, (old, new))
+            if (yield request):
+                self.latest[key] = new
+
+    def judge(self, history: History) -> Judgement:
+        return self.analysed(history, "cas-register")

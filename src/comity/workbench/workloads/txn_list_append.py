@@ -1,0 +1,53 @@
+"""txn-list-append: transactions on lists, whose reads tell the order of all appends before them."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from comity.checkers import History
+from comity.checkers.models import TRANSACTIONAL
+from comity.replica import Stream
+from comity.workbench.messages import Body
+from comity.workbench.workloads.base import (
+    Judgement,
+    Request,
+    Script,
+    Workload,
+    field,
+)
+
+STEPS_A_KEY = 32
+BUSY_KEYS = 4
+Step = tuple[str, int, Any]
+
+
+class ListAppend(Workload):
+    name = "txn-list-append"
+    promise = "Transactions on lists are strictly serializable."
+    models = TRANSACTIONAL
+    data_type, write = "list-append", "append"
+    read_shape: Any = list[int] | None
+
+    def requests(self, node: str, stream: Stream) -> Script:
+        while True:
+            steps = [self._step(stream) for _ in range(stream.between(1, 4))]
+            yield Request({"type": "txn", "txn": steps}, value=steps, result=partial(self._completed, steps))
+
+    def _step(self, stream: Stream) -> Step:
+        number = next(self.numbers)
+        key = number // STEPS_A_KEY + stream.below(BUSY_KEYS)
+        return (self.write, key, number) if stream.chance(0.5) else ("r", key, None)
+
+    def _completed(self, asked: list[Step], body: Body) -> list[Step]:
+        steps: list[Step] = field("txn", list[Step])(body)
+        if [(f, key, None if f == "r" else value) for f, key, value in steps] != asked:
+            raise ValueError("txn must repeat the steps of the request, with only the reads filled in")
+        for f, _, value in steps:
+            msgspec.convert(value, self.read_shape if f == "r" else int)
+        return steps
+
+    def judge(self, history: History) -> Judgement:
+        return self.analysed(history, self.data_type)

@@ -1,0 +1,12 @@
+"""txn-rw-register: transactions on registers. Reads tell less here, so a verdict may be unknown."""
+
+from __future__ import annotations
+
+from comity.workbench.workloads.txn_list_append import ListAppend
+
+
+class ReadWriteRegister(ListAppend):
+    name = "txn-rw-register"
+    promise = "Transactions on registers are strictly serializable."
+    data_type, write = "rw-register", "w"
+    read_shape = int | None

@@ -1,0 +1,39 @@
+"""unique-ids: an id is any JSON value, and the history has its text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from comity.checkers import History, Operation
+from comity.replica import Stream
+from comity.workbench.messages import canonical
+from comity.workbench.workloads.base import (
+    Finding,
+    Judgement,
+    Request,
+    Script,
+    Workload,
+    field,
+    node_of,
+    succeeded,
+)
+
+
+class UniqueIds(Workload):
+    name = "unique-ids"
+    promise = "No id is given out twice."
+
+    def requests(self, node: str, stream: Stream) -> Script:
+        while True:
+            yield Request({"type": "generate"}, result=lambda body: canonical(field("id")(body)).decode())
+
+    def judge(self, history: History) -> Judgement:
+        return self.found(history, _duplicates(history))
+
+
+def _duplicates(history: History) -> Iterator[Finding]:
+    given: dict[str, Operation] = {}
+    for each in succeeded(history, "generate"):
+        if (first := given.setdefault(each.result, each)) is not each:
+            words = f"{node_of(first)} gave out the id {each.result:.200}, and {node_of(each)} did so again."
+            yield "duplicate", words, (first, each)
