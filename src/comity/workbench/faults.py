@@ -9,7 +9,7 @@ from comity.workbench.settings import Fault, Settings
 
 
 def plan(settings: Settings) -> Iterator[Fault]:
-    """Calm and a fault in turns. Every kind that was asked for happens, however short the run is."""
+    """Each fault has calm before and after it. Every kind happens, however short the run is."""
     yield from settings.schedule
     if not settings.faults:
         return
@@ -23,7 +23,7 @@ def plan(settings: Settings) -> Iterator[Fault]:
         count = stream.between(1, most)
         shape = stream.pick(("split", "split", "bridge", "one way")) if kind == "partition" else ""
         others = nodes[count + 1 :] if shape == "bridge" else []
-        begin, end = (turn + 0.3 + 0.4 * stream.unit()) * length, (turn + 1) * length
+        begin, end = ((turn + share + 0.2 * stream.unit()) * length for share in (0.15, 0.65))
         yield Fault(kind, begin, end, tuple(sorted(nodes[:count])), tuple(sorted(others)), shape == "one way")
 
 

@@ -15,10 +15,10 @@ from comity.workbench.result import Result
 from comity.workbench.settings import FAULTS
 from comity.workbench.workloads.base import node_of
 
-WIDTH, LEFT, TOP, HEIGHT, ROW = 1100, 70, 60, 180, 19
+WIDTH, LEFT, TOP, HEIGHT, ROW = 1100, 84, 60, 180, 19
 DOTS = 1500
 """Of each outcome."""
-MESSAGES = 28
+MESSAGES = 20
 GREEN, RED, AMBER, BLUE, GREY = "#2f9e44", "#e03131", "#f08c00", "#4c6ef5", "#868e96"
 OUTCOMES = {
     Outcome.OK: ("succeeded", GREEN),

@@ -90,8 +90,8 @@ def _page(result: Result, why: str, guilty: Sequence[Operation], names: Sequence
     if (kept := len(result.messages)) < result.figures["messages"]:
         yield f"<p>Only the first {kept:,} messages were kept. A shorter run shows them all.</p>"
     yield from _tables(result)
-    for verdict in result.judgement.verdicts[1:]:
-        yield _folded(f"Also found: {verdict.anomaly or verdict.status}", verdict.explanation)
+    if others := result.judgement.verdicts[1:]:
+        yield _folded("What else was found", "\n\n".join(verdict.explanation for verdict in others))
     for node, log in result.logs.items():
         if log:
             yield _folded(f"The end of {node}'s standard error", log)

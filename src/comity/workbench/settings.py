@@ -125,6 +125,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         for fault in self.schedule:
             for node in (*fault.nodes, *fault.others):
                 require_among("node", node, self.names)
+            if len({*fault.nodes, *fault.others}) < len(fault.nodes) + len(fault.others):
+                raise Unusable(f"{fault} names a node twice")
             if not free <= fault.begin_seconds <= fault.end_seconds <= self.seconds:
                 raise Unusable(f"{fault} must follow the fault before it, and end within {self.seconds} s")
             free = fault.end_seconds

@@ -22,7 +22,7 @@ class Echo(Workload):
     def requests(self, node: str, stream: Stream) -> Script:
         while True:
             words = f"hello {next(self.numbers)}"
-            yield Request({"type": "echo", "echo": words}, value=words, result=field("echo"))
+            yield Request({"type": "echo", "echo": words}, value=words, result=field("echo", str))
 
     def judge(self, history: History) -> Judgement:
         findings = (

@@ -1,0 +1,189 @@
+"""The workbench with real processes, good and bad."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from comity.console.main import main
+from comity.workbench import Bounds, Fault, Settings, Unusable, run
+
+EXAMPLES = Path(__file__).parents[2] / "examples" / "workbench"
+GREETED = """read line; echo '{"src":"n0","dest":"c0","body":{"type":"init_ok","in_reply_to":1}}'\n"""
+SMALL = Bounds(line_bytes=100_000, waiting_bytes=1_000_000, log_bytes=5000, service_bytes=1000)
+COUNTING = """
+import sys
+from node import Node
+node, file = Node(), open("ids", sys.argv[1] + "b", buffering=0)
+@node.on
+def generate(request):
+    file.write(b".")
+    node.reply(request, id=file.tell())
+node.run()
+"""
+
+
+def script(folder: Path, text: str) -> Path:
+    path = folder / "program"
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+    return path
+
+
+def test_by_the_virtual_clock_a_seed_gives_the_same_messages_at_the_same_times() -> None:
+    options: dict[str, Any] = {"loss": 0.2, "latency_ms": 20, "distribution": "exponential", "rate": 5}
+    first, again, other = (
+        run(
+            EXAMPLES / "broadcast.py",
+            "broadcast",
+            Settings(clock="virtual", faults=("partition", "pause"), seed=seed, **options),
+        )
+        for seed in (1, 1, 2)
+    )
+    assert first.valid
+    assert first.figures["dropped_by_loss"]
+    assert first.messages == again.messages != other.messages
+
+
+def test_one_node_may_run_another_program() -> None:
+    program, settings = EXAMPLES / "broadcast.py", Settings(clock="virtual", loss=0.3, seconds=1, nodes=2)
+    result = run(program, "broadcast", settings, others={"n0": [program, "once"]})
+    assert result.explanation.startswith("In the end n1 lacks")
+
+
+@pytest.mark.parametrize(("mode", "status"), [("a", "valid"), ("w", "violation")])
+def test_a_killed_node_starts_again_and_finds_its_files(tmp_path: Path, mode: str, status: str) -> None:
+    shutil.copy(EXAMPLES / "node.py", tmp_path)
+    (tmp_path / "ids.py").write_text(COUNTING)
+    settings = Settings(nodes=1, seconds=1, clock="virtual", faults=("kill",))
+    assert run([tmp_path / "ids.py", mode], "unique-ids", settings).status == status
+
+
+@pytest.mark.parametrize("clock", ["real", "virtual"])
+def test_a_paused_node_answers_when_it_goes_on(clock: str) -> None:
+    pause = Fault("pause", 0, 0.5, ("n0",))
+    settings = Settings(nodes=1, seconds=0.5, clock=clock, schedule=(pause,), timeout_seconds=60)
+    result = run([EXAMPLES / "proxy.py", "lin-kv"], "lin-kv", settings)
+    resumed, _ = result.history.faults[-1]
+    assert result.history.outcomes()["info"] == 0
+    assert min(each.completed or 0 for each in result.history.operations) > resumed
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("echo oops >&2; exit 3", "n0 has crashed with exit code 3.\nIts standard error ends with:\n  oops"),
+        (GREETED + "kill -9 $$", "crashed with signal 9"),
+        (GREETED + "exit", "must go on reading"),
+        ("echo hello", "hello\nStandard output is for JSON"),
+        (r"printf '\033[2J\377\n'", "\ufffd[2J\ufffd"),
+        ("""echo '{"src":"n0","dest":"n0","body":3}'""", "at `$.body`"),
+        ("""echo '{"src":"n0","dest":"n7","body":{}}'""", "dest does not exist"),
+        ("""echo '{"src":"","dest":"n0","body":{}}'""", "src does not exist"),
+        ("""echo '{"src":"n0","dest":"c0","body":{}}'""", "must answer init with type init_ok"),
+        ("""echo '{"src":"lin-kv","dest":"seq-kv","body":{}}'""", "names a service as src"),
+        ("""printf '{"body":{"a":'; yes [ | head -90000 | tr -d '\\n'; echo""", "no message"),
+        ("cat /dev/zero", "a line of more than 100,000 bytes"),
+        ("""yes '{"src":"n0","dest":"n0","body":{}}'""", "n0 floods the network"),
+        ("""seq -f '{"src":"n0","dest":"lin-kv","body":{"type":"write","key":%g,"value":0}}' 9""", "filled"),
+    ],
+)
+def test_a_program_that_misbehaves_is_told_how(tmp_path: Path, text: str, words: str) -> None:
+    program = script(tmp_path, text + "; sleep 60")
+    result = run(program, "echo", Settings(nodes=1, bounds=SMALL), folder=tmp_path / "run")
+    assert (result.status, result.exit_status) == ("misbehaved", 1)
+    assert words in result.explanation
+    assert "misbehaved" in (tmp_path / "run" / "report.html").read_text()
+
+
+@pytest.mark.parametrize(("clock", "words"), [("real", "flush"), ("virtual", "--clock real")])
+def test_a_silent_program_is_not_waited_for(tmp_path: Path, clock: str, words: str) -> None:
+    settings = Settings(nodes=1, start_seconds=0.05, clock=clock)
+    assert words in run(script(tmp_path, "sleep 60"), "echo", settings).explanation
+
+
+def test_of_a_long_log_the_beginning_and_the_end_are_kept(tmp_path: Path) -> None:
+    run(script(tmp_path, "seq 200000 >&2"), "echo", Settings(nodes=1, bounds=SMALL), folder=tmp_path / "run")
+    log = (tmp_path / "run" / "n0.log").read_text()
+    assert (log[:4], log[-7:], "left out" in log, len(log) < 8000) == ("1\n2\n", "200000\n", True, True)
+
+
+def test_what_cannot_run_is_refused_and_no_folder_is_overwritten(tmp_path: Path) -> None:
+    program = script(tmp_path, "")
+    with pytest.raises(Unusable, match="is in use"):
+        run(program, "echo", folder=tmp_path)
+    program.write_text("no first line")
+    with pytest.raises(Unusable, match="must begin with #!"):
+        run(program, "echo")
+    program.chmod(0o644)
+    with pytest.raises(Unusable, match="chmod"):
+        run(program, "echo")
+
+
+@pytest.mark.parametrize(
+    ("name", "tool", "text"),
+    [
+        ("a.js", "node", "process.exit(7)"),
+        ("a.rb", "ruby", "exit 7"),
+        pytest.param(
+            "a.go", "go", 'package main\nimport "os"\nfunc main() { os.Exit(7) }', marks=pytest.mark.soak
+        ),
+    ],
+)
+def test_a_file_is_started_by_its_language(tmp_path: Path, name: str, tool: str, text: str) -> None:
+    (tmp_path / name).write_text(text)
+    if shutil.which(tool):
+        assert "exit code 7" in run(tmp_path / name, "echo", Settings(nodes=1)).explanation
+    else:
+        with pytest.raises(Unusable, match=f"needs {tool}"):
+            run(tmp_path / name, "echo")
+
+
+def wait_until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def test_no_child_of_a_node_outlives_a_workbench_that_is_killed(tmp_path: Path) -> None:
+    def locked() -> bool:
+        with (tmp_path / "lock").open("w") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return False
+
+    program = script(tmp_path, f"flock {tmp_path}/lock sleep 100 & wait")
+    code = f"from comity.workbench import run; run({str(program)!r}, 'echo')"
+    with subprocess.Popen(
+        [sys.executable, "-c", code], env={**os.environ, "TMPDIR": str(tmp_path)}
+    ) as workbench:
+        wait_until(locked)
+        workbench.kill()
+    wait_until(lambda: not locked())
+
+
+@pytest.mark.parametrize(
+    ("words", "code"), [("lin-kv", 0), ("seq-kv", 1), ("lin-kv --model serializable", 2)]
+)
+def test_the_command_ends_with_its_verdict(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], words: str, code: int
+) -> None:
+    options = f"{words} --workload lin-kv --clock virtual --nodes 2 --seconds 2 --json --folder {tmp_path}"
+    with pytest.raises(SystemExit) as ended:
+        main(["workbench", "run", str(EXAMPLES / "proxy.py"), *options.split()])
+    out, err = capsys.readouterr()
+    assert ended.value.code == code
+    assert "choose from linearizable" in err if code == 2 else Path(json.loads(out)["report"]).exists()

@@ -1,0 +1,96 @@
+"""Delays, losses, partitions, topologies and services do what their options say."""
+
+from __future__ import annotations
+
+from statistics import mean
+from typing import Any
+
+import pytest
+
+from comity.replica import Stream
+from comity.workbench import Fault, Settings, Unusable
+from comity.workbench.faults import cut_links, plan
+from comity.workbench.messages import line_of
+from comity.workbench.network import Network
+from comity.workbench.services import SERVICES, SPREAD_NS
+from comity.workbench.settings import DISTRIBUTIONS, FAULTS
+from comity.workbench.topologies import TOPOLOGIES, neighbours
+
+
+@pytest.mark.parametrize("distribution", DISTRIBUTIONS)
+def test_delays_and_losses_have_their_means_and_spare_clients(distribution: str) -> None:
+    network = Network(Settings(latency_ms=10, distribution=distribution), ["c1"])
+    network.loss = 0.25
+    lines = [line_of("n0", "n1", {"number": number}) for number in range(2000)]
+    network.send(0, "n0", lines)
+    assert mean(each.due_ns for each in network.journal) == pytest.approx(1e7, rel=0.06)
+    network.send(0, "n0", [line_of("n0", "c1", {})] * 50)
+    assert (len(network.deliver(0)), len(network.inboxes["n1"])) == (50, 0)
+    network.deliver(10**9)
+    places = {line: place for place, line in enumerate(lines)}
+    arrived = [places[line] for line in bytes(network.inboxes["n1"]).splitlines()]
+    assert len(arrived) == pytest.approx(1500, rel=0.05)
+    assert (arrived == sorted(arrived)) == (distribution == "constant")
+
+
+@pytest.mark.parametrize("one_way", [False, True])
+def test_a_partition_holds_whatever_a_node_writes_as_src(one_way: bool) -> None:
+    network = Network(Settings(), ["c1"])
+    network.cut = cut_links(Fault("partition", 0, 1, ("n0",), ("n1",), one_way), Settings().names)
+    for sender, receiver in (("n0", "n1"), ("n1", "n0"), ("n0", "n2")):
+        network.send(0, sender, [line_of("c1", receiver, {})])
+    network.deliver(0)
+    assert [bool(inbox) for inbox in network.inboxes.values()] == [one_way, False, True]
+
+
+def test_every_kind_of_fault_happens_to_a_minority_and_ends_while_clients_ask() -> None:
+    plans = {tuple(plan(Settings(nodes=5, seconds=1, faults=tuple(FAULTS), seed=seed))) for seed in range(20)}
+    assert len(plans) == 20
+    for faults in plans:
+        assert {fault.kind for fault in faults} == set(FAULTS)
+        assert all(len(fault.nodes) <= 2 and fault.end_seconds < 0.96 for fault in faults)
+
+
+def test_topologies_have_their_links_and_degrees() -> None:
+    degrees = {
+        name: list(map(len, neighbours(name, Settings(nodes=25).names).values())) for name in TOPOLOGIES
+    }
+    shapes = [(sum(each) // 2, max(each)) for each in degrees.values()]
+    assert shapes == [(40, 4), (24, 2), (25, 2), (300, 24), (24, 3), (24, 4), (24, 5)]
+
+
+@pytest.mark.parametrize("name", ["lin-kv", "seq-kv", "lww-kv"])
+def test_a_store_creates_compares_and_refuses_as_the_protocol_says(name: str) -> None:
+    service = SERVICES[name](Stream(0, name))
+    cas = {"type": "cas", "key": [1], "from": {"a": 1, "b": 2}, "to": {"b": 2, "a": 1}}
+    bodies: list[Any] = [
+        cas,
+        {**cas, "create_if_not_exists": True},
+        cas,
+        {**cas, "from": 1},
+        {"type": "cas"},
+        {},
+    ]
+    codes = [service.answer(turn * SPREAD_NS, "n0", body).get("code") for turn, body in enumerate(bodies)]
+    assert codes == [20, None, None, 22, 12, 10]
+
+
+def test_timestamps_grow_whoever_asks() -> None:
+    service = SERVICES["lin-tso"](Stream(0, ""))
+    assert [service.answer(0, node, {"type": "ts"})["ts"] for node in ("n0", "n1", "n0")] == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"loss": float("nan")}, "loss must be from 0 to 1"),
+        ({"faults": ("fire",)}, "choose from partition, kill, pause"),
+        ({"faults": ("partition",), "nodes": 1}, "two nodes"),
+        ({"schedule": (Fault("kill", 1, 2, ("n9",)),)}, "no node is called 'n9'"),
+        ({"schedule": (Fault("kill", 1, 2, ("n0", "n0")),)}, "names a node twice"),
+        ({"schedule": (Fault("kill", 1, 2, ("n0",)),) * 2}, "must follow"),
+    ],
+)
+def test_wrong_settings_are_refused(options: dict[str, Any], words: str) -> None:
+    with pytest.raises(Unusable, match=words):
+        Settings(**options)

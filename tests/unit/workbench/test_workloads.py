@@ -1,0 +1,220 @@
+"""Every workload passes a right store and fails a wrong one; checkers name what is wrong."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Callable
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from comity.checkers import NEMESIS, Event, EventType, History, freeze
+from comity.replica import Stream
+from comity.workbench import WORKLOADS, Bounds, Result, Settings, report
+from comity.workbench.bench import Bench
+from comity.workbench.messages import Body, Misbehaved, line_of
+from comity.workbench.result import judged
+from comity.workbench.services import SERVICES
+
+
+class Store:
+    """Answers every workload rightly, as long as all nodes share it."""
+
+    def __init__(self, workload: str, service: str = "lin-kv") -> None:
+        self.workload = workload
+        self.registers = SERVICES[service](Stream(0, "store"))
+        self.lists: dict[Any, list[Any]] = defaultdict(list)
+        self.committed: dict[str, int] = {}
+
+    def answer(self, node: str, body: Body) -> Body:
+        added = self.lists[None]
+        match body:
+            case _ if self.workload == "lin-kv":
+                return self.registers.answer(0, node, body)
+            case {"type": "add" | "broadcast" | "generate"}:
+                added.append(body.get("delta", body.get("element", body.get("message"))))
+                return {"id": len(added)}
+            case {"type": "read"}:
+                return {"messages": added, "value": sum(added) if "counter" in self.workload else added}
+            case {"type": "send", "key": key}:
+                self.lists[key].append([3 * len(self.lists[key]), body["msg"]])
+                return {"offset": self.lists[key][-1][0]}
+            case {"type": "poll", "offsets": asked}:
+                return {
+                    "msgs": {k: [each for each in self.lists[k] if each[0] >= asked[k]][:5] for k in asked}
+                }
+            case {"type": "commit_offsets" | "list_committed_offsets"}:
+                self.committed |= body.get("offsets", {})
+                return {"offsets": self.committed}
+            case {"type": "txn"}:
+                return {
+                    "txn": [[f, key, self.step(f, self.lists[key], value)] for f, key, value in body["txn"]]
+                }
+        return {"echo": body["echo"]}
+
+    def step(self, f: str, values: list[int], value: int) -> object:
+        if f != "r":
+            values.append(value)
+            return value
+        return (values[:] if "list" in self.workload else values[-1]) if values else None
+
+
+def played(workload: str, answer: Callable[[str, Body], Body | None], **options: Any) -> Result:
+    """A whole run without processes."""
+    options.setdefault("seconds", 2)
+    settings = Settings(**options)
+    bench = Bench(settings, WORKLOADS[workload](settings))
+    try:
+        while not bench.done:
+            bench.advance(max(bench.now_ns + 1, bench.deadline_ns))
+            for node, inbox in bench.network.inboxes.items():
+                for message in map(json.loads, inbox.splitlines()):
+                    body = message["body"]
+                    if (fields := {} if message["src"] == "c0" else answer(node, body)) is not None:
+                        reply = {"type": body["type"] + "_ok", "in_reply_to": body["msg_id"], **fields}
+                        bench.hear(bench.now_ns, node, [line_of(node, message["src"], reply)])
+                inbox.clear()
+    except Misbehaved as error:
+        return judged("test", bench, error, {})
+    return judged("test", bench, None, {})
+
+
+@pytest.mark.parametrize("workload", WORKLOADS)
+def test_a_right_store_passes_though_requests_and_answers_are_lost(workload: str) -> None:
+    store, stream = Store(workload), Stream(0, "losses")
+
+    def answer(node: str, body: Body) -> Body | None:
+        if stream.chance(0.1):
+            return stream.pick([None, {"type": "error", "code": 11}])
+        reply = store.answer(node, body)
+        return stream.pick([None, {"type": "error", "code": 1000}]) if stream.chance(0.1) else reply
+
+    result = played(workload, answer, timeout_seconds=0.1, seconds=4)
+    assert result.valid, result
+    assert all(result.history.outcomes().values())
+
+
+@pytest.mark.parametrize("workload", sorted(WORKLOADS.keys() - {"echo"}))
+def test_nodes_that_share_nothing_fail_with_a_picture(workload: str, tmp_path: Path) -> None:
+    stores = {node: Store(workload) for node in Settings().names}
+    result = played(workload, lambda node, body: stores[node].answer(node, body))
+    assert (result.status, result.exit_status) == ("violation", 1)
+    report.write(result, tmp_path)
+    assert "Messages from the" in (tmp_path / "report.html").read_text()
+    assert (tmp_path / "why.svg").exists()
+
+
+def test_a_wrong_echo_fails_and_cannot_write_markup_into_the_report(tmp_path: Path) -> None:
+    result = played("echo", lambda *_: {"echo": "<script>"})
+    report.write(result, tmp_path)
+    page = (tmp_path / "report.html").read_text()
+    assert (result.status, "<script>" in page, "&lt;script&gt;" in page) == ("violation", False, True)
+
+
+@pytest.mark.parametrize("workload", WORKLOADS)
+def test_a_program_that_is_silent_or_answers_without_results_does_not_pass(workload: str) -> None:
+    assert played(workload, lambda *_: None).status == "untested"
+    assert "it has no field" in played(workload, lambda *_: {}).explanation
+
+
+@pytest.mark.parametrize(
+    ("workload", "fields", "words"),
+    [
+        ("g-counter", {"value": "3"}, "value: Expected `int`, got `str`"),
+        ("echo", {"type": "echo"}, "type must be echo_ok"),
+        ("echo", {"type": "error", "code": [11]}, "an integer code"),
+        ("echo", {"in_reply_to": 99}, "in_reply_to must be"),
+        ("txn-list-append", {"txn": []}, "must repeat the steps"),
+    ],
+)
+def test_a_malformed_answer_is_shown_with_its_request(workload: str, fields: Body, words: str) -> None:
+    explanation = played(workload, lambda *_: fields).explanation
+    assert words in explanation
+    assert "The request was" in explanation
+
+
+def test_a_node_cannot_hide_from_the_final_reads_or_from_availability() -> None:
+    def run(**options: Any) -> str:
+        store = Store("g-set")
+        return played("g-set", lambda n, body: None if n == "n1" else store.answer(n, body), **options).status
+
+    assert (run(), run(availability=1)) == ("unknown", "violation")
+
+
+def test_clients_stop_where_the_history_is_full_and_the_journal_keeps_its_bound() -> None:
+    result = played("g-set", Store("g-set").answer, bounds=Bounds(history_bytes=9000, journal_bytes=3000))
+    assert (result.status, "stopped early" in result.explanation) == ("valid", True)
+    assert len(result.messages) < 15 < len(result.history) < 30
+
+
+@pytest.mark.parametrize(
+    ("service", "model", "status"),
+    [
+        ("lin-kv", "linearizable", "valid"),
+        ("seq-kv", "linearizable", "violation"),
+        ("seq-kv", "sequential", "valid"),
+        ("lww-kv", "sequential", "violation"),
+    ],
+)
+def test_services_are_as_weak_as_their_names_and_no_weaker(service: str, model: str, status: str) -> None:
+    assert played("lin-kv", Store("lin-kv", service).answer, model=model, clients=3).status == status
+
+
+def anomalies(workload: str, story: str) -> list[str]:
+    """Of operations one after the other, each `f argument result`; the result ? is unknown, and ! refused."""
+    events, process = [], 0
+    for step in story.split("; "):
+        if step == "final":
+            events.append(Event(NEMESIS, EventType.INFO, step))
+            continue
+        f, *words = step.split()
+        end = {"?": EventType.INFO, "!": EventType.FAIL}.get(words[1], EventType.OK)
+        values = [None if word in "?!-" else json.loads(word) for word in words]
+        if workload == "kafka" and f != "send":
+            values = [{"k": value} for value in values]
+        events += [
+            Event(process, kind, f, "k", freeze(value))
+            for kind, value in zip((EventType.INVOKE, end), values, strict=True)
+        ]
+        process += end is EventType.INFO
+    return [each.anomaly for each in WORKLOADS[workload](Settings()).judge(History.of(events)).verdicts]
+
+
+@pytest.mark.parametrize(
+    ("workload", "story", "found"),
+    [
+        ("g-set", "add 1 -; read - []; add 2 ?; add 3 ?; final; read - [3,1]", ""),
+        ("g-set", "add 1 -; final; read - [1]; read - []", "lost"),
+        ("g-set", "add 1 ?; read - [1]; final; read - []", "lost"),
+        ("g-set", "add 1 !; read - [1]", "made-up"),
+        ("g-set", "read - [1]; add 1 -", "made-up"),
+        ("broadcast", "read - [7]", "made-up"),
+        ("g-counter", "add 2 -; read - 0; final; read - 2", ""),
+        ("g-counter", "add 2 !; final; read - 2", "wrong-sum"),
+        ("g-counter", "add 2 ?; final; read - 2; read - 0", "diverged"),
+        ("kafka", "send 1 5; send 2 ?; poll 0 []; final; poll 0 [[5,1],[9,2]]; poll 10 []", ""),
+        ("kafka", "send 1 0; send 2 0", "shared-offset"),
+        ("kafka", "send 1 0; poll 0 [[0,1],[1,1]]", "duplicate"),
+        ("kafka", "send 1 !; poll 0 [[0,1]]", "made-up"),
+        ("kafka", "send 1 0; send 2 1; poll 0 [[1,2]]", "skipped"),
+        ("kafka", "send 1 0; send 2 1; poll 1 [[1,2]]", ""),
+        ("kafka", "send 1 0; send 2 1; poll 0 [[1,2],[0,1]]", "poll-out-of-order"),
+        ("kafka", "send 1 0; poll 1 [[0,1]]", "poll-out-of-order"),
+        ("kafka", "send 1 1; send 2 0", "send-out-of-order"),
+        ("kafka", "send 1 0; final; poll 0 []", "lost"),
+        ("kafka", "send 1 0; send 2 1; final; poll 0 [[0,1]]; poll 1 ?", ""),
+        ("kafka", "commit_offsets 2 ?; list_committed_offsets - 3", ""),
+        ("kafka", "commit_offsets 2 -; list_committed_offsets - 4", "commit-ahead"),
+    ],
+)
+def test_a_checker_finds_exactly_what_is_wrong(workload: str, story: str, found: str) -> None:
+    assert anomalies(workload, story) == found.split()
+
+
+def test_a_counter_may_have_any_choice_of_the_unknown_additions_and_nothing_between() -> None:
+    story = "add 1 -; add -5 ?; add 3 ?; add 3 ?; add -1 ?; final; read - "
+    passing = {total for total in range(-10, 12) if not anomalies("pn-counter", f"{story}{total}")}
+    assert passing == {1 + sum(some) for count in range(5) for some in combinations((-5, 3, 3, -1), count)}
