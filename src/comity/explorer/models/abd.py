@@ -1,0 +1,84 @@
+"""A register that any node reads and writes by two majorities (Attiya, Bar-Noy and Dolev 1995)."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from comity.explorer import Bounds, Model, Node, Operation, Turn
+
+
+class Copy(NamedTuple):
+    """No value is written twice, so values break ties, and the names of nodes need not."""
+
+    version: int = 0
+    value: int = 0
+
+
+class Replica(NamedTuple):
+    """Only `held` is durable."""
+
+    held: Copy = Copy()
+    operation: Operation | None = None
+    awaited: str = ""
+    heard: frozenset[Node] = frozenset()
+    best: Copy = Copy()
+
+
+class Abd(Model[Replica]):
+    """Ask a majority for the newest copy; then have a majority store it, or a newer one."""
+
+    bounds = Bounds(operations=3)
+
+    def start(self, turn: Turn) -> Replica:
+        return Replica()
+
+    def crash(self, turn: Turn, state: Replica) -> Replica:
+        return Replica(state.held)
+
+    def request(self, turn: Turn, state: Replica, operation: Operation) -> Replica:
+        if state.operation:
+            return state
+        turn.broadcast(("query", operation))
+        return self.count(turn, Replica(state.held, operation, "holds"), turn.node)
+
+    def receive(self, turn: Turn, state: Replica, sender: Node, message: Any) -> Replica:
+        match message:
+            case "query", operation:
+                turn.send(sender, ("holds", operation, state.held))
+            case "store", operation, copy:
+                turn.send(sender, ("stored", operation))
+                return state._replace(held=max(state.held, copy))
+            case state.awaited, state.operation, *copies:
+                return self.count(turn, state._replace(best=max([state.best, *copies])), sender)
+        return state
+
+    def count(self, turn: Turn, state: Replica, node: Node) -> Replica:
+        """One more node has answered; a majority ends the phase."""
+        operation, heard = state.operation, state.heard | {node}
+        assert operation
+        if len(heard) < turn.majority:
+            return state._replace(heard=heard)
+        if state.awaited == "stored":
+            turn.answer(operation, state.best.value)
+            return Replica(state.held)
+        best = max(state.best, state.held)
+        return self.store(turn, operation, best if operation.kind == "read" else Copy(best.version + 1, operation.number))
+
+    def store(self, turn: Turn, operation: Operation, copy: Copy) -> Replica:
+        """The second phase."""
+        turn.broadcast(("store", operation, copy))
+        return self.count(turn, Replica(copy, operation, "stored", best=copy), turn.node)
+
+
+class NoWriteBack(Abd):
+    """A read answers with the newest copy, though no majority may hold it."""
+
+    def count(self, turn: Turn, state: Replica, node: Node) -> Replica:
+        if state.operation and state.operation.kind == "read" and len(state.heard | {node}) >= turn.majority:
+            turn.answer(state.operation, max(state.best, state.held).value)
+            return Replica(state.held)
+        return super().count(turn, state, node)
+
+
+MODEL = Abd()
+MUTANTS = {"no-write-back": NoWriteBack()}

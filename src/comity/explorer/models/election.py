@@ -1,0 +1,56 @@
+"""Raft's election (Ongaro and Ousterhout 2014, 5.2): a term has at most one leader."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from comity.explorer import Bounds, Model, Node, Turn
+
+
+class Voter(NamedTuple):
+    """`term` and `vote` are durable."""
+
+    term: int = 0
+    vote: Node | None = None
+    supporters: frozenset[Node] = frozenset()
+
+
+class Election(Model[Voter]):
+    """A node whose time is up asks for votes in a new term; each node has one vote a term."""
+
+    bounds = Bounds(operations=0, crashes=1, timeouts=3)
+
+    def start(self, turn: Turn) -> Voter:
+        return Voter()
+
+    def crash(self, turn: Turn, state: Voter) -> Voter:
+        return Voter(state.term, state.vote)
+
+    def timers(self, state: Voter) -> list[str]:
+        return ["no leader heard"]
+
+    def timeout(self, turn: Turn, state: Voter, timer: str) -> Voter:
+        turn.broadcast(("elect me", state.term + 1))
+        return self.receive(turn, Voter(state.term + 1, turn.node), turn.node, ("vote", state.term + 1))
+
+    def receive(self, turn: Turn, state: Voter, sender: Node, message: Any) -> Voter:
+        match message:
+            case "elect me", term if term > state.term or (term == state.term and not state.vote):
+                turn.send(sender, ("vote", term))
+                return Voter(term, sender)
+            case "vote", state.term if state.vote == turn.node:
+                state = state._replace(supporters=state.supporters | {sender})
+                if len(state.supporters) == turn.majority:
+                    turn.decide(f"the leader of term {state.term}", turn.node)
+        return state
+
+
+class ForgetsVote(Election):
+    """The term is durable, the vote is not."""
+
+    def crash(self, turn: Turn, state: Voter) -> Voter:
+        return Voter(state.term)
+
+
+MODEL = Election()
+MUTANTS = {"forgets-vote": ForgetsVote()}

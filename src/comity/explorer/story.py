@@ -1,0 +1,90 @@
+"""A counterexample for people: a line for each step, and the same lines beside a space-time diagram."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from textwrap import wrap
+
+from comity.explorer.judge import ASKED, Call
+from comity.explorer.reactions import CRASH, RECEIVE, REQUEST, SYNC, TIMEOUT, Stimulus
+from comity.explorer.space import DUPLICATES, Step
+from comity.svg import circle, document, path, text
+
+GREY, BLUE, ORANGE, RED = "#868e96", "#1c7ed6", "#f08c00", "#e03131"
+KINDS = {
+    RECEIVE: ("hears {}: {!r}", GREY),
+    REQUEST: ("is asked for {}", BLUE),
+    TIMEOUT: ("has a time-out: {}", ORANGE),
+    SYNC: ("has its write on disk", GREY),
+    CRASH: ("crashes and is back", RED),
+}
+LANE, ROW, TOP, COLUMNS, LETTER = 90, 16, 80, 100, 7
+
+
+@dataclass
+class Line:
+    """One step."""
+
+    node: int
+    kind: str
+    words: str
+    facts: list[str]
+    """What clients or the judge learn by it."""
+    sender: int = 0
+    sent_in: int = 0
+    """The step that sent the message, from 1; 0 for the sender's start."""
+
+
+def tell(steps: Sequence[Step]) -> list[Line]:
+    """The lines of a run."""
+    lines = []
+    sent: dict[Stimulus, list[int]] = defaultdict(list)
+    for number, step in enumerate(steps, 1):
+        cause = step.stimulus
+        words = f"{cause.node} {KINDS[cause.method][0].format(*cause.arguments)}"
+        facts = [fact for fact in step.reaction.facts if not (isinstance(fact, Call) and fact.stage == ASKED)]
+        line = Line(cause.node.number, cause.method, words, list(map(str, facts)))
+        if cause.method == RECEIVE:
+            line.sender, line.sent_in = cause.arguments[0].number, next(iter(sent[cause]), 0)
+            if step.cost == DUPLICATES:
+                line.words += " (a copy stays on its way)"
+            else:
+                del sent[cause][:1]
+        for message in step.reaction.sent:
+            sent[message].append(number)
+        lines.append(line)
+    return lines
+
+
+def draw(title: str, nodes: int, lines: Sequence[Line], violation: str) -> str:
+    """The SVG. Time runs down; messages that never arrive are left out."""
+    across = [LANE * node - 40 for node in range(nodes + 2)]
+    left, y, heights, parts = across[-1], TOP, [TOP], []
+    for number, line in enumerate(lines, 1):
+        y += 10
+        heights.append(y + ROW - 4)
+        if line.sender:
+            start = across[line.sender], heights[line.sent_in]
+            right, down = across[line.node] - start[0], heights[-1] - start[1]
+            turned = f"translate({start[0]} {start[1]}) rotate({math.degrees(math.atan2(down, right)):.2f})"
+            arrow = f"M0 0H{math.hypot(right, down) - 6:.1f}m-7-3l7 3l-7 3"
+            parts.append(path(arrow, stroke=GREY, fill="none", transform=turned))
+        colour = BLUE if line.facts and line.kind != CRASH else KINDS[line.kind][1]
+        parts.append(circle(across[line.node], heights[-1], 5, line.words, fill=colour))
+        parts.append(text(left - 12, y + ROW, str(number), "small", "end"))
+        for words, kind in ((line.words, ""), ("; ".join(line.facts), "fact")):
+            for row in wrap(words, COLUMNS, max_lines=3):
+                y += ROW
+                parts.append(text(left, y, row, kind))
+    for row in wrap(violation, COLUMNS - 10, max_lines=3):
+        y += ROW
+        parts.append(text(left, y + 10, row, "flaw"))
+    frame = [text(24, 36, title, "title")]
+    for node in range(1, nodes + 1):
+        frame.append(text(across[node], TOP - 10, f"node {node}", "head", "middle"))
+        frame.append(path(f"M{across[node]} {TOP}V{y + 10}", stroke="#ced4da"))
+    style = f".fact{{fill:{BLUE}}}.flaw{{fill:{RED};font-weight:600}}"
+    return document(left + COLUMNS * LETTER, y + 34, title, [*frame, *parts], style)
