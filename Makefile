@@ -53,15 +53,15 @@ test: setup
 	$(BIN)/python -m pytest -m "not soak" -n $(JOBS) --dist worksteal
 
 lint: setup
-	$(BIN)/ruff check src tests benchmarks docs tools deploy
-	$(BIN)/ruff format --check src tests benchmarks docs tools deploy
+	$(BIN)/ruff check src tests benchmarks docs tools deploy examples/protocols
+	$(BIN)/ruff format --check src tests benchmarks docs tools deploy examples/protocols
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python tools/circles.py
 
 format: setup
-	$(BIN)/ruff check --fix src tests benchmarks docs tools deploy
-	$(BIN)/ruff format src tests benchmarks docs tools deploy
+	$(BIN)/ruff check --fix src tests benchmarks docs tools deploy examples/protocols
+	$(BIN)/ruff format src tests benchmarks docs tools deploy examples/protocols
 
 docs: setup
 	$(BIN)/comity demo --picture docs/images/demo.svg

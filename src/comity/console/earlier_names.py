@@ -17,7 +17,6 @@ RENAMED: Final[Mapping[str, Mapping[str, str]]] = {
     "keyspace": {"--node": "--url"},
     "member": {"--admin": "--url"},
     "status": {"--admin": "--url"},
-    "simulate": {"--protocol": "--replication"},
     "bench": {"--host": "--url", "--port": "--url"},
 }
 

@@ -27,9 +27,12 @@ def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
     import msgspec
 
     from comity.simulator.campaign import hunts
-    from comity.simulator.mutants import MUTANTS
+    from comity.simulator.mutants import MUTANTS, mutant_named
 
-    names = [mutant.name for mutant in MUTANTS if protocol in ("", mutant.protocol, mutant.trial)]
+    known = map(mutant_named, simulations.included().mutants) if simulations.source else MUTANTS
+    names = [mutant.name for mutant in known if protocol in ("", mutant.protocol, mutant.trial)]
+    if simulations.source and not names:
+        simulations.refuse(f"{simulations.source} declares no MUTANTS for {simulations.protocol}")
     found: dict[str, Hunt] = {}
 
     def take(hunted: Hunt) -> str:
@@ -43,6 +46,7 @@ def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
         backend=simulations.backend,
         first=simulations.start_seed,
         seeds=SEEDS,
+        source=simulations.source,
         tell=simulations.warn,
     )
     lost = simulations.gather(running, len(names), take)

@@ -29,6 +29,10 @@ def simulate(
             autocompletion=_kinds,
         ),
     ] = "",
+    protocol: Annotated[
+        str,
+        typer.Option(metavar="SOURCE", help="A protocol of your own: ./file.py, ./folder or an entry point."),
+    ] = "",
     everything: Annotated[
         bool, typer.Option("--all", help="Every kind of keyspace, one after another.")
     ] = False,
@@ -79,6 +83,8 @@ def simulate(
     Exit status 0: every promise was kept; 1: one was broken, or a mutant survived; 2: usage; 3: a checker
     gave up on some keys; 4: nothing was tested; 70: some seeds have no result, for their worker died.
     """
+    if protocol and not replication and protocol in _kinds():
+        replication, protocol = protocol, ""
     refused = transactions and replication not in ("", "raft")
     if transactions:
         replication = "raft-transactions"
@@ -87,6 +93,11 @@ def simulate(
         simulations.refuse(
             "--transactions runs over keyspaces of several kinds by itself: leave out --replication"
         )
+    if protocol:
+        if everything or transactions or replication in KINDS:
+            simulations.refuse("--protocol goes with neither --all, --transactions nor two-phase")
+        simulations.source = protocol
+        simulations.protocol = replication or simulations.included().trials[0]
     simulations.mixed = mixed
     if mixed and (mutants or mutant or replay is not None or replication in (*KINDS, "byzantine")):
         simulations.refuse("--mixed goes with neither --mutants, --mutant, --replay, two-phase nor byzantine")

@@ -19,6 +19,7 @@ from comity.console import exits
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
+    from comity.simulator.outside import Included
     from comity.simulator.recording import Recording
     from comity.simulator.settings import Case
     from comity.simulator.simulation import Result
@@ -61,6 +62,8 @@ class Simulations:
         from comity.simulator import campaign
 
         self.protocol = protocol
+        self.source = ""
+        """See `Case.source`."""
         self.start_seed = start_seed
         self.jobs = jobs or campaign.cores()
         self.backend = backend
@@ -80,6 +83,16 @@ class Simulations:
             typer.echo(f"comity simulate: {reason}", err=True)
         raise typer.Exit(exits.UNUSABLE)
 
+    def included(self, advice: str = "") -> Included:
+        """What the source brings."""
+        from comity.protocols.outside import UnusableProtocol
+        from comity.simulator.outside import include
+
+        try:
+            return include(self.source)
+        except UnusableProtocol as error:
+            self.refuse(f"{error}{advice}")
+
     def validate(self, mutant: str) -> None:
         from comity.protocols import load
         from comity.simulator import commitment
@@ -87,7 +100,10 @@ class Simulations:
         from comity.simulator.trials import TRIALS, VARIANTS
         from comity.workers import BACKENDS
 
-        known = {*load(), *TRIALS, *VARIANTS, *commitment.KINDS}
+        own = self.included()
+        if self.source and mutant and mutant not in own.mutants:
+            self.refuse(f"{self.source} has no mutant {mutant!r}; it has {', '.join(own.mutants) or 'none'}")
+        known = own.trials or {*load(), *TRIALS, *VARIANTS, *commitment.KINDS}
         if self.protocol not in known:
             self.refuse(f"there is no protocol {self.protocol!r}; there are {', '.join(sorted(known))}")
         if self.backend not in BACKENDS:
@@ -103,6 +119,7 @@ class Simulations:
 
         return Plan(
             protocol=self.protocol,
+            source=self.source,
             nodes=nodes,
             duration_ms=duration_ms,
             per_second=rate,
@@ -146,8 +163,10 @@ class Simulations:
         except msgspec.DecodeError as error:
             self.refuse(f"{path} is no saved case: {error}")
         self.protocol = case.protocol
+        self.source = self.source or case.source
+        self.included("; --protocol says where the protocol of this case is now")
         self.validate(case.mutant)
-        return case
+        return msgspec.structs.replace(case, source=self.source)
 
     # -- one simulation
 
@@ -426,8 +445,10 @@ def _size(case: Case) -> str:
 
 
 def _options(plan: Plan, seed: int) -> str:
-    words = ["--protocol", plan.protocol, "--nodes", str(plan.nodes), "--seed", str(seed)]
+    words = ["--replication", plan.protocol, "--nodes", str(plan.nodes), "--seed", str(seed)]
     words += ["--seconds", f"{plan.duration_ms / 1000:g}", "--rate", str(plan.per_second)]
+    if plan.source:
+        words += ["--protocol", shlex.quote(plan.source)]
     if plan.mixed:
         words.append("--mixed")
     if plan.liars:

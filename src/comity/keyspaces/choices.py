@@ -55,7 +55,7 @@ def usual_replicas(protocol: AnyProtocol) -> int:
 
 def can_move(protocol: AnyProtocol) -> bool:
     """Whether other nodes can take a keyspace over while it is served."""
-    return is_viewed(protocol) or (isinstance(protocol, Protocol) and protocol.members)
+    return protocol.members or (isinstance(protocol, Protocol) and protocol.views)
 
 
 def one_survives(protocol: AnyProtocol) -> bool:

@@ -3,6 +3,7 @@
 A folder here is a protocol when its package has a `PROTOCOL` (a `replica.Protocol` or
 `replica.KeyedProtocol`). Nothing else needs to know of it: a new protocol is a new folder.
 How simulations try it and draw its messages, it may say in `trials.py` (see `replica.trials`).
+Protocols that live elsewhere are read by `outside`.
 """
 
 from __future__ import annotations

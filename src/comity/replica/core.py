@@ -244,6 +244,11 @@ class Codec(msgspec.Struct, frozen=True):
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes | memoryview], Any]
 
+    @classmethod
+    def of(cls, messages: Any) -> Codec:
+        """MessagePack for a union of tagged Structs, such as `Ask | Answer`."""
+        return cls(msgspec.msgpack.encode, msgspec.msgpack.Decoder(messages).decode)
+
 
 class Protocol(msgspec.Struct, frozen=True, kw_only=True):
     """A replication protocol, as the rest of comity sees it: one folder, one of these.

@@ -228,3 +228,6 @@ class KeyedProtocol(msgspec.Struct, frozen=True, kw_only=True):
     promise: Callable[[Any, int], Promise] | None = None
     join_tokens: Callable[[bytes, bytes], bytes] | None = None
     """`KeyedCore.join_tokens` for nodes that have no core; without it they refuse a second token."""
+    members: bool = True
+    """Whether the core hands its state on when a view names other nodes. Else it gets no view but the first,
+    and `KEYSPACE ALTER` moves the keys to a new group."""

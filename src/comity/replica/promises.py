@@ -161,6 +161,32 @@ def weaker_reads(write_quorum: int, write_round_trips: RoundTrips) -> dict[str, 
     return dict.fromkeys(("sequential", "causal", "session", "eventual"), service)
 
 
+def of_majorities(
+    replicas: int, *, round_trips: RoundTrips, log: bool = False, failover_ns: int = 0
+) -> Promise:
+    """The promise of a linearizable protocol in which every read and every write waits for a majority."""
+    majority = replicas // 2 + 1
+    trips = round_trips if replicas > 1 else (0, 0)
+    weaker = weaker_reads(majority, trips) if log else {}
+    return Promise(
+        levels=("linearizable", *weaker),
+        weaker=weaker,
+        partition="C",
+        otherwise="C",
+        pacelc_reason="reads and writes wait for a majority, even when nothing fails",
+        read_quorum=majority,
+        write_quorum=majority,
+        crash_faults=replicas - majority,
+        read_round_trips=trips,
+        write_round_trips=trips,
+        failover_ns=failover_ns,
+        loss="nothing that was acknowledged, while a majority of the replicas keep their disks",
+        staleness="none at linearizable",
+        minority="writes and linearizable reads fail when their deadline has passed",
+        majority=f"goes on within about {spelled(failover_ns)}" if failover_ns else "goes on at once",
+    )
+
+
 _UNITS = ((3_600_000_000_000, "h"), (60_000_000_000, "min"), (1_000_000_000, "s"), (1_000_000, "ms"))
 
 

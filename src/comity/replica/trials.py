@@ -44,6 +44,8 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     """Whether all replicas hold the same in the end."""
     loses: bool = False
     """Whether acknowledged writes may be lost, so that only what is said about that is judged."""
+    spares: bool = True
+    """Whether it goes on without a minority of its replicas. Else no disk is damaged for good."""
     keys: int = 4
     """How many registers there are."""
     shared: int = 3

@@ -14,6 +14,7 @@ import msgspec
 from comity.simulator.errors import Violation
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
 from comity.simulator.mutants import mutant_named
+from comity.simulator.outside import include
 from comity.simulator.settings import Case
 from comity.simulator.simulation import Result
 from comity.workers import Tell, silent, spread
@@ -26,6 +27,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Which case a seed becomes."""
 
     protocol: str = "raft"
+    source: str = ""
+    """See `Case.source`."""
     nodes: int = 5
     duration_ms: int = 8_000
     per_second: int = 50
@@ -41,6 +44,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     def case(self, seed: int) -> Case:
         """The case of a seed; the same for ever. Raises `KeyError` for an unknown mutant."""
+        include(self.source)
         if not self.mutant:
             case = case_of(
                 seed,
@@ -161,17 +165,17 @@ class Hunt(msgspec.Struct, frozen=True, kw_only=True):
     simulated_ms: int = 0
 
 
-def hunt(mutant: str, *, first: int = 0, seeds: int = 300, healthy: int = 3) -> Hunt:
+def hunt(mutant: str, *, first: int = 0, seeds: int = 300, healthy: int = 3, source: str = "") -> Hunt:
     """Run a mutant seed by seed until it is caught, and its world without the bug for a few seeds."""
     simulated_ms = 0
     wrong: dict[int, Violation] = {}
-    sound = Plan(mutant=mutant, bug=False)
+    sound = Plan(mutant=mutant, bug=False, source=source)
     for seed in range(first, first + healthy):
         result = run_case(sound.case(seed))
         simulated_ms += result.simulated_ms
         if result.violation is not None:
             wrong[seed] = result.violation
-    plan = Plan(mutant=mutant)
+    plan = Plan(mutant=mutant, source=source)
     for seed in range(first, first + seeds):
         result = run_case(plan.case(seed))
         simulated_ms += result.simulated_ms
@@ -196,7 +200,9 @@ def hunts(
     backend: str = "loky",
     first: int = 0,
     seeds: int = 300,
+    source: str = "",
     tell: Tell = silent,
 ) -> Iterator[Hunt]:
     """`hunt` for each of several mutants, in parallel, as they end: see `spread`."""
-    return spread(partial(hunt, first=first, seeds=seeds), mutants, jobs=jobs, backend=backend, tell=tell)
+    task = partial(hunt, first=first, seeds=seeds, source=source)
+    return spread(task, mutants, jobs=jobs, backend=backend, tell=tell)

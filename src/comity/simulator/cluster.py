@@ -64,7 +64,7 @@ class Cluster(Environment):
             if process.dead_for_good or process.disk.damaged or process.number == number
         }
         holders = self.case.settings.replicas or self.case.nodes
-        few = len(lost) <= (holders - 1) // 2
+        few = self.trial.spares and len(lost) <= (holders - 1) // 2
         return few and not self._removes_members() and self._survives(number, lost)
 
     def _survives(self, number: int, lost: set[int]) -> bool:

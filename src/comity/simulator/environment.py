@@ -9,6 +9,7 @@ from comity.formats.frames import FrameParser, encode_frame
 from comity.formats.versions import Formats
 from comity.node import Envelope, Host
 from comity.protocols import load
+from comity.protocols.outside import read
 from comity.replica import KeyedProtocol, Member, Protocol
 from comity.simulator.errors import ViolationFound
 from comity.simulator.network import Network
@@ -47,6 +48,8 @@ class Environment(ABC):
         self.case = case
         self.protocols = protocols or load()
         self.trial = trial_of(case.protocol, self.protocols)
+        if self.trial.source:
+            self.protocols = {self.trial.replication: read(self.trial.source).protocol, **self.protocols}
         remembered = case.settings.remembered or ReplicatedLimits().clients
         self.limits = StoreLimits(replicated=ReplicatedLimits(clients=remembered, node_entries=NODE_ENTRIES))
         self.members = tuple(

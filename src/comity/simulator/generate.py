@@ -12,6 +12,7 @@ from comity.simulator.faults import fault_of, plan
 from comity.simulator.liars import LIES
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.mutation import replaced
+from comity.simulator.outside import include
 from comity.simulator.settings import Case, Fault
 from comity.simulator.siege import Siege, besieged
 from comity.simulator.simulation import Result, Simulation
@@ -59,6 +60,7 @@ def case_of(
     return Case(
         seed=seed,
         protocol=protocol,
+        source=trial.source,
         nodes=nodes,
         duration_ms=duration_ms,
         settings=settings,
@@ -108,6 +110,7 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
 
 def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> Result:
     """Run a case, with its mutant if it names one. attach: given the simulation before it starts."""
+    include(case.source)
     with inserted(mutant_named(case.mutant) if case.mutant else None), replaced(IDEAL):
         simulation = Siege(case) if trial_of(case.protocol).chartered else Simulation(case)
         if attach is not None:

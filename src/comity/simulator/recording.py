@@ -12,7 +12,6 @@ from comity.keyspaces.definition import FIRST_NUMBER
 from comity.node import Envelope
 from comity.node.messages import KIND_CORE, KIND_DECLINE, KIND_FORWARD
 from comity.node.served.log import ReplicatedLog
-from comity.protocols import beside
 from comity.replica.trials import Drawn
 from comity.simulator.clients import Request, SimulatedClient
 from comity.simulator.cluster import Cluster
@@ -149,7 +148,7 @@ class _Watch:
         self._codec = tried.codec
         self._codec_of_hosts = protocols["raft"].codec if cluster.trial.prefix else tried.codec
         """Of the groups that are there from the start."""
-        self.drawn = (*getattr(beside("trials").get(tried.name), "DRAWN", ()), *DRAWN)
+        self.drawn = (*cluster.trial.drawn, *DRAWN)
         cluster.network.on_frame = self._frame
         network = cluster.network
         cut, mend, heal = network.cut, network.mend, network.heal

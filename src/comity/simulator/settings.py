@@ -104,6 +104,8 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
 
     seed: int
     protocol: str = "raft"
+    source: str = ""
+    """The file, folder or entry point of a protocol that is no part of comity."""
     nodes: int = 5
     duration_ms: int = 20_000
     recovery_ms: int = 45_000

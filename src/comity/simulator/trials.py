@@ -12,8 +12,9 @@ import msgspec
 
 from comity.keyspaces.choices import is_chartered
 from comity.protocols import beside, load
+from comity.protocols.outside import read
 from comity.replica import KeyedProtocol, Protocol
-from comity.replica.trials import OVERWRITES, UPDATES
+from comity.replica.trials import OVERWRITES, UPDATES, Drawn
 from comity.replica.trials import Trial as Declared
 
 NAME = "t"
@@ -32,11 +33,20 @@ class Trial(Declared, frozen=True, kw_only=True):
     """Of the keys under trial."""
     chartered: bool = False
     """Whether a charter defines its keyspace, see `siege`."""
+    source: str = ""
+    """Where its protocol comes from, if that is no part of comity."""
 
     @property
     def log(self) -> bool:
         """Whether everything is asked that a log can do."""
         return not self.registers
+
+    @property
+    def drawn(self) -> tuple[Drawn, ...]:
+        """How its protocol wants its messages drawn."""
+        if self.source:
+            return read(self.source).declared("DRAWN", Drawn, "trials")
+        return getattr(beside("trials").get(self.replication), "DRAWN", ())
 
     def create(self, name: str = NAME, options: dict[str, Any] | None = None, replicas: int = 0) -> list[str]:
         """The command that creates the keyspace, with more options, on so many nodes (0: on all)."""
@@ -92,8 +102,10 @@ TRIALS = {
 """Every kind of keyspace that promises something, by name."""
 VARIANTS = {name: trial for name, trial in _ALL.items() if trial.special}
 """The same kinds asked in other ways, each to press one weak spot."""
+INCLUDED: dict[str, Trial] = {}
+"""Those of protocols from outside, see `outside.include`."""
 
 
 def trial_of(name: str, protocols: dict[str, Protocol | KeyedProtocol] | None = None) -> Trial:
     """The trial of that name; of a protocol that has no folder, the usual one. Raises `KeyError`."""
-    return _ALL.get(name) or filled((protocols or {})[name], Declared())
+    return _ALL.get(name) or INCLUDED.get(name) or filled((protocols or {})[name], Declared())

@@ -13,7 +13,7 @@ from comity.console.earlier_names import RENAMED, rewritten
 from comity.console.main import COMMANDS, application, main
 from comity.console.port import DEFAULT_NODES, again, nodes_at
 
-GONE = ("--level", "--protocol", "--node", "--admin")
+GONE = ("--level", "--node", "--admin")
 """Names that only a node's own settings have now."""
 
 
@@ -57,7 +57,6 @@ def test_every_command_that_reports_has_json() -> None:
         ("explain", "carts --node a:1 --level=session", "carts --url a:1 --consistency session"),
         ("status", "--admin a:1,b:1 --json", "--url admin://a:1,b:1 --json"),
         ("member", "remove 3 --admin a:1", "remove 3 --url admin://a:1"),
-        ("simulate", "--protocol chain", "--replication chain"),
         ("bench", "--port 7600 --size 3", "--size 3 --url redis://127.0.0.1:7600"),
         ("bench", "--host a --port=1", "--url redis://a:1"),
         ("measure", "--all --json figures.json", "--all --output figures.json"),

@@ -37,11 +37,13 @@ MUTANTS: tuple[Mutant, ...] = (
     *gossip.MUTANTS,
     *byzantine.MUTANTS,
 )
+INCLUDED: dict[str, Mutant] = {}
+"""Those of protocols from outside, see `outside.include`."""
 
 
 def mutant_named(name: str) -> Mutant:
     """The mutant; raises `KeyError` with the names there are."""
-    for mutant in MUTANTS:
+    for mutant in (*MUTANTS, *INCLUDED.values()):
         if mutant.name == name:
             return mutant
     raise KeyError(f"there is no mutant {name!r}; there are {', '.join(mutant.name for mutant in MUTANTS)}")

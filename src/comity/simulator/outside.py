@@ -1,0 +1,52 @@
+"""A protocol from outside the tree, made known to the simulations of this process.
+
+Plans and cases carry their source, so each worker and each replay includes it for itself.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from comity.protocols.outside import UnusableProtocol, blamed, read
+from comity.replica.trials import Drawn, Trial
+from comity.simulator import mutants, trials
+from comity.simulator.mutants import Mutant
+
+
+class Included(NamedTuple):
+    """The names that a source brings."""
+
+    trials: tuple[str, ...] = ()
+    """The first is that of the protocol."""
+    mutants: tuple[str, ...] = ()
+
+
+def include(source: str) -> Included:
+    """Have `trial_of` and `mutant_named` know what a source declares; "" has nothing. Of two sources with the
+    same names the later one counts. Raises `UnusableProtocol`."""
+    if not source:
+        return Included()
+    outside = read(source)
+    name = outside.protocol.name
+    outside.declared("DRAWN", Drawn, "trials")  # A mistake shows now, and not after a campaign.
+    declared = (Trial(), *outside.declared("TRIALS", Trial, "trials"))
+    bugs = outside.declared("MUTANTS", Mutant, "mutants")
+    with blamed(source):
+        filled = (trials.filled(outside.protocol, each) for each in declared)
+        tried = {trial.name: msgspec.structs.replace(trial, source=source) for trial in filled}
+        if taken := tried.keys() & {*trials.TRIALS, *trials.VARIANTS}:
+            raise UnusableProtocol(f"comity has a trial called {min(taken)!r} already: choose another name")
+        names = [bug.name for bug in (*mutants.MUTANTS, *bugs)]
+        for bug in bugs:
+            if names.count(bug.name) > 1:
+                raise UnusableProtocol(f"two mutants are called {bug.name!r}: choose another name")
+            if bug.trial and bug.trial not in tried:
+                raise UnusableProtocol(f"the trial of {bug.name} must be one of {', '.join(tried)}")
+            for owner, attribute, _ in bug.replacements:
+                if not hasattr(owner, attribute):
+                    raise UnusableProtocol(f"{bug.name} replaces {attribute}, which {owner.__name__} lacks")
+    trials.INCLUDED.update(tried)
+    mutants.INCLUDED.update({bug.name: msgspec.structs.replace(bug, protocol=name) for bug in bugs})
+    return Included(tuple(tried), tuple(bug.name for bug in bugs))
