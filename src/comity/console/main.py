@@ -53,6 +53,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "Break a real cluster for a while, and check what clients saw.",
     ),
     "check": ("comity.console.check", "Say what a recorded history of any store guarantees."),
+    "explore": ("comity.console.explore", "Try every order of events in a small world."),
     "lab": ("comity.console.lab", "See what cannot be done, and the ways around it."),
     "import": ("comity.console.importing", "Copy what a Redis holds into a cluster."),
     "backup": ("comity.console.backup", "Back a cluster up continuously; see how that does, or verify it."),

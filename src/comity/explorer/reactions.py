@@ -100,7 +100,7 @@ def typed(value: Any) -> Any:
         value.__hash__()
     except TypeError:
         raise Unexplorable(
-            f"{value!r} can be changed: make states, messages and facts of tuples, named tuples and frozensets"
+            f"{value!r} can be changed: make states, messages and facts of (named) tuples and frozensets"
         ) from None
     return (bool, value) if type(value) is bool else value
 
@@ -164,7 +164,9 @@ class Reactions:
     def timers(self, local: Local) -> list[str]:
         """The time-outs that could come. Raises `Asymmetric`."""
         try:
-            own, *others = (sorted(self.model.timers(each.standing.state)) for each in self.local_images(local))
+            own, *others = (
+                sorted(self.model.timers(each.standing.state)) for each in self.local_images(local)
+            )
         except Exception as error:
             raise Unexplorable(f"`timers` fails: {flaw_of(error)}") from error
         if any(each != own for each in others):
@@ -200,14 +202,14 @@ class Reactions:
     def _ask(self, local: Local, stimulus: Stimulus) -> Reaction | None:
         node, before, waiting, latest = local.standing
         turn = Turn(node, self.nodes)
-        if stimulus.method == CRASH:
-            turn.facts += [Call(operation, UNKNOWN) for operation in sorted(waiting)]
         try:
             state = getattr(self.model, stimulus.method)(turn, before, *stimulus.arguments)
         except Exception as error:  # noqa: BLE001 - the run that leads here is what its author needs
             return Reaction(local, flaw=flaw_of(error))
         if state is None and before is not None:
             raise Unexplorable(f"`{stimulus.method}` returns nothing in {before!r}: return the next state")
+        if stimulus.method == CRASH:
+            turn.facts[:0] = [Call(operation, UNKNOWN) for operation in sorted(waiting)]
         if not turn.sent and not turn.facts and (state is before or typed(state) == typed(before)):
             return None
         if stimulus.method == REQUEST:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from comity.explorer.model import Bounds, Model
@@ -32,7 +32,7 @@ class Result:
     cut_by: str = ""
     """Of an undecided search: "depth", "states", or what its watcher said."""
     depth: int = 0
-    """No run of so many steps or fewer breaks a promise, unless the first state does."""
+    """No run of so many steps or fewer breaks a promise."""
     states: int = 0
     steps: int = 0
     commuted: int = 0
@@ -83,7 +83,7 @@ def explore(
     states: int = 10_000_000,
     symmetry: bool = True,
     reduction: bool = True,
-    watch: Callable[[Result], str] = lambda result: "",
+    watch: Callable[[Result], str] = lambda _: "",
 ) -> Result:
     """Search every run of at most `depth` steps, keeping at most `states`. Raises `Unexplorable`.
 
@@ -92,24 +92,36 @@ def explore(
     bounds = bounds or model.bounds
     reactions = Reactions(model, bounds.nodes, symmetry)
     heeded: set[str] = set()
+    attempts: list[Result] = []
     while True:
+        result = Result(states=1, symmetries=len(reactions.renamings))
+        attempts.insert(0, result)
         space = Space(reactions, bounds, lambda kind: reduction and kind not in heeded)
         try:
-            return _search(space, depth, states, reduction, watch)
+            _search(result, space, depth, states, reduction, watch)
         except Asymmetric:
             reactions = Reactions(model, bounds.nodes, symmetry=False)
         except Heeded as kind:
             heeded.add(str(kind))
             reactions.begin_again()
+        else:
+            # A guess was right up to the depth at which it failed, so that attempt still counts.
+            deepest = max(attempts, key=lambda each: each.depth)
+            return replace(deepest, cut_by=result.cut_by) if result.cut_by else result
 
 
 def _search(
-    space: Space, depth: int | None, states: int, reduction: bool, watch: Callable[[Result], str]
-) -> Result:
-    result = Result(states=1, symmetries=len(space.reactions.renamings))
+    result: Result,
+    space: Space,
+    depth: int | None,
+    states: int,
+    reduction: bool,
+    watch: Callable[[Result], str],
+) -> None:
     seats, ledger = space.first()
     if flaw := ledger.flaw or space.flaw(seats):
-        return _broken(result, flaw, None)
+        _broken(result, flaw, None)
+        return
     seen = Seen(COMPARED if reduction else 0)
     seen.add(seats, ledger)
     queue: deque[tuple[int, list[Seat], Ledger, list[Step], Trail]] = deque([(0, seats, ledger, [], None)])
@@ -118,7 +130,7 @@ def _search(
         result.depth, before, ledger_before, tried, trail = queue.popleft()
         if (result.states - len(queue)) % WATCHED_EVERY == 0 and (reason := watch(result)):
             result.cut_by = reason
-            return result
+            return
         for step in space.steps(before, ledger_before):
             if step in tried:
                 result.commuted += 1
@@ -129,22 +141,23 @@ def _search(
             if flaw or seen.add(seats, ledger):
                 if result.depth == depth or result.states >= states:
                     result.cut_by = "depth" if result.depth == depth else "states"
-                    return result
+                    return
                 result.states += 1
                 if flaw := flaw or space.flaw(seats):
-                    return _broken(result, flaw, (trail, step))
-                asleep = [each for each in tried if each.place != step.place and not (each.entry and step.entry)]
+                    _broken(result, flaw, (trail, step))
+                    return
+                asleep = [
+                    each for each in tried if each.place != step.place and not (each.entry and step.entry)
+                ]
                 queue.append((result.depth + 1, seats, ledger, asleep, (trail, step)))
             if reduction:
                 tried.append(step)
     result.verdict = HELD if space.judged else NOTHING_TESTED
-    return result
 
 
-def _broken(result: Result, flaw: str, trail: Trail) -> Result:
+def _broken(result: Result, flaw: str, trail: Trail) -> None:
     steps = []
     while trail:
         trail, step = trail
         steps.append(step)
     result.verdict, result.violation, result.counterexample = BROKEN, flaw, tell(steps[::-1])
-    return result

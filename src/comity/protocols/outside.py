@@ -65,7 +65,7 @@ def check_name(name: str) -> None:
 def read(source: str) -> Outside:
     """Import a source, once in a process. Raises `UnusableProtocol`."""
     with blamed(source):
-        module = _from_path(Path(source).resolve()) if is_path(source) else _installed(source)
+        module = from_path(Path(source).resolve()) if is_path(source) else _installed(source)
         protocol = getattr(module, "PROTOCOL", None)
         if not isinstance(protocol, Protocol | KeyedProtocol):
             raise UnusableProtocol("it must set PROTOCOL to a Protocol or a KeyedProtocol of comity.replica")
@@ -95,7 +95,8 @@ def blamed(source: str) -> Iterator[None]:
         raise UnusableProtocol(f"{source}: {type(error).__name__}{where}: {error}") from error
 
 
-def _from_path(path: Path) -> ModuleType:
+def from_path(path: Path) -> ModuleType:
+    """Import a file or a folder, once in a process."""
     # By its whole path: a file called queue.py hides nothing, and two called abd.py are two.
     name = f"comity_outside_{blake2b(bytes(path), digest_size=8).hexdigest()}"
     if name in sys.modules:

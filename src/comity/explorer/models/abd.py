@@ -62,7 +62,9 @@ class Abd(Model[Replica]):
             turn.answer(operation, state.best.value)
             return Replica(state.held)
         best = max(state.best, state.held)
-        return self.store(turn, operation, best if operation.kind == "read" else Copy(best.version + 1, operation.number))
+        return self.store(
+            turn, operation, best if operation.kind == "read" else Copy(best.version + 1, operation.number)
+        )
 
     def store(self, turn: Turn, operation: Operation, copy: Copy) -> Replica:
         """The second phase."""

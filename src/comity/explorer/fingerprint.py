@@ -1,0 +1,76 @@
+"""Whether two cores are in the same state, without their help: a digest of all that they can reach."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from enum import Enum
+from hashlib import blake2b
+from types import FunctionType, MethodType, ModuleType
+from typing import Any
+
+import msgspec
+
+from comity.explorer.model import Unexplorable
+from comity.replica import CoreContext
+from comity.replica.logged import History
+from comity.replica.registers.report import Report
+
+ATOMS = frozenset({int, bool, float, str, bytes, type(None)})
+IDLE = (History, Report, CoreContext, msgspec.msgpack.Encoder, msgspec.msgpack.Decoder)
+"""What is kept for people only, or never changes."""
+
+
+class Fingerprints:
+    """Digests that are comparable with each other."""
+
+    def __init__(self) -> None:
+        self.names: dict[object, int] = {}
+        """Numbers for classes, code and the like."""
+
+    def of(self, root: object) -> bytes:
+        """128 bits. The order in a dictionary or set counts, and which things that can change are one."""
+        names, met = self.names, dict[int, tuple[int, object]]()
+
+        def plain(value: Any) -> object:
+            kind = type(value)
+            parts: Iterable[Any]
+            if kind is tuple or kind is frozenset:
+                parts = value
+            elif kind is MethodType:
+                parts = (names.setdefault(value.__func__, len(names)), value.__self__)
+            elif isinstance(value, (type, Enum, ModuleType)):
+                parts = (names.setdefault(value, len(names)),)
+            elif isinstance(value, IDLE):
+                parts = ()
+            elif isinstance(value, msgspec.Struct) and value.__struct_config__.frozen:
+                parts = msgspec.structs.astuple(value)
+            elif id(value) in met:
+                return [-1, met[id(value)][0]]
+            else:
+                met[id(value)] = (len(met), value)  # Kept, so that no other gets its id.
+                parts = self._parts(value)
+            number = names.setdefault(kind, len(names))
+            return [number, *[each if type(each) in ATOMS else plain(each) for each in parts]]
+
+        return blake2b(repr(plain(root)).encode(), digest_size=16).digest()
+
+    def _parts(self, value: Any) -> Iterable[Any]:
+        kind = type(value)
+        if kind is dict:
+            return (*value, *value.values())
+        if kind in (list, set, deque):
+            return tuple(value)
+        if kind is FunctionType:
+            cells = [cell.cell_contents for cell in value.__closure__ or ()]
+            code = self.names.setdefault(value.__code__, len(self.names))
+            return (code, value.__defaults__, value.__kwdefaults__, *cells)
+        try:
+            recipe = value.__reduce_ex__(4)
+        except TypeError:
+            raise Unexplorable(
+                f"the core holds a {kind.__name__}, whose state cannot be read: keep plain data in a core"
+            ) from None
+        if isinstance(recipe, str):
+            return (repr(value),)
+        return (*recipe[1:3], *[items and tuple(items) for items in recipe[3:5]])

@@ -1,0 +1,164 @@
+"""`comity explore`, on its own models, on files and on real cores."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import pytest
+
+from comity.console.main import main
+
+ROOT = Path(__file__).parents[3]
+ABD = ROOT / "examples/protocols/abd.py"
+Run = Callable[[str], tuple[object, Any]]
+SHORTEST = [
+    ("no-write-back", 9),
+    ("builds-on-any-vote --crashes 0", 13),
+    ("forgets-promise --operations 2", 11),
+    ("forgets-vote", 7),
+    ("aborts-when-prepared", 5),
+]
+
+
+@pytest.fixture
+def run(capsys: pytest.CaptureFixture[str]) -> Run:
+    def ran(words: str) -> tuple[object, Any]:
+        with pytest.raises(SystemExit) as ended:
+            main(["explore", "--memory", "100000", *words.split()])
+        out, err = capsys.readouterr()
+        return ended.value.code, json.loads(out)[0] if "--json" in words else out + err
+
+    return ran
+
+
+@pytest.mark.parametrize("how", ["", pytest.param("--no-symmetry --no-reduction", marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("mutant", "steps"), SHORTEST)
+def test_each_mutant_is_found_by_a_shortest_run(run: Run, mutant: str, steps: int, how: str) -> None:
+    code, found = run(f"--mutant {mutant} {how} --json")
+    lines = found["counterexample"]
+    assert (code, len(lines)) == (1, steps)
+    for at, line in enumerate(lines):
+        assert not line["sent_in"] or lines[:at][line["sent_in"] - 1]["node"] == line["sender"]
+
+
+@pytest.mark.parametrize(
+    "words", ["--operations 2", pytest.param("--nodes 3 --operations 3 --depth 40", marks=pytest.mark.soak)]
+)
+def test_without_their_bugs_all_models_hold(run: Run, words: str) -> None:
+    code, out = run(words)
+    assert (code, out.count("HELD in every run")) == (0, 4)
+
+
+def test_each_reduction_spares_states(run: Run) -> None:
+    ways = ("", "--no-symmetry", "--no-symmetry --no-reduction")
+    both, one, none = (run(f"election --timeouts 2 --json {way}")[1] for way in ways)
+    assert 5 * both["states"] < one["states"] < none["states"]
+    assert one["commuted"] > none["commuted"] == 0
+
+
+@pytest.mark.parametrize("limit", ["depth 6", "states 100", "seconds 0", "memory 1"])
+def test_a_search_that_was_cut_is_undecided_and_says_why(run: Run, limit: str) -> None:
+    code, out = run(f"--mutant forgets-vote --{limit}")
+    assert code == 3
+    assert f"UNDECIDED: --{limit.split(maxsplit=1)[0]} cut" in out
+
+
+def test_a_depth_that_is_just_enough_decides(run: Run) -> None:
+    assert [run(f"commit --depth {depth}")[0] for depth in (5, 6)] == [3, 0]
+    assert run("--mutant forgets-vote --depth 7")[0] == 1
+
+
+def test_a_world_in_which_nothing_happens_proves_nothing(run: Run) -> None:
+    assert run("election --timeouts 0")[0] == 4
+
+
+def test_a_mutant_that_survives_is_a_failure(run: Run) -> None:
+    assert [run(f"election --mutants --crashes {crashes}")[0] for crashes in (0, 1)] == [1, 0]
+
+
+def test_the_model_of_the_guide_breaks_as_it_says_and_is_drawn(run: Run, tmp_path: Path) -> None:
+    guide = (ROOT / "docs/how-to/explore.md").read_text()
+    (tmp_path / "lock.py").write_text(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0])
+    assert run(f"{tmp_path}/lock.py")[0] == 0
+    code, found = run(f"{tmp_path}/lock.py --duplicates 1 --diagram {tmp_path}/lock.svg --json")
+    drawn = "".join(ElementTree.parse(tmp_path / "lock.svg").getroot().itertext())
+    assert code == 1
+    for words in (found["violation"], *(line["words"] for line in found["counterexample"])):
+        assert words in drawn
+        assert words in guide
+
+
+@pytest.mark.parametrize(
+    ("body", "code", "says"),
+    [
+        ("return [1]", 2, "[1] can be changed"),
+        ("pass", 2, "`receive` returns nothing"),
+        ("return object()", 2, "two different things"),
+        ("return (", 2, "SyntaxError in line 7"),
+        ("return 1 / 0", 1, "ZeroDivisionError in own.py, line 7"),
+        ("raise KeyboardInterrupt", 130, "Ctrl-C cut the search"),
+        ("return A(1) if state == 0 else B(1) if type(state) is A else 1 / 0", 1, "BROKEN in 3 steps"),
+    ],
+)
+def test_a_mistake_in_a_model_is_named(run: Run, tmp_path: Path, body: str, code: int, says: str) -> None:
+    (tmp_path / "own.py").write_text(f"""from collections import namedtuple
+from comity.explorer import Model
+A, B = namedtuple("A", "x"), namedtuple("B", "x")
+class Own(Model):
+    def start(self, turn): return turn.broadcast("hello") or 0
+    def receive(self, turn, state, sender, message):
+        {body}
+MODEL = Own()
+""")
+    ended, out = run(f"{tmp_path}/own.py --nodes 4")
+    assert ended == code
+    assert says in out
+
+
+@pytest.mark.parametrize(
+    ("words", "says"),
+    [
+        ("raft", "--replication NAME"),
+        (str(ABD), "a core needs --protocol"),
+        ("abd --mutant x", "there are: no-write-back"),
+        ("abd --replication raft", "only one of"),
+        ("--replication gossip", "comity simulate"),
+        ("--replication quorum --option r=1 --option w=1", "is not linearizable"),
+    ],
+)
+def test_what_cannot_be_explored_is_refused(run: Run, words: str, says: str) -> None:
+    code, out = run(words)
+    assert code == 2
+    assert says in out
+
+
+def test_a_crash_takes_what_a_core_of_registers_has_not_synced(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "hasty.py").write_text(ABD.read_text().replace("phase.turn <= self.disk.synced", "True"))
+    world = "--nodes 1 --crashes 1 --timeouts 1 --json"
+    assert run(f"--protocol {ABD} {world}")[0] == 0
+    _, found = run(f"--protocol {tmp_path}/hasty.py {world}")
+    assert [line["kind"] for line in found["counterexample"]] == ["request", "crash", "request"]
+
+
+def test_raft_holds_and_its_mutant_does_not(run: Run) -> None:
+    assert run("--replication raft --nodes 2 --operations 1")[0] == 0
+    world = "--replication raft --nodes 1 --crashes 1 --timeouts 2"
+    assert run(world)[0] == 0
+    assert run(f"{world} --mutant own-ack-before-fsync")[0] == 1
+
+
+@pytest.mark.soak
+def test_real_abd_without_write_back_breaks_in_as_few_steps_as_its_model(run: Run) -> None:
+    assert len(run(f"--protocol {ABD} --mutants --operations 3 --clients 2 --json")[1]["counterexample"]) == 9
+
+
+@pytest.mark.soak
+def test_gated_messages_wait_for_the_disk(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "hasty.py").write_text(ABD.read_text().replace("effects.send_durable", "effects.send"))
+    codes = [run(f"--protocol {file} --crashes 1 --depth 13")[0] for file in (ABD, tmp_path / "hasty.py")]
+    assert codes == [3, 1]

@@ -1,0 +1,142 @@
+"""Stateright's tests assert how many states two of its examples have: `examples/paxos.rs` and
+`examples/linearizable-register.rs`, at commit ab8c8be. The same systems have as many here.
+
+There a client is a node that writes once and then reads at the next server, and the history is part of the
+state: for each operation, how many the other clients had finished when it began.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import pytest
+
+from comity.explorer import Bounds, Model, Node, Operation, Turn, explore
+from comity.explorer.judge import ANSWERED, ASKED, Call, Judge
+
+
+class WithClients(Model[Any]):
+    servers: int
+    observed = (frozenset[Any](), frozenset[Call](), Judge())
+
+    def first(self, node: Node) -> Any:
+        raise NotImplementedError
+
+    def serve(self, turn: Turn, state: Any, sender: Node, message: Any) -> Any:
+        raise NotImplementedError
+
+    def to_peers(self, turn: Turn, *message: Any) -> None:
+        for peer in turn.nodes[: self.servers]:
+            if peer != turn.node:
+                turn.send(peer, message)
+
+    def ask(self, turn: Turn, kind: str, earlier: int) -> Operation:
+        operation = Operation(kind, turn.node.number)
+        turn.send(turn.nodes[(turn.node.number - 1 + earlier) % self.servers], (kind, operation))
+        turn.tell(Call(operation, ASKED))
+        return operation
+
+    def start(self, turn: Turn) -> Any:
+        return self.first(turn.node) if turn.node.number <= self.servers else self.ask(turn, "write", 0)
+
+    def receive(self, turn: Turn, state: Any, sender: Node, message: Any) -> Any:
+        if turn.node.number <= self.servers:
+            return self.serve(turn, state, sender, message)
+        if message[1] != state:
+            return state
+        turn.answer(*message[1:])
+        return self.ask(turn, "read", 1) if state.kind == "write" else "finished"
+
+    def observe(self, observed: Any, fact: Call) -> Any:
+        begun, ended, judge = observed
+        if fact.stage == ANSWERED:
+            return begun, ended | {fact}, judge.after(fact)
+        return begun | {(fact.operation, ended)}, ended, judge.after(fact)
+
+
+class Acceptor(NamedTuple):
+    ballot: tuple[int, int] = (0, 0)
+    proposal: Any = None
+    promises: frozenset[Any] = frozenset()
+    votes: frozenset[Node] = frozenset()
+    accepted: Any = ()
+    decided: bool = False
+
+
+class Paxos(WithClients):
+    servers = 3
+
+    def first(self, node: Node) -> Acceptor:
+        return Acceptor()
+
+    def serve(self, turn: Turn, state: Acceptor, sender: Node, message: Any) -> Acceptor:
+        match state.decided, *message:
+            case True, "read", operation:
+                turn.send(sender, ("done", operation, state.accepted[1].number))
+            case False, "write", operation if not state.proposal:
+                ballot = (state.ballot[0] + 1, turn.node.number)
+                self.to_peers(turn, "1a", ballot)
+                return Acceptor(
+                    ballot, operation, frozenset({(state.accepted, turn.node)}), accepted=state.accepted
+                )
+            case False, "1a", ballot if ballot > state.ballot:
+                turn.send(sender, ("1b", ballot, state.accepted))
+                return state._replace(ballot=ballot)
+            case False, "1b", state.ballot, accepted:
+                state = state._replace(promises=state.promises | {(accepted, sender)})
+                if len(state.promises) == 2:
+                    latest = max(state.promises)[0]
+                    pair = (state.ballot, latest[1] if latest else state.proposal)
+                    self.to_peers(turn, "2a", pair)
+                    return state._replace(proposal=pair[1], accepted=pair, votes=state.votes | {turn.node})
+            case False, "2a", pair if pair[0] >= state.ballot:
+                turn.send(sender, ("2b", pair[0]))
+                return state._replace(ballot=pair[0], accepted=pair)
+            case False, "2b", state.ballot:
+                self.to_peers(turn, "chosen", (state.ballot, state.proposal))
+                turn.send(Node(state.proposal.number), ("done", state.proposal))
+                return state._replace(votes=state.votes | {sender}, decided=True)
+            case False, "chosen", pair:
+                return state._replace(ballot=pair[0], accepted=pair, decided=True)
+        return state
+
+
+class Abd(WithClients):
+    """Of two servers, the other's answer always completes a majority. A copy is (clock, server, value)."""
+
+    servers = 2
+
+    def first(self, node: Node) -> Any:
+        return (0, node.number, 0), None
+
+    def serve(self, turn: Turn, state: Any, sender: Node, message: Any) -> Any:
+        held, phase = state
+        match message, phase:
+            case ("read" | "write", operation), None:
+                self.to_peers(turn, "query", operation)
+                return held, (1, operation, held)
+            case ("query", operation), _:
+                turn.send(sender, ("holds", operation, held))
+            case ("holds", operation, copy), (1, awaited, own) if operation == awaited:
+                copy = max(copy, own)
+                if operation.kind == "write":
+                    copy = (copy[0] + 1, turn.node.number, operation.number)
+                self.to_peers(turn, "store", operation, copy)
+                return max(held, copy), (2, operation, copy[2])
+            case ("store", operation, copy), _:
+                turn.send(sender, ("stored", operation))
+                return max(held, copy), phase
+            case ("stored", operation), (2, awaited, value) if operation == awaited:
+                turn.send(Node(operation.number), ("done", operation, value))
+                return held, None
+        return state
+
+
+@pytest.mark.parametrize(("model", "published"), [(Paxos(), 16_668), (Abd(), 544)])
+def test_two_clients_make_as_many_states_as_stateright_counts(model: WithClients, published: int) -> None:
+    bounds = Bounds(nodes=model.servers + 2, operations=0)
+    result = explore(model, bounds, symmetry=False, reduction=False)
+    assert (result.verdict, result.states) == ("held", published)
+    reduced = explore(model, bounds)
+    assert reduced.verdict == "held"
+    assert reduced.steps < result.steps

@@ -1,0 +1,121 @@
+"""The search against a slow twin that shares nothing with it, on protocols made of random tables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import Any
+
+import pytest
+
+from comity.explorer import Bounds, Model, Node, Turn, Violation, explore
+from comity.replica import Stream
+
+NODES = (Node(1), Node(2), Node(3))
+DEPTH = 5
+
+
+@cache
+def dice(seed: int, *question: object) -> list[int]:
+    stream = Stream(seed, repr(question))
+    return [stream.below(12) for _ in range(5)]
+
+
+class Random(Model[Any]):
+    """Some are symmetric, some nearly; some come back to earlier states, and heed what they had ignored."""
+
+    observed = ()
+
+    def __init__(self, seed: int, forbidden: object = None) -> None:
+        self.seed, self.forbidden = seed, forbidden
+        self.bounds = Bounds(operations=0, timeouts=2, crashes=seed % 5 == 0, duplicates=seed % 5 == 1)
+
+    def start(self, turn: Turn) -> Any:
+        self.met: set[object] = {()}
+        return 0, None
+
+    def receive(self, turn: Turn, state: Any, sender: Node, message: Any) -> Any:
+        odd = self.seed % 3 == 0 and state[0] == 2 and turn.node == NODES[2]
+        heeds, level, sends, word, tells = dice(self.seed, state[0], state[1] == sender, message, odd)
+        if heeds < 4 and message != "tick":
+            return state
+        if sends < 2 or message == "tick":
+            turn.broadcast("abc"[word % 3])
+        elif sends < 8:
+            turn.send(sender, "abc"[word % 3])
+        if tells < 3:
+            turn.tell(tells or turn.node)
+        return max(level % 4, state[0] * (self.seed % 2)), sender if level < 4 else state[1]
+
+    def timers(self, state: Any) -> list[str]:
+        return ["tick"] * (state[0] < 3)
+
+    def timeout(self, turn: Turn, state: Any, timer: str) -> Any:
+        return self.receive(turn, state, turn.node, timer)
+
+    def crash(self, turn: Turn, state: Any) -> Any:
+        return state[0] // 2, None
+
+    def meet(self, sight: object) -> object:
+        self.met.add(sight)
+        if sight == self.forbidden:
+            raise Violation("forbidden")
+        return sight
+
+    def observe(self, observed: Any, fact: Any) -> Any:
+        return self.meet((*observed, fact))
+
+    def check(self, states: Mapping[Node, Any]) -> None:
+        self.meet(tuple(states.values()))
+
+
+def successors(model: Random, world: Any) -> Iterator[Any]:
+    states, told, network, left = world
+    choices: list[Any] = [(node, "crash", (), network, "crashes") for node in NODES]
+    for node, state in zip(NODES, states, strict=True):
+        choices += [(node, "timeout", (timer,), network, "timeouts") for timer in model.timers(state)]
+    for at, (target, sender, message) in enumerate(network):
+        for rest, cost in ((network[:at] + network[at + 1 :], ""), (network, "duplicates")):
+            choices.append((NODES[target - 1], "receive", (NODES[sender - 1], message), rest, cost))
+    for node, method, arguments, rest, cost in choices:
+        if not cost or getattr(left, cost):
+            turn, after = Turn(node, NODES), list(states)
+            after[node.number - 1] = getattr(model, method)(turn, states[node.number - 1], *arguments)
+            sent = [(target.number, node.number, message) for target, message in turn.sent]
+            spent = left._replace(**{cost: getattr(left, cost) - 1}) if cost else left
+            yield tuple(after), (*told, *turn.facts), tuple(sorted([*rest, *sent])), spent
+
+
+def distances(model: Random, depth: int) -> dict[object, int]:
+    """After how few steps the nodes can be in these states, or these facts be told in this order."""
+    found: dict[object, int] = {}
+    level = {(((0, None),) * 3, (), (), model.bounds): None}
+    for steps in range(depth + 1):
+        if steps:
+            level = {after: None for world in level for after in successors(model, world)}
+        for states, told, _, _ in level:
+            found.setdefault(states, steps)
+            found.setdefault(told, steps)
+    return found
+
+
+def compare(seed: int, depth: int) -> None:
+    expected = distances(Random(seed), depth)
+    for symmetry in (True, False):
+        model = Random(seed)
+        explore(model, depth=depth, symmetry=symmetry)
+        assert not expected.keys() - model.met, seed
+    for sight in Stream(seed, "sights").shuffled([each for each in expected if each])[:2]:
+        result = explore(Random(seed, sight), depth=depth)
+        assert (result.verdict, len(result.counterexample)) == ("broken", expected[sight]), seed
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_reductions_lose_nothing_and_lengthen_no_counterexample(seed: int) -> None:
+    compare(seed, DEPTH)
+
+
+@pytest.mark.soak
+def test_nor_do_they_in_many_more_protocols() -> None:
+    for seed in range(12, 200):
+        compare(seed, DEPTH + seed % 7 // 6)
