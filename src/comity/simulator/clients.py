@@ -80,6 +80,8 @@ class SimulatedClient:
         self.token = ""
         """Of the session that goes on at another node; "" where none does."""
         self.moving = False
+        self.begun: list[tuple[Operation, int, int]] = []
+        """What it has sent, when, and to which node."""
 
     # -- connection
 
@@ -147,6 +149,11 @@ class SimulatedClient:
 
     def ask(self, operation: Operation) -> None:
         """An operation's time has come."""
+        elsewhere = operation.node != self.node or not self.connection
+        if operation.node in self.cluster.processes and elsewhere and not self.sent:
+            self._leave()
+            self.node = operation.node
+            self.connect()
         self.waiting.append(operation)
         self._go()
 
@@ -164,6 +171,7 @@ class SimulatedClient:
                 again.replies.clear()
                 self.send(again)
             else:
+                self.begun.append((operation, self.world.now_ns, self.node))
                 self._start(operation)
 
     def _start(self, operation: Operation) -> None:

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from typing import Protocol as Interface
 
 from comity.formats.frames import FrameParser, encode_frame
 from comity.formats.versions import Formats
 from comity.node import Envelope, Host
+from comity.node.served.log import ReplicatedLog
+from comity.node.served.served import Served
 from comity.protocols import load
-from comity.replica import KeyedProtocol, Member, Protocol
+from comity.replica import Codec, KeyedProtocol, Member, Protocol
 from comity.simulator.errors import ViolationFound
 from comity.simulator.network import Network
 from comity.simulator.oracle import Oracle
 from comity.simulator.settings import Case
-from comity.simulator.trials import trial_of
+from comity.simulator.trials import NAME, trial_of
 from comity.simulator.world import World
 from comity.store.limits import ReplicatedLimits, StoreLimits
 
@@ -70,6 +73,10 @@ class Environment(ABC):
         """Which each node reads, as it tells the others when it dials."""
         self.prey: dict[str, int] = {}
         """At which delicate moments processes crash -> how many faults ask for it."""
+        self.codecs: dict[int, Codec] = {}
+        """Of the groups under trial, by their numbers."""
+        self.watchers: list[Callable[[int, Served], None]] = []
+        """Are told of each replica of these groups that a node starts."""
         self._connections: dict[int, Connected] = {}
         self._next_connection = 0
 
@@ -80,6 +87,16 @@ class Environment(ABC):
     def event(self, node: int, what: str) -> None:
         """Note what happens to a node."""
         self.events.append((self.world.now_ns, node, what))
+
+    def watch(self, node: int, group: Served) -> None:
+        """A node has started a replica."""
+        if isinstance(group, ReplicatedLog) and not (self.trial.loses and group.number != 0):
+            self.oracle.watch(node, group)
+        tried = not self.trial.prefix or self.trial.transactions or group.name.partition(":")[0] == NAME
+        if tried and (group.logged or group.keyed):
+            self.codecs[group.number] = group.protocol.codec
+            for watcher in self.watchers:
+                watcher(node, group)
 
     def persuade(self, host: Host) -> None:
         """Have a host's governor hold the suspected nodes dead."""

@@ -5,6 +5,17 @@ from __future__ import annotations
 import msgspec
 
 
+class Guilt(msgspec.Struct, frozen=True, kw_only=True):
+    """Which operations show a violation, in virtual time."""
+
+    key: str
+    asked_ns: tuple[int, ...]
+    """When those were asked whose answers cannot be."""
+    from_ns: int
+    to_ns: int
+    """They lie between these, with the few that they contradict."""
+
+
 class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """A promise that was broken."""
 
@@ -22,13 +33,16 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """In virtual time."""
     node: int = 0
     """The node where it showed, 0 for none in particular."""
+    guilt: Guilt | None = None
+    """Where a checker of histories has found it."""
 
 
 class ViolationFound(Exception):
     """Stops a simulation at once."""
 
-    def __init__(self, kind: str, detail: str, node: int = 0) -> None:
+    def __init__(self, kind: str, detail: str, node: int = 0, guilt: Guilt | None = None) -> None:
         super().__init__(f"{kind}: {detail}")
         self.kind = kind
         self.detail = detail
         self.node = node
+        self.guilt = guilt

@@ -8,7 +8,8 @@ from typing import Protocol
 
 from comity.node.turn import Envelope
 from comity.replica import Stream
-from comity.simulator.settings import Settings
+from comity.simulator.settings import Delay, DelayKind, Settings
+from comity.simulator.timing import Timing
 from comity.simulator.world import World
 
 MICROSECOND_NS = 1_000
@@ -99,6 +100,7 @@ class Network:
         self.repeated = 0
         self.on_frame: Callable[[int, int, int, int, Sequence[Envelope]], None] | None = None
         self.sample: Callable[[list[Envelope]], None] | None = None
+        self.timing: Timing | None = None
         self._seed = seed
         self._jitter_ns = settings.jitter_us * MICROSECOND_NS
 
@@ -118,6 +120,20 @@ class Network:
         base = self.settings.latency_us * MICROSECOND_NS
         return base + stream.below(base // 2 + 1)
 
+    def follow(self, timing: Timing) -> None:
+        """From now on luck is written down, or is what was written."""
+        self.timing = timing
+        if timing.steady:
+            self.loss = self.duplicate = self.reorder = 0.0
+
+    def _least_ns(self, link: Link) -> int:
+        return link.latency_ns if self.settings.latencies_us else self.settings.latency_us * MICROSECOND_NS
+
+    def _takes(self, kind: DelayKind, link: Link, least_ns: int, more_ns: int) -> int:
+        if self.timing is None:
+            return least_ns + more_ns
+        return self.timing.takes(kind, link.source, link.target, least_ns, least_ns + more_ns)
+
     # -- frames
 
     def send(self, source: int, target: int, envelopes: list[Envelope]) -> None:
@@ -127,30 +143,41 @@ class Network:
         if link is None or not link.up:
             self.lost += 1
             return
-        stream = link.stream
-        if link.cuts or (self.loss and stream.unit() < self.loss):
+        stream, timing = link.stream, self.timing
+        told = timing.find("delay", source, target, envelopes) if timing and not link.cuts else None
+        if link.cuts or (self.loss and stream.unit() < self.loss) or (told and told.kind == "loss"):
             self.lost += 1
+            if timing and not link.cuts:
+                timing.note("loss", source, target, 0)
             if self.on_frame is not None:
                 self.on_frame(source, target, self.world.now_ns, LOST, envelopes)
             return
         if self.sample is not None and self.sent & 63 == 0:
             self.sample(envelopes)
-        self._deliver(link, envelopes)
-        if self.duplicate and stream.unit() < self.duplicate:
+        self._deliver(link, envelopes, told, "delay")
+        told = timing.find("duplicate", source, target, envelopes) if timing else None
+        if told or (self.duplicate and stream.unit() < self.duplicate):
             self.repeated += 1
-            self._deliver(link, envelopes)
+            self._deliver(link, envelopes, told, "duplicate")
 
-    def _deliver(self, link: Link, envelopes: list[Envelope]) -> None:
-        world = self.world
-        stream = link.stream
-        delay = (link.latency_ns + int(-math.log(1.0 - stream.unit()) * self._jitter_ns)) * link.slow
-        arrival = world.now_ns + delay
-        if self.reorder and stream.unit() < self.reorder:
-            arrival += stream.below(REORDER_NS)
-        elif arrival < link.last_arrival_ns:
-            arrival = link.last_arrival_ns
+    def _deliver(self, link: Link, envelopes: list[Envelope], told: Delay | None, kind: DelayKind) -> None:
+        world, stream, timing = self.world, link.stream, self.timing
+        if timing and timing.steady:
+            delay = self._least_ns(link)
         else:
-            link.last_arrival_ns = arrival
+            delay = link.latency_ns + int(-math.log(1.0 - stream.unit()) * self._jitter_ns)
+        arrival = world.now_ns + delay * link.slow
+        overtaken = self.reorder and stream.unit() < self.reorder
+        if overtaken:
+            arrival += stream.below(REORDER_NS)
+        if timing and told:
+            arrival, overtaken = max(arrival, timing.until_ns(told)), told.kind != "delay"
+        if not overtaken:
+            arrival = link.last_arrival_ns = max(arrival, link.last_arrival_ns)
+        if timing:
+            timing.note(
+                "reorder" if overtaken and kind == "delay" else kind, link.source, link.target, arrival
+            )
         if self.on_frame is not None:
             self.on_frame(link.source, link.target, world.now_ns, arrival, envelopes)
         target = self.processes[link.target]
@@ -166,7 +193,7 @@ class Network:
             wanted = target in targets
             if wanted and not link.wanted:
                 link.wanted = True
-                self._redial(link, link.stream.below(5 * MILLISECOND_NS))
+                self._redial(link, 0, link.stream.below(5 * MILLISECOND_NS))
             elif not wanted and link.wanted:
                 link.wanted = False
                 self._drop(link)
@@ -198,10 +225,11 @@ class Network:
         link.dialled = False
         link.generation += 1
 
-    def _redial(self, link: Link, delay_ns: int) -> None:
+    def _redial(self, link: Link, least_ns: int, more_ns: int = 0) -> None:
         link.generation += 1
         link.dialled = True
-        delay_ns += link.latency_ns + link.stream.below(REDIAL_NS // 2)
+        more_ns += link.stream.below(REDIAL_NS // 2)
+        delay_ns = self._takes("dial", link, least_ns + link.latency_ns, more_ns)
         self.world.after(delay_ns, self._dial, link, link.generation)
 
     def _dial(self, link: Link, generation: int) -> None:
@@ -229,7 +257,9 @@ class Network:
         for broken in (link, self.links[target, source]):
             if broken.up:
                 self.world.after(
-                    LINK_TIMEOUT_NS + broken.stream.below(LINK_TIMEOUT_NS // 4),
+                    self._takes(
+                        "time-out", broken, LINK_TIMEOUT_NS, broken.stream.below(LINK_TIMEOUT_NS // 4)
+                    ),
                     self._time_out,
                     broken,
                     broken.generation,

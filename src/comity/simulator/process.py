@@ -12,8 +12,6 @@ from comity.formats import resp
 from comity.formats.errors import CorruptLog
 from comity.formats.versions import READ, Formats
 from comity.node import Bounds, Host, HostConfig, Journal, JournalWrite, KeyspaceConfig
-from comity.node.served.log import ReplicatedLog
-from comity.node.served.served import Served
 from comity.node.turn import Envelope, Job, Turn
 from comity.placement import NOWHERE, Machine
 from comity.protocols.byzantine.charter import write_charters
@@ -25,6 +23,7 @@ from comity.simulator.environment import Environment
 from comity.simulator.errors import ViolationFound
 from comity.simulator.liars import Liar
 from comity.simulator.processor import Processor
+from comity.simulator.settings import DelayKind
 from comity.simulator.versions import BEFORE, check_readable
 from comity.store.engines.memory import MemoryEngine
 
@@ -171,18 +170,13 @@ class Process:
         self.listening = True
         self.paused = False
         self._wake_ns = -1
-        host.holdings.watch = self._watch
+        host.holdings.watch = partial(around.watch, self.number)
         for group in host.directory.replicas.values():
-            self._watch(group)
+            around.watch(self.number, group)
         self._at()
         host.start()
         self.environment.event(self.number, "boot")
         self._soon()
-
-    def _watch(self, group: Served) -> None:
-        loses = self.environment.trial.loses and group.number != 0
-        if isinstance(group, ReplicatedLog) and not loses:
-            self.environment.oracle.watch(self.number, group)
 
     def crash(self, why: str = "crash") -> None:
         """The process is gone between two instructions; the disk keeps what it keeps."""
@@ -300,9 +294,8 @@ class Process:
     def _soon(self) -> None:
         if not self._turn_due:
             self._turn_due = True
-            low, high = self._loop_us
             busy_ns = max(0, self.processor.free_ns - self.world.now_ns) if self.processor else 0
-            self.world.after(busy_ns + self.stream.between(low, high) * MICROSECOND_NS, self._turn, self.life)
+            self.world.after(busy_ns + self._takes("turn", self._loop_us, 1), self._turn, self.life)
 
     def _turn(self, life: int) -> None:
         if life != self.life or self.host is None:
@@ -409,6 +402,14 @@ class Process:
 
     # -- time
 
+    def _takes(self, kind: DelayKind, between_us: tuple[int, int], slow: int) -> int:
+        low, high = between_us
+        drawn_ns = self.stream.between(low, high) * MICROSECOND_NS * slow
+        timing = self.environment.network.timing
+        return (
+            timing.takes(kind, self.number, 0, low * MICROSECOND_NS * slow, drawn_ns) if timing else drawn_ns
+        )
+
     def _schedule_wake(self) -> None:
         assert self.host is not None
         if self.host.deadline_ns >= NEVER_NS:
@@ -464,8 +465,7 @@ class Process:
             self.stimulus(self.life, self.host.disk.ran_low, NO_SPACE)
         self.world.trace(order.data)
         self.disk.begin(order)
-        low, high = self.case.settings.fsync_us
-        delay = self.stream.between(low, high) * MICROSECOND_NS * self.disk.slow
+        delay = self._takes("sync", self.case.settings.fsync_us, self.disk.slow)
         self.world.after(delay, self._written, self.life)
 
     def _retry_write(self, life: int, order: JournalWrite) -> None:
@@ -480,8 +480,7 @@ class Process:
         self.stimulus(life, self.host.journal_written, order.sequence)
 
     def _begin_job(self, job: Job) -> None:
-        low, high = self.case.settings.job_us
-        delay = self.stream.between(low, high) * MICROSECOND_NS * self.disk.slow
+        delay = self._takes("job", self.case.settings.job_us, self.disk.slow)
         late = self.stream.chance(self.case.settings.job_late)
         if not late:
             job.run()

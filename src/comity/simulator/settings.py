@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -55,6 +55,28 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Where not empty, in which zone each node says that it is."""
     speeds: tuple[float, ...] = ()
     """Where not empty, how fast the processor of each node is, see `processor`; else all take no time."""
+    steady: bool = False
+    """Whether, once clients ask, everything takes its least time and no frame is lost, repeated or overtaken,
+    but for the faults and the delays of the case."""
+
+
+Milliseconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
+DelayKind = Literal["delay", "reorder", "loss", "duplicate", "turn", "sync", "job", "dial", "time-out"]
+
+
+class Delay(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Luck in writing, see `timing`: what a node begins from one time to another takes until a third."""
+
+    kind: DelayKind
+    """Of frames: delay (later ones wait behind them), reorder (they do not), loss, duplicate. Of a node: its
+    turn, the sync of its log, a job of its engine. Of a link: to dial, and its time-out."""
+    node: int
+    peers: tuple[int, ...] = ()
+    message: str = ""
+    """Where given, only frames are meant that carry a message of this name."""
+    from_ms: Milliseconds
+    to_ms: Milliseconds
+    until_ms: Milliseconds = 0
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -70,7 +92,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One planned client operation."""
 
-    at_ms: int
+    at_ms: float
     client: int
     kind: str
     """See `workload` and `clients`."""
@@ -82,6 +104,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Milliseconds to live, for the kinds with expiry."""
     pipelined: bool = False
     """Whether it is sent together with the client's previous operation."""
+    node: int = 0
+    """Where not 0, the client goes to this node for it, unless it still waits for an answer."""
 
 
 class Client(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -111,6 +135,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     faults: tuple[Fault, ...] = ()
     clients: tuple[Client, ...] = ()
     operations: tuple[Operation, ...] = ()
+    delays: tuple[Delay, ...] = ()
     mutant: str = ""
     """The name of a deliberate bug, for the tests."""
     liars: tuple[int, ...] = ()

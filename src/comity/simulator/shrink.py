@@ -3,33 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from hashlib import blake2b
+from itertools import islice
 from typing import Any, TypeVar
 
 import msgspec
 
+from comity.simulator import reductions
 from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
-from comity.simulator.settings import Case, Fault, Settings
-from comity.simulator.simulation import Result
+from comity.simulator.settings import Case
+from comity.simulator.simulation import Result, Simulation
 
 Item = TypeVar("Item")
-SLACK_MS = 50
-MILD: tuple[tuple[str, Any], ...] = (
-    ("lease", False),
-    ("groups", 1),
-    ("loss", 0.0),
-    ("duplicate", 0.0),
-    ("reorder", 0.0),
-    ("misdirect", 0.0),
-    ("torn", False),
-    ("drift_ppm", 0),
-    ("options", {}),
-    ("bounds", {}),
-    ("fsync_us", Settings().fsync_us),
-    ("latency_us", Settings().latency_us),
-    ("jitter_us", Settings().jitter_us),
-)
-"""Settings and the values at which they do least."""
 
 
 class Shrunk(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,9 +45,10 @@ def shrink(
     progress: Callable[[int, Case], None] | None = None,
     run: Callable[[Case], Result] = run_case,
 ) -> Shrunk:
-    """Remove what the failure does not need: time, faults, operations, clients, nodes, hard settings.
+    """Remove what the failure does not need: time, faults, operations, delays, nodes, hard settings.
 
-    Delta debugging (Zeller & Hildebrandt 2002) over each list in turn, until a whole round removes
+    The luck of the run is written into the case first (see `timing`). Then come the `reductions`, and delta
+    debugging (Zeller & Hildebrandt 2002) over each list in turn, until a whole round removes
     nothing. Every kept case was run and broke a promise of the same kind (`Violation.kind`). The
     outcome depends only on the case and `runs`, unless `expired` (asked before each run) ends it.
     progress: called after each run with the runs so far and the smallest case. Raises `NotFailing`.
@@ -78,7 +65,7 @@ def shrink(
     return Shrunk(
         case=work.case,
         violation=work.violation,
-        trace_hash=work.trace_hash,
+        trace_hash=work.result.trace_hash,
         runs=work.runs,
         complete=complete,
     )
@@ -100,137 +87,119 @@ class _Work:
         self.case = case
         self.kind = result.violation.kind
         self.violation = result.violation
-        self.trace_hash = result.trace_hash
+        self.result = result
         self.runs = 1
         self._limit = limit
         self._expired = expired
         self._progress = progress
         self._run = run
-        self._seen: set[bytes] = set()
+        self._seen: set[bytes] = {_digest(case)}
 
     def reduce(self) -> None:
-        """Rounds of every reduction until one changes nothing."""
+        """Rounds of every reduction until one changes nothing. What makes runs cheap comes first."""
+        self._apply(reductions.earlier_end)
         while True:
             before = self.case
-            self._cut_time()
+            self._attempt(reductions.recorded(self._watched()))
+            self._apply(reductions.no_delays, reductions.later_start, reductions.guilty_key)
             self._items("faults")
-            self._nodes()
-            self._clients()
+            self._apply(reductions.no_delays, reductions.earlier_end)
             self._items("operations")
-            self._settings()
-            self._gentler_faults()
-            self._plainer_operations()
-            if self.case == before:
-                return
+            self._apply(reductions.no_delays, reductions.shorter_waits, reductions.fewer_delays)
+            self._items("delays")
+            self._name_delays()
+            self._apply(reductions.joined_delays, reductions.plainer_clients, reductions.fewer_nodes)
+            self._apply(reductions.milder_settings, reductions.gentler_faults)
+            if _size(self.case) == _size(before):
+                break
+        self._apply(reductions.earlier_end, reductions.rounder_times)
 
-    def _attempt(self, **changes: Any) -> bool:
-        """Whether the case with these changes fails alike; it is kept then."""
-        candidate = msgspec.structs.replace(self.case, **changes)
-        if candidate == self.case:
-            return False
-        key = msgspec.json.encode(candidate)
-        if key in self._seen:
-            return False
+    def _count(self) -> None:
         if self.runs >= self._limit or self._expired():
             raise _Exhausted
-        self._seen.add(key)
         self.runs += 1
+
+    def _watched(self) -> Simulation:
+        """A run of the case that has noted its luck."""
+        self._count()
+        return watched(self.case)
+
+    def _attempt(self, candidate: Case) -> bool:
+        """Whether a case that was not tried before fails alike; it is kept then."""
+        if candidate == self.case or (digest := _digest(candidate)) in self._seen:
+            return False
+        self._count()
+        self._seen.add(digest)
         result = self._run(candidate)
-        kept = result.violation is not None and result.violation.kind == self.kind
-        if kept:
-            assert result.violation is not None
-            self.case = candidate
-            self.violation = result.violation
-            self.trace_hash = result.trace_hash
+        if result.violation is not None and result.violation.kind == self.kind:
+            self.case, self.result, self.violation = candidate, result, result.violation
         if self._progress is not None:
             self._progress(self.runs, self.case)
-        return kept
+        return self.case is candidate
 
-    def _cut_time(self) -> None:
-        """End the faulty phase where the failure is, or as early as keeps it."""
-        case = self.case
-        ends = [self.violation.time_ms + SLACK_MS, *(case.duration_ms * part // 4 for part in (1, 2, 3))]
-        for end in sorted(end for end in ends if end < case.duration_ms):
-            faults = tuple(fault for fault in case.faults if fault.at_ms <= end)
-            operations = tuple(operation for operation in case.operations if operation.at_ms <= end)
-            if self._attempt(duration_ms=end, faults=faults, operations=operations):
-                return
+    def _apply(self, *several: reductions.Reduction) -> None:
+        """Go through the candidates of each; after one is kept, through those of that from the same place."""
+        for reduction in several:
+            place = 0
+            candidates = reduction(self.case, self.result)
+            while (candidate := next(candidates, None)) is not None:
+                if self._attempt(candidate):
+                    candidates = islice(reduction(self.case, self.result), place, None)
+                else:
+                    place += 1
 
     def _items(self, name: str) -> None:
         def fails(items: Sequence[Any]) -> bool:
-            return self._attempt(**{name: tuple(items)})
+            return self._attempt(msgspec.structs.replace(self.case, **{name: tuple(items)}))
 
         minimise(getattr(self.case, name), fails)
 
-    def _nodes(self) -> None:
-        for nodes in range(max(1, self.case.settings.replicas), self.case.nodes):
-            clients = tuple(
-                msgspec.structs.replace(client, node=(client.node - 1) % nodes + 1)
-                for client in self.case.clients
-            )
-            faults = tuple(fault for fault in self.case.faults if all(node <= nodes for node in fault.nodes))
-            if nodes % 2 and self._attempt(nodes=nodes, clients=clients, faults=faults):
-                return
+    def _name_delays(self) -> None:
+        if 0 < len(self.case.delays) <= reductions.FEW and (timing := self._watched().cluster.network.timing):
+            for delay, names in timing.struck.items():
+                if not delay.message:
+                    any(map(self._attempt, reductions.named(self.case, delay, names)))
+            self._items("delays")
 
-    def _clients(self) -> None:
-        """Leave clients out, with all they ask."""
 
-        def fails(numbers: Sequence[int]) -> bool:
-            return self._attempt(
-                clients=tuple(client for client in self.case.clients if client.number in numbers),
-                operations=tuple(each for each in self.case.operations if each.client in numbers),
-            )
+def watched(case: Case) -> Simulation:
+    """Run a case, and have its luck noted."""
+    ran: list[Simulation] = []
 
-        minimise([client.number for client in self.case.clients], fails)
+    def attach(simulation: Simulation) -> None:
+        simulation.notes_luck = True
+        ran.append(simulation)
 
-    def _settings(self) -> None:
-        for name, value in MILD:
-            self._attempt(settings=msgspec.structs.replace(self.case.settings, **{name: value}))
+    run_case(case, attach)
+    return ran[0]
 
-    def _gentler_faults(self) -> None:
-        for position in range(len(self.case.faults)):
-            for duration_ms in (10, 100, 500):
-                if duration_ms >= self.case.faults[position].duration_ms:
-                    break
-                if self._fault(position, duration_ms=duration_ms):
-                    break
-            fault = self.case.faults[position]
-            if fault.amount:
-                self._fault(position, amount=fault.amount // 2)
 
-    def _fault(self, position: int, **changes: Any) -> bool:
-        faults: list[Fault] = list(self.case.faults)
-        faults[position] = msgspec.structs.replace(faults[position], **changes)
-        return self._attempt(faults=tuple(faults))
+def _size(case: Case) -> tuple[int, int, int]:
+    return len(case.faults) + len(case.delays), len(case.operations), case.nodes
 
-    def _plainer_operations(self) -> None:
-        """No pipelining."""
-        self._attempt(
-            operations=tuple(
-                msgspec.structs.replace(operation, pipelined=False) for operation in self.case.operations
-            )
-        )
+
+def _digest(case: Case) -> bytes:
+    return blake2b(msgspec.json.encode(case), digest_size=16).digest()
 
 
 def minimise(items: Sequence[Item], fails: Callable[[Sequence[Item]], bool]) -> list[Item]:
-    """A part of `items` that still fails and from which no single item can be removed (ddmin).
+    """A part of `items` that still fails and from which no single item can be removed.
 
     fails: whether a part, in the order of `items`, fails; it is not asked about all of them.
     """
     items = list(items)
     if items and fails([]):
         return []
-    parts = 2
+    size = len(items)
     while len(items) >= 2:
-        size = -(-len(items) // parts)
-        for start in range(0, len(items), size):
+        size, before = -(-min(size, len(items)) // 2), len(items)
+        start = 0
+        while start < len(items):
             rest = items[:start] + items[start + size :]
             if rest and fails(rest):
                 items = rest
-                parts = max(parts - 1, 2)
-                break
-        else:
-            if parts >= len(items):
-                break
-            parts = min(len(items), 2 * parts)
+            else:
+                start += size
+        if size == 1 and len(items) == before:
+            break
     return items

@@ -8,6 +8,7 @@ import msgspec
 
 from comity.checkers import KeyValue, Limits, Status, analyse, check_history
 from comity.checkers.models import LEVELS
+from comity.checkers.verdict import Verdict
 from comity.keyspaces import definition
 from comity.keyspaces.choices import is_log, majority_settles
 from comity.keyspaces.creation import Wish, wanted_of
@@ -16,11 +17,12 @@ from comity.simulator import transfers
 from comity.simulator.clients import SimulatedClient
 from comity.simulator.cluster import Cluster
 from comity.simulator.environment import Protocols
-from comity.simulator.errors import Violation, ViolationFound
+from comity.simulator.errors import Guilt, Violation, ViolationFound
 from comity.simulator.faults import Nemesis
 from comity.simulator.listeners import Listener
 from comity.simulator.process import Process
 from comity.simulator.settings import Case, Client, Operation
+from comity.simulator.timing import Timing
 from comity.simulator.trials import NAME
 
 MILLISECOND_NS = 1_000_000
@@ -46,6 +48,11 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     restarts: int
     refused_logs: int
     unknown_keys: int = 0
+    began_ms: int = 0
+    """When the keyspace was there: the times of a case count from here."""
+    states: tuple[int, ...] = ()
+    behaviours: tuple[str, ...] = ()
+    """What it has covered, where a campaign has looked: see `coverage`."""
 
 
 def create_keyspace(cluster: Cluster) -> None:
@@ -109,6 +116,9 @@ class Simulation:
         self.clients = {plan.number: self.client(plan) for plan in case.clients}
         self.nemesis = Nemesis(self.cluster)
         self.listeners: list[Listener] = []
+        self.began_ns = 0
+        self.notes_luck = False
+        """Whether it is written down, see `timing`."""
 
     def client(self, plan: Client) -> SimulatedClient:
         """One that is not connected yet."""
@@ -123,15 +133,17 @@ class Simulation:
             self._recover()
             unknown = self._judge()
         except ViolationFound as found:
-            violation = self._violation(found.kind, found.detail, found.node)
+            violation = self._violation(found.kind, found.detail, found.node, found.guilt)
         except Exception as error:  # noqa: BLE001 - a crash of the program is a finding too
             violation = self._violation("exception", f"{type(error).__name__}: {error}", 0)
             if self.case.mutant == "" and not isinstance(error, AssertionError):
                 violation = self._violation("exception", traceback.format_exc(limit=-8), 0)
         return self._result(violation, unknown)
 
-    def _violation(self, kind: str, detail: str, node: int) -> Violation:
-        return Violation(kind=kind, detail=detail, time_ms=self.world.now_ns // MILLISECOND_NS, node=node)
+    def _violation(self, kind: str, detail: str, node: int, guilt: Guilt | None = None) -> Violation:
+        return Violation(
+            kind=kind, detail=detail, time_ms=self.world.now_ns // MILLISECOND_NS, node=node, guilt=guilt
+        )
 
     def _start(self) -> None:
         for process in self.cluster.processes.values():
@@ -139,10 +151,12 @@ class Simulation:
         for client in self.clients.values():
             client.connect()
         self._prepare()
-        began_ns = self.world.now_ns
+        began_ns = self.began_ns = self.world.now_ns
+        if self.notes_luck or self.case.delays or self.case.settings.steady:
+            self.cluster.network.follow(Timing(self.world, self.case, self.cluster.codecs, self.notes_luck))
         for operation in self.case.operations:
             client = self.clients[operation.client]
-            self.world.at(began_ns + operation.at_ms * MILLISECOND_NS, client.ask, operation)
+            self.world.at(began_ns + round(operation.at_ms * MILLISECOND_NS), client.ask, operation)
         for fault in self.case.faults:
             self.world.at(began_ns + fault.at_ms * MILLISECOND_NS, self.nemesis.inject, fault)
         self.world.run_until(began_ns + self.case.duration_ms * MILLISECOND_NS)
@@ -345,14 +359,15 @@ class Simulation:
         limits = Limits(time_ns=None, states=CHECK_STATES, clock_ns=_stopped_clock)
         report = check_history(self.cluster.history(), KeyValue(), limits)
         if report.status is Status.VIOLATION:
-            raise ViolationFound("linearizability", report.explanation)
+            raise ViolationFound("linearizability", report.explanation, guilt=_guilt(report.verdicts))
         if self.cluster.trial.transactions:
             self._judge_transactions(limits)
         for (level, _), recorder in self.cluster.levels.items():
             analysis = analyse(recorder.history(), "register", models=LEVELS[level], limits=limits)
             if analysis.status is Status.VIOLATION:
                 broken = [model for model, told in analysis.models.items() if told is Status.VIOLATION]
-                raise ViolationFound("level", f"{level} is not {', '.join(broken)}: {analysis.explanation}")
+                detail = f"{level} is not {', '.join(broken)}: {analysis.explanation}"
+                raise ViolationFound("level", detail, guilt=_guilt(analysis.verdicts))
         return sum(1 for verdict in report.verdicts if verdict.status is Status.UNKNOWN)
 
     def _judge_transactions(self, limits: Limits) -> None:
@@ -361,7 +376,8 @@ class Simulation:
         history = self.cluster.transactions.history()
         analysis = analyse(history, "list-append", models=(model,), limits=limits)
         if analysis.status is Status.VIOLATION:
-            raise ViolationFound("transactions", f"they are not {model}: {analysis.explanation}")
+            detail = f"they are not {model}: {analysis.explanation}"
+            raise ViolationFound("transactions", detail, guilt=_guilt(analysis.verdicts))
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:
         outcomes: dict[str, int] = {}
@@ -382,10 +398,24 @@ class Simulation:
             restarts=self.cluster.boots - self.case.nodes,
             refused_logs=sum(process.dead_for_good for process in self.cluster.processes.values()),
             unknown_keys=unknown,
+            began_ms=self.began_ns // MILLISECOND_NS,
         )
 
 
 FINAL = frozenset({"set", "get", "cas", "setnx", "getset", "del", "delete", "incr", "append", "once"})
+
+
+def _guilt(verdicts: tuple[Verdict, ...]) -> Guilt | None:
+    for verdict in verdicts[:1]:
+        if guilty := verdict.stuck or tuple(edge.source for edge in verdict.cycle) or verdict.witness[-1:]:
+            around = (*guilty, *(verdict.linearization or verdict.witness)[-3:])
+            return Guilt(
+                key=str(verdict.key or guilty[0].key or ""),
+                asked_ns=tuple(each.invoked_ns or 0 for each in guilty),
+                from_ns=min(each.invoked_ns or 0 for each in around),
+                to_ns=max(each.completed_ns or each.invoked_ns or 0 for each in guilty),
+            )
+    return None
 
 
 def _stopped_clock() -> int:

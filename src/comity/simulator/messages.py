@@ -1,0 +1,69 @@
+"""What a frame carries of the keyspace under trial, in the words of its protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from comity.node import Envelope, messages
+from comity.replica import Codec
+
+OF_HOSTS: dict[int, Any] = {
+    messages.KIND_FORWARD: messages.Forward,
+    messages.KIND_DECLINE: messages.Decline,
+    messages.KIND_RELAY: messages.Relay,
+    messages.KIND_RELAYED: messages.Relayed,
+}
+"""What hosts say about the commands of a group, by the kind of its envelope."""
+ITEMS = 12
+LETTERS = 60
+DEPTH = 6
+
+
+def opened(codecs: Mapping[int, Codec], envelopes: Sequence[Envelope]) -> list[Any]:
+    """The messages of these groups; one that cannot be read stays bytes."""
+    found = []
+    for group, kind, body in envelopes:
+        try:
+            if group in codecs and kind == messages.KIND_CORE:
+                found.append(codecs[group].decode(body))
+            elif group in codecs and kind in OF_HOSTS:
+                found.append(messages.decode(OF_HOSTS[kind], body))
+        except msgspec.DecodeError:
+            found.append(bytes(body))
+    return found
+
+
+def names_of(message: Any) -> list[str]:
+    """Its name, and then those of what it has lists of: some protocols send all of a turn as one message."""
+    lists = [value for value in _fields(message).values() if isinstance(value, list)]
+    inner = [item for items in lists for item in items if isinstance(item, msgspec.Struct)]
+    return list(dict.fromkeys(type(each).__name__ for each in (message, *inner)))
+
+
+def plain(value: Any, depth: int = DEPTH) -> Any:
+    """A message or a status as JSON for people: fields by name, and what is long cut short."""
+    if value is None or isinstance(value, int):
+        return value
+    if depth and (fields := _fields(value)):
+        return {str(name): plain(each, depth - 1) for name, each in list(fields.items())[: 3 * ITEMS]}
+    if depth and isinstance(value, list | tuple):
+        more = [f"and {len(value) - ITEMS} more"] if len(value) > ITEMS else []
+        return [*(plain(each, depth - 1) for each in value[:ITEMS]), *more]
+    if isinstance(value, bytes | memoryview):
+        value = "".join(chr(byte) if 32 <= byte < 127 else "·" for byte in value[: LETTERS + 1])
+    return shortened(str(value), LETTERS)
+
+
+def shortened(words: str, most: int) -> str:
+    """At most so many letters."""
+    return words if len(words) <= most else words[: most - 1] + "…"
+
+
+def _fields(value: Any) -> Mapping[Any, Any]:
+    if isinstance(value, Mapping):
+        return value
+    names = getattr(value, "__struct_fields__", None) or getattr(value, "__dataclass_fields__", ())
+    return {name: getattr(value, name) for name in names}
