@@ -12,6 +12,7 @@ from comity.node import Envelope, Host
 from comity.node.served.log import ReplicatedLog
 from comity.node.served.served import Served
 from comity.protocols import load
+from comity.protocols.outside import read
 from comity.replica import Codec, KeyedProtocol, Member, Protocol
 from comity.simulator.errors import ViolationFound
 from comity.simulator.network import Network
@@ -50,6 +51,8 @@ class Environment(ABC):
         self.case = case
         self.protocols = protocols or load()
         self.trial = trial_of(case.protocol, self.protocols)
+        if self.trial.source:
+            self.protocols = {self.trial.replication: read(self.trial.source).protocol, **self.protocols}
         remembered = case.settings.remembered or ReplicatedLimits().clients
         self.limits = StoreLimits(replicated=ReplicatedLimits(clients=remembered, node_entries=NODE_ENTRIES))
         self.members = tuple(
