@@ -93,6 +93,7 @@ class Leaving:
     """A cluster with one worker that does the first calls; then there is none, for so many looks."""
 
     died = ()
+    batch_s = 0.0
 
     def __init__(self, done: int, away: int) -> None:
         self.done = done

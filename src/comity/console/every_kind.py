@@ -10,13 +10,14 @@ from rich.console import Console
 from rich.table import Table
 
 from comity.console.mutants import TABLE_WIDTH
+from comity.console.progress import account_of
 from comity.console.simulations import MEANING, SHRUNK_FAILURES, Simulations, exit_of
 
 
 def simulate_every_kind(
     simulations: Simulations, nodes: int, duration_ms: int, rate: int, seeds: int
 ) -> NoReturn:
-    """Every kind of keyspace, one after another; then one table of what they came to."""
+    """Every kind of keyspace, side by side; then one table of what they came to."""
     from comity.simulator.trials import TRIALS
 
     table = Table()
@@ -24,10 +25,12 @@ def simulate_every_kind(
         table.add_column(heading, no_wrap=True)
     outcomes: dict[str, Any] = {}
     codes: list[int] = []
+    plans = []
     for trial in TRIALS.values():
         simulations.protocol = trial.name
-        plan = simulations.plan(nodes, duration_ms, rate, "")
-        summary = simulations.run(plan, seeds)
+        plans.append(simulations.plan(nodes, duration_ms, rate, ""))
+    summaries = simulations.run(plans, seeds)
+    for trial, plan, summary in zip(TRIALS.values(), plans, summaries, strict=True):
         codes.append(exit_of(summary))
         outcomes[trial.name] = {"level": trial.level, **summary.to_json()}
         for number in list(summary.failures)[:SHRUNK_FAILURES]:
@@ -38,7 +41,7 @@ def simulate_every_kind(
                 simulations.console.print(violation.detail)
                 simulations.point_at(saved)
         if not simulations.as_json:
-            simulations.tell_lost(summary)
+            simulations.tell_lost(summary, f"{trial.name}: ")
         table.add_row(
             trial.name,
             trial.level,
@@ -47,12 +50,11 @@ def simulate_every_kind(
             f"{sum(summary.operations.values()):,}",
             f"{summary.speed:.0f}/s and core",
         )
-        if simulations.interrupted:
-            break
     if simulations.as_json:
         typer.echo(json.dumps(outcomes, indent=2))
     else:
         width = None if simulations.console.is_terminal else TABLE_WIDTH
         Console(highlight=False, markup=False, width=width).print(table)
+        simulations.console.print(account_of(summaries))
         simulations.console.print(MEANING[simulations.worst(codes)])
     raise typer.Exit(simulations.worst(codes))

@@ -101,5 +101,12 @@ Backend = Annotated[
     str,
     typer.Option(help="Where they run: loky (here), dask, ray.", autocompletion=among("loky", "dask", "ray")),
 ]
+Address = Annotated[
+    str,
+    typer.Option(
+        metavar="tcp://HOST:PORT",
+        help="The scheduler of --backend dask; without it, workers are started here.",
+    ),
+]
 AsJson = Annotated[bool, typer.Option("--json", help="JSON on standard output, and nothing else there.")]
 Output = Annotated[Path | None, typer.Option(help="Write the figures to this file too, as JSON.")]

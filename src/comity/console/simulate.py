@@ -10,7 +10,7 @@ import typer
 from comity.console.commitments import KINDS, play_commitment
 from comity.console.every_kind import simulate_every_kind
 from comity.console.mutants import hunt_mutants
-from comity.console.options import AsJson, Backend, Jobs
+from comity.console.options import Address, AsJson, Backend, Jobs
 from comity.console.simulations import Simulations
 
 
@@ -30,7 +30,7 @@ def simulate(
         ),
     ] = "",
     everything: Annotated[
-        bool, typer.Option("--all", help="Every kind of keyspace, one after another.")
+        bool, typer.Option("--all", help="Every kind of keyspace, the same seeds.")
     ] = False,
     transactions: Annotated[
         bool, typer.Option("--transactions", help="Transactions over several keyspaces, while keys move.")
@@ -55,6 +55,7 @@ def simulate(
     rate: Annotated[int, typer.Option(min=1, help="Client operations per virtual second.")] = 50,
     jobs: Jobs = 0,
     backend: Backend = "loky",
+    address: Address = "",
     mutants: Annotated[bool, typer.Option("--mutants", help="Is every deliberate bug caught?")] = False,
     mutant: Annotated[str, typer.Option(help="Put this deliberate bug into every case.")] = "",
     seed: Annotated[int | None, typer.Option(min=0, help="Run this one seed, and tell all.")] = None,
@@ -83,6 +84,7 @@ def simulate(
     if transactions:
         replication = "raft-transactions"
     simulations = Simulations(replication or "raft", start_seed, jobs, backend, out, not no_shrink, as_json)
+    simulations.run_at(address)
     if refused:
         simulations.refuse(
             "--transactions runs over keyspaces of several kinds by itself: leave out --replication"

@@ -16,6 +16,7 @@ import typer
 from rich.console import Console
 
 from comity.console import exits
+from comity.console.progress import account_of, progress_of
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
@@ -80,18 +81,23 @@ class Simulations:
             typer.echo(f"comity simulate: {reason}", err=True)
         raise typer.Exit(exits.UNUSABLE)
 
+    def run_at(self, address: str) -> None:
+        from comity.workers import backend_at
+
+        try:
+            self.backend = backend_at(self.backend, address)
+        except ValueError as error:
+            self.refuse(str(error))
+
     def validate(self, mutant: str) -> None:
         from comity.protocols import load
         from comity.simulator import commitment
         from comity.simulator.mutants import mutant_named
         from comity.simulator.trials import TRIALS, VARIANTS
-        from comity.workers import BACKENDS
 
         known = {*load(), *TRIALS, *VARIANTS, *commitment.KINDS}
         if self.protocol not in known:
             self.refuse(f"there is no protocol {self.protocol!r}; there are {', '.join(sorted(known))}")
-        if self.backend not in BACKENDS:
-            self.refuse(f"there is no backend {self.backend!r}; there are {', '.join(BACKENDS)}")
         if mutant:
             try:
                 mutant_named(mutant)
@@ -289,7 +295,7 @@ class Simulations:
 
     def campaign(self, plan: Plan, seeds: int) -> NoReturn:
         """Every seed, then what they came to."""
-        summary = self.run(plan, seeds)
+        [summary] = self.run([plan], seeds)
         saved = {number: self.save(plan.case(number)) for number in list(summary.failures)[:SHRUNK_FAILURES]}
         if self.as_json:
             outcome = summary.to_json()
@@ -300,32 +306,43 @@ class Simulations:
             self.report(plan, summary, saved)
         raise typer.Exit(self.worst([exit_of(summary)]))
 
-    def run(self, plan: Plan, seeds: int) -> Summary:
-        """All seeds of a plan; what is known of them also where some have no result."""
-        from comity.simulator.campaign import Summary, campaign
+    def run(self, plans: list[Plan], seeds: int) -> list[Summary]:
+        """The same seeds of each plan; what is known of them also where some have no result."""
+        from comity.simulator.campaign import Summary, campaigns
 
-        summary = Summary(cores=max(1, min(self.jobs, seeds)))
+        summaries = [Summary() for _ in plans]
+        done: list[set[int]] = [set() for _ in plans]
         numbers = range(self.start_seed, self.start_seed + seeds)
+        cores = max(1, min(self.jobs, seeds * len(plans)))
         before = time.perf_counter_ns()
 
-        def take(found: tuple[Result, int]) -> str:
-            summary.add(*found)
-            summary.wall_ns = time.perf_counter_ns() - before
-            return f"{plan.protocol}: {_running(summary)}"
+        def take(found: tuple[int, Result, int]) -> str:
+            place, result, cpu_ns = found
+            summaries[place].add(result, cpu_ns)
+            done[place].add(result.seed)
+            if result.violation is not None and len(summaries[place].failures) <= SHRUNK_FAILURES:
+                self.warn(f"{plans[place].protocol}, seed {result.seed}: {result.violation.kind} is violated")
+            return f"seeds, {sum(len(each.failures) for each in summaries)} with a violation"
 
-        running = campaign(plan, numbers, jobs=summary.cores, backend=self.backend, tell=self.warn)
-        summary.lost = self.gather(running, seeds, take)
-        return summary
+        running = campaigns(plans, numbers, jobs=cores, backend=self.backend, tell=self.warn)
+        for (place, seed), why in self.gather(running, seeds * len(plans), take).items():
+            summaries[place].lost[seed] = why
+        wall_ns, cpu_ns = time.perf_counter_ns() - before, sum(each.cpu_ns for each in summaries) or 1
+        for summary, seen in zip(summaries, done, strict=True):
+            # The workers of a cluster come and go: so many were busy on average.
+            summary.cores = -(-cpu_ns // wall_ns) if "@" in self.backend else cores
+            summary.wall_ns = wall_ns * summary.cpu_ns // cpu_ns
+            summary.settle(numbers, seen)
+        return summaries
 
     def gather(self, running: Iterator[Found], total: int, take: Callable[[Found], str]) -> dict[Any, str]:
         """Hand every result to `take`, whose answer stands beside the bar. Why the others are not there."""
         from comity.workers import BackendMissing, Unfinished
 
         try:
-            with self.bar() as bar:
-                task = bar.add_task("", total=total)
+            with progress_of(total, self.progress_console) as advance:
                 for found in running:
-                    bar.update(task, advance=1, description=take(found))
+                    advance(1, take(found))
         except BackendMissing as error:
             self.refuse(str(error))
         except Unfinished as error:
@@ -341,20 +358,7 @@ class Simulations:
 
     def warn(self, sentence: str) -> None:
         """Say what goes wrong while it runs, where no program reads it."""
-        self.progress_console.print(sentence, markup=False)
-
-    def bar(self) -> Any:
-        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
-
-        return Progress(
-            BarColumn(),
-            MofNCompleteColumn(),
-            TextColumn("{task.description}"),
-            TimeRemainingColumn(),
-            console=self.progress_console,
-            transient=True,
-            disable=self.as_json,
-        )
+        self.progress_console.print(sentence, markup=False, soft_wrap=True)
 
     def report(self, plan: Plan, summary: Summary, saved: dict[int, dict[str, str]]) -> None:
         for number, violation in summary.failures.items():
@@ -382,18 +386,19 @@ class Simulations:
         for name, value in rows:
             self.console.print(f"{name:22}{value}")
         self.console.print("")
+        self.console.print(account_of([summary]))
         self.tell_lost(summary)
         if summary.failures:
             self.console.print(f"{len(summary.failures)} of {summary.seeds:,} seeds broke a promise")
         else:
             self.console.print(MEANING[self.worst([exit_of(summary)])])
 
-    def tell_lost(self, summary: Summary) -> None:
+    def tell_lost(self, summary: Summary, kind: str = "") -> None:
         """Which seeds have no result, by reason."""
         for reason in dict.fromkeys(summary.lost.values()):
             seeds = [str(seed) for seed, why in summary.lost.items() if why == reason]
             more = f" and {len(seeds) - SHOWN_SEEDS:,} more" if len(seeds) > SHOWN_SEEDS else ""
-            self.console.print(f"no result of seed {', '.join(seeds[:SHOWN_SEEDS])}{more}: {reason}")
+            self.console.print(f"{kind}no result of seed {', '.join(seeds[:SHOWN_SEEDS])}{more}: {reason}")
 
 
 def _save(recording: Recording, path: Path) -> dict[str, Path]:
@@ -411,11 +416,6 @@ def _save(recording: Recording, path: Path) -> dict[str, Path]:
 
 def _counts(counts: dict[str, int]) -> str:
     return ", ".join(f"{name} {count:,}" for name, count in sorted(counts.items()))
-
-
-def _running(summary: Summary) -> str:
-    failed = f"{len(summary.failures)} violations, " if summary.failures else ""
-    return f"{failed}{summary.speed:.0f} virtual seconds per second and core"
 
 
 def _size(case: Case) -> str:

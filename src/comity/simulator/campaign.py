@@ -65,9 +65,11 @@ class Summary(msgspec.Struct, kw_only=True):
     """The violation of each seed that had one."""
     lost: dict[int, str] = {}
     """Why each of the others has no result."""
+    account: dict[str, list[list[int]]] = {}
+    """Every seed that was asked for, in ranges [first, last]: passed, failed, lost or not_run."""
     simulated_ms: int = 0
     wall_ns: int = 0
-    """From the first seed to the last."""
+    """From the first seed to the last; of plans that ran side by side, the share of this one."""
     cpu_ns: int = 0
     """The processor time of the simulations, over all cores."""
     events: int = 0
@@ -93,6 +95,19 @@ class Summary(msgspec.Struct, kw_only=True):
         self.unknown_keys += result.unknown_keys
         self.operations = _sum(self.operations, result.operations)
         self.faults = _sum(self.faults, result.faults)
+
+    def settle(self, asked: range, done: set[int]) -> None:
+        """Draw up the account. done: the seeds that results named."""
+        self.account = {"passed": [], "failed": [], "lost": [], "not_run": []}
+        for seed in asked:
+            if seed in done:
+                ranges = self.account["failed" if seed in self.failures else "passed"]
+            else:
+                ranges = self.account["lost" if seed in self.lost else "not_run"]
+            if ranges and ranges[-1][1] == seed - 1:
+                ranges[-1][1] = seed
+            else:
+                ranges.append([seed, seed])
 
     @property
     def passed(self) -> int:
@@ -145,6 +160,19 @@ def campaign(
 ) -> Iterator[tuple[Result, int]]:
     """(result, CPU nanoseconds) of every seed, as they come, in no particular order: see `spread`."""
     return spread(partial(run_seed, plan), seeds, jobs=jobs, backend=backend, tell=tell)
+
+
+def campaigns(
+    plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Tell = silent
+) -> Iterator[tuple[int, Result, int]]:
+    """`campaign` for several plans, with the place of its plan before each result. They take turns, so that
+    the pace so far tells the end, and all have got equally far when it is interrupted."""
+    tasks = [(place, seed) for seed in seeds for place in range(len(plans))]
+    return spread(partial(_run_among, plans), tasks, jobs=jobs, backend=backend, tell=tell)
+
+
+def _run_among(plans: Sequence[Plan], task: tuple[int, int]) -> tuple[int, Result, int]:
+    return task[0], *run_seed(plans[task[0]], task[1])
 
 
 class Hunt(msgspec.Struct, frozen=True, kw_only=True):

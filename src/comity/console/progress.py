@@ -1,0 +1,61 @@
+"""How far long work has got, and when it will end: a bar on a terminal, a line now and then in a log."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from rich.console import Console
+
+if TYPE_CHECKING:
+    from comity.simulator.campaign import Summary
+
+LINE_EVERY_S = 30.0
+PACE_OF_S = 900.0
+"""The end is told by the pace of this long, which has many batches in it."""
+
+
+@contextmanager
+def progress_of(total: int, console: Console) -> Iterator[Callable[[int, str], None]]:
+    """Gives a function that is told how much more is done, and the words that follow the count."""
+    from rich.progress import BarColumn, Progress, TextColumn
+
+    said_s = began_s = time.monotonic()
+    marks = [(began_s, 0)] * 2
+    done = 0
+    columns = BarColumn(20), TextColumn("{task.description}", markup=False)
+    bar = Progress(*columns, console=console, transient=True, refresh_per_second=2)
+    task = bar.add_task(f"0 of {total:,}", total=total)
+
+    def advance(more: int, words: str) -> None:
+        nonlocal done, said_s
+        done, now_s = done + more, time.monotonic()
+        left_s = (total - done) * (now_s - marks[0][0]) / max(1, done - marks[0][1])
+        if now_s - marks[1][0] > PACE_OF_S:
+            marks[:] = marks[1], (now_s, done)
+        spent, left = (timedelta(seconds=round(each)) for each in (now_s - began_s, left_s))
+        line = f"{done:,} of {total:,} {words}; {spent} gone, about {left} left"
+        bar.update(task, completed=done, description=line)
+        if not console.is_terminal and now_s - said_s >= LINE_EVERY_S:
+            said_s = now_s
+            console.print(line, markup=False, highlight=False, soft_wrap=True)
+
+    if console.is_terminal:
+        with bar:
+            yield advance
+    else:
+        yield advance
+
+
+def account_of(summaries: Iterable[Summary]) -> str:
+    """What became of the seeds that were asked for."""
+    counts: Counter[str] = Counter()
+    for summary in summaries:
+        for fate, ranges in summary.account.items():
+            counts[fate] += sum(last - first + 1 for first, last in ranges)
+    fates = ", ".join(f"{count:,} {fate.replace('_', ' ')}" for fate, count in counts.items())
+    return f"{counts.total():,} seeds asked for: {fates}"

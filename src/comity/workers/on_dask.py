@@ -1,0 +1,163 @@
+"""The workers of a Dask cluster, as far as they have the same code as this process."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future
+from contextlib import ExitStack
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+from comity.version import __version__
+from comity.workers.contract import BackendMissing, Declined, Tell
+
+OWN_CLUSTER = {
+    # The death of a process here is seen at once, so no silence is taken for one: the machine may be busy.
+    "distributed.scheduler.worker-ttl": None,
+    "distributed.comm.timeouts.connect": "1h",
+    "distributed.comm.timeouts.tcp": "1h",
+    "distributed.deploy.lost-worker-timeout": "24h",
+    # `spread_over` tries again, and says so.
+    "distributed.scheduler.allowed-failures": 0,
+    # What Dask samples for its dashboard takes the interpreter from the work, a thousand times a second.
+    "distributed.worker.profile.enabled": False,
+    "distributed.admin.system-monitor.gil.enabled": False,
+    "distributed.admin.system-monitor.interval": "10s",
+    "distributed.admin.tick.interval": "1s",
+    "distributed.nanny.pre-spawn-environ": {},
+}
+"""Settings of a cluster that is started here."""
+ONE_AT_A_TIME = threading.Lock()
+"""In a worker, however many threads it has: a mutant replaces methods of classes while it runs."""
+
+
+@cache
+def code_here() -> str:
+    """The version and a digest of the sources: a seed is another case after any change, released or not."""
+    root, digest = Path(__file__).parents[1], hashlib.sha256()
+    for file in sorted(root.rglob("*.py")):
+        digest.update(file.relative_to(root).as_posix().encode() + b"\0" + file.read_bytes() + b"\0")
+    return f"comity {__version__} ({digest.hexdigest()[:12]}) on Python 3.{sys.version_info.minor}"
+
+
+def _guard(wanted: str) -> Callable[[bytes], tuple[str, str, Any]]:
+    """What a worker runs: (its address, its code, the result if that is the wanted one). An inner function
+    travels whole, and the call as bytes: so the scheduler needs no comity, and a worker may lack it."""
+
+    def comity(call: bytes) -> tuple[str, str, Any]:
+        import cloudpickle
+        from dask.distributed import get_worker
+
+        address = get_worker().address
+        try:
+            from comity.workers.on_dask import ONE_AT_A_TIME, code_here
+        except ImportError as error:
+            return address, f"no comity that fits ({error})", None
+        if code_here() != wanted:
+            return address, code_here(), None
+        with ONE_AT_A_TIME:
+            return address, wanted, cloudpickle.loads(call)()
+
+    return comity
+
+
+class Dask:
+    """Those of the scheduler at an address; without one, `jobs` here, each started again when it dies."""
+
+    batch_s = 20.0
+
+    def __init__(self, jobs: int, address: str, tell: Tell) -> None:
+        try:
+            import dask
+            from dask.distributed import Client, KilledWorker, LocalCluster
+        except ImportError as error:
+            raise BackendMissing(
+                "the dask backend is not installed: pip install 'dask[distributed]'"
+            ) from error
+        self.died: tuple[type[BaseException], ...] = (KilledWorker,)
+        self.tell = tell
+        self.code = code_here()
+        self.unfit: dict[str, str] = {}
+        """What each worker has that has other code."""
+        self.served = False
+        self.cluster: Any = None
+        with ExitStack() as stack:
+            if not address:
+                stack.enter_context(dask.config.set(OWN_CLUSTER))
+                self.cluster = LocalCluster(
+                    n_workers=jobs,
+                    threads_per_worker=1,
+                    memory_limit=0,
+                    silence_logs=logging.CRITICAL,
+                    dashboard_address=None,
+                    scheduler_kwargs={"dashboard_address": "127.0.0.1:0"},
+                )
+                stack.callback(self.cluster.close)
+            try:
+                self.client = Client(address or self.cluster, set_as_default=False)
+            except (OSError, ValueError, TypeError) as error:
+                raise BackendMissing(
+                    f"no Dask scheduler answers at {address} ({error}): `dask scheduler` starts one"
+                ) from error
+            stack.callback(self.client.close)
+            self.present = self._threads()
+            self.stack = stack.pop_all()
+        if any(threads > 1 for threads in self.present.values()):
+            tell("only one thread of a worker is used: start them with --nworkers CORES --nthreads 1")
+
+    def _threads(self) -> dict[str, int]:
+        try:
+            return dict(self.client.nthreads()) if self.client.status == "running" else {}
+        except OSError:
+            return {}
+
+    def _fit(self) -> list[str]:
+        return [worker for worker in self.present if worker not in self.unfit]
+
+    def room(self) -> int:
+        before, self.present = self.present, self._threads()
+        for worker in sorted(before.keys() ^ self.present.keys()):
+            change = "is gone" if worker in before else "has joined"
+            self.tell(f"worker {worker} {change}; there are {len(self.present)}")
+        if self.present and not self._fit() and not self.served:
+            raise BackendMissing(f"no worker has {self.code}: install that on them, and start them again")
+        if not self.present and self.cluster is not None:
+            # However long it takes, one is being started.
+            return int(any(nanny.status.name == "running" for nanny in self.cluster.workers.values()))
+        return len(self._fit())
+
+    def submit(self, function: Callable[[Any], Any], task: Any) -> Future[Any]:
+        import cloudpickle
+
+        call: Future[Any] = Future()
+        if self.client.status != "running":
+            call.set_exception(Declined())
+            return call
+        # Only a wish: a call that is bound to workers would wait for ever once they are gone.
+        wish = {"workers": self._fit(), "allow_other_workers": True} if self.unfit and self._fit() else {}
+        executor = self.client.get_executor(pure=False, **wish)
+        guarded = executor.submit(_guard(self.code), cloudpickle.dumps(partial(function, task)))
+        guarded.add_done_callback(partial(self._ended, call))
+        return call
+
+    def _ended(self, call: Future[Any], guarded: Future[tuple[str, str, Any]]) -> None:
+        if error := CancelledError() if guarded.cancelled() else guarded.exception():
+            call.set_exception(error)
+            return
+        worker, code, found = guarded.result()
+        if code == self.code:
+            self.served = True
+            call.set_result(found)
+            return
+        if worker not in self.unfit:
+            self.tell(f"worker {worker} is left out: it has {code}, not {self.code}")
+            self.unfit[worker] = code
+        call.set_exception(Declined())
+
+    def close(self) -> None:
+        self.stack.close()
