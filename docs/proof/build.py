@@ -20,6 +20,7 @@ from comity.simulator.trials import TRIALS
 HERE = Path(__file__).parent
 PAGE = HERE.parent / "reference" / "proof.md"
 SEEDS, CAUGHT, KEPT = HERE / "seeds.json", HERE / "mutants.json", HERE / "kept.json"
+YARDSTICK = HERE.parents[1] / "src" / "comity" / "simulator" / "mutants" / "seeds.json"
 
 HEAD = """# What was proved, and how often
 
@@ -107,11 +108,21 @@ def page(found: dict[str, Any]) -> str:
     return text
 
 
+def yardstick(found: dict[str, Any]) -> dict[str, dict[str, int]]:
+    """How many seeds each mutant took, by protocol: campaigns measure themselves against that."""
+    took: dict[str, dict[str, int]] = {}
+    for mutant in MUTANTS:
+        if mutant.name in found["mutants"]:
+            took.setdefault(mutant.protocol, {})[mutant.name] = found["mutants"][mutant.name]["seeds"]
+    return took
+
+
 def main() -> int:
     """Write what is kept, and the page."""
     found = kept()
     KEPT.write_text(json.dumps(found, indent=1, sort_keys=True) + "\n")
     PAGE.write_text(page(found))
+    YARDSTICK.write_text(json.dumps(yardstick(found), indent=1, sort_keys=True) + "\n")
     return 0
 
 

@@ -9,6 +9,7 @@ from typing import NoReturn
 import typer
 
 from comity.console import exits
+from comity.console.run_files import write_diagram
 from comity.console.simulations import Simulations
 
 KINDS = ("two-phase-classic", "two-phase")
@@ -22,11 +23,10 @@ def play_commitment(simulations: Simulations, seeds: int, seed: int | None, diag
     numbers = range(first, first + seeds) if seed is None else (seed,)
     told = commitment.summary(protocol, commitment.run(protocol, numbers))
     if seed is not None and diagram is not None:
-        from comity.simulator.diagram import Window, draw
+        from comity.simulator.diagram import Window
 
-        diagram.parent.mkdir(parents=True, exist_ok=True)
         window = Window(0, commitment.ENDS_MS)
-        diagram.write_text(draw(commitment.record(protocol, seed), window, commitment.TITLES[protocol]))
+        write_diagram(commitment.record(protocol, seed), diagram, window, commitment.TITLES[protocol])
         told["diagram"] = str(diagram)
     if simulations.as_json:
         typer.echo(json.dumps(told, indent=2))

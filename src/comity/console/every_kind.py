@@ -21,7 +21,16 @@ def simulate_every_kind(
     from comity.simulator.trials import TRIALS
 
     table = Table()
-    for heading in ("keyspace", "level", "seeds passed", "faults", "operations", "speed"):
+    for heading in (
+        "keyspace",
+        "level",
+        "seeds passed",
+        "faults",
+        "operations",
+        "states",
+        "last new behaviour",
+        "speed",
+    ):
         table.add_column(heading, no_wrap=True)
     outcomes: dict[str, Any] = {}
     codes: list[int] = []
@@ -48,6 +57,8 @@ def simulate_every_kind(
             f"{summary.passed:,} of {summary.seeds:,}",
             f"{sum(summary.faults.values()):,}",
             f"{sum(summary.operations.values()):,}",
+            f"{summary.confidence.states.seen:,}",
+            f"seed {summary.confidence.behaviours.last_new_seed}" if summary.covered.behaviours else "",
             f"{summary.speed:.0f}/s and core",
         )
     if simulations.as_json:

@@ -22,6 +22,7 @@ from comity.console.options import (
     Replication,
     Url,
 )
+from comity.console.worlds import topology_of
 
 if TYPE_CHECKING:
     from comity.replica.promises import Promise
@@ -131,14 +132,10 @@ class _Command:
     # -- what and where
 
     def topology(self, name: str, replicas: int) -> Topology:
-        from comity.simulator.topologies import TOPOLOGIES, TopologyError, named, parse
+        from comity.simulator.topologies import TopologyError
 
-        path = Path(name)
         try:
-            if name in TOPOLOGIES or path.suffix.lower() not in (".toml", ".json"):
-                found = named(name)
-            else:
-                found = parse(path.read_bytes(), name, json=path.suffix.lower() == ".json")
+            found = topology_of(name)
             found = found.with_nodes(replicas) if replicas else found
             found.minorities()
         except OSError as error:

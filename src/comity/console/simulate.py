@@ -12,6 +12,7 @@ from comity.console.every_kind import simulate_every_kind
 from comity.console.mutants import hunt_mutants
 from comity.console.options import Address, AsJson, Backend, Jobs
 from comity.console.simulations import Simulations
+from comity.console.worlds import WorldOptions
 
 
 def _kinds() -> list[str]:
@@ -46,7 +47,20 @@ def simulate(
         ),
     ] = False,
     seeds: Annotated[int, typer.Option(min=0, help="How many cases.")] = 100,
-    nodes: Annotated[int, typer.Option(min=1, max=15, help="Of each cluster.")] = 5,
+    nodes: Annotated[
+        int | None,
+        typer.Option(min=1, max=15, help="Of each cluster: 5, or as its topology or schedule says."),
+    ] = None,
+    faults: Annotated[
+        str, typer.Option(metavar="LIST", help="Only these go wrong, as crash,partition; or none.")
+    ] = "",
+    without: Annotated[str, typer.Option(metavar="LIST", help="These never go wrong, as rot,clock.")] = "",
+    topology: Annotated[
+        str, typer.Option(help="Where the nodes are: lan, two-zones, three-regions, five-regions or a file.")
+    ] = "",
+    schedule: Annotated[
+        str, typer.Option(metavar="FILE", help="A story that says what happens when, a sentence a line.")
+    ] = "",
     seconds: Annotated[float, typer.Option(min=0.5, help="Virtual seconds with faults, per seed.")] = 8.0,
     byzantine: Annotated[int, typer.Option(min=0, help="How many nodes lie, and collude.")] = 0,
     lies: Annotated[
@@ -65,7 +79,7 @@ def simulate(
     seed: Annotated[int | None, typer.Option(min=0, help="Run this one seed, and tell all.")] = None,
     replay: Annotated[Path | None, typer.Option(help="Run a saved case.")] = None,
     diagram: Annotated[
-        Path | None, typer.Option(help="Draw a space-time diagram (SVG); with --seed or --replay.")
+        Path | None, typer.Option(help="Draw a space-time diagram (.svg), or a page to step through (.html).")
     ] = None,
     window: Annotated[
         str, typer.Option(help="Which milliseconds to draw, as FROM:TO; chosen for you otherwise.")
@@ -100,6 +114,11 @@ def simulate(
             simulations.refuse("--protocol goes with neither --all, --transactions nor two-phase")
         simulations.source = protocol
         simulations.protocol = replication or simulations.included().trials[0]
+    simulations.world = WorldOptions(faults, without, topology, schedule)
+    if (chosen := simulations.world.words) and (mutants or replay is not None or replication in KINDS):
+        simulations.refuse(
+            f"{chosen[0]} goes with neither --mutants, --replay nor two-phase: they bring their worlds"
+        )
     simulations.mixed = mixed
     if mixed and (mutants or mutant or replay is not None or replication in (*KINDS, "byzantine")):
         simulations.refuse("--mixed goes with neither --mutants, --mutant, --replay, two-phase nor byzantine")
@@ -128,8 +147,8 @@ def simulate(
             simulations.refuse("--mutants runs them all; it goes with neither --seed, --replay nor --mutant")
         hunt_mutants(simulations, replication)
     if everything:
-        simulate_every_kind(simulations, nodes, int(seconds * 1000), rate, seeds)
-    plan = simulations.plan(nodes, int(seconds * 1000), rate, mutant)
+        simulate_every_kind(simulations, nodes or 0, int(seconds * 1000), rate, seeds)
+    plan = simulations.plan(nodes or 0, int(seconds * 1000), rate, mutant)
     plan = simulations.with_liars(plan, byzantine, tuple(filter(None, lies.split(","))))
     if seed is not None:
         simulations.one(plan.case(seed), diagram, window, title, history)

@@ -17,11 +17,12 @@ from rich.console import Console
 
 from comity.console import exits
 from comity.console.progress import account_of, progress_of
+from comity.console.run_files import write_case, write_diagram, write_histories
+from comity.console.worlds import WorldOptions, how_sure
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
     from comity.simulator.outside import Included
-    from comity.simulator.recording import Recording
     from comity.simulator.settings import Case
     from comity.simulator.simulation import Result
 
@@ -73,6 +74,7 @@ class Simulations:
         self.as_json = as_json
         self.mixed = False
         """See `Plan.mixed`."""
+        self.world = WorldOptions()
         self.interrupted = False
         self.console = Console(highlight=False, markup=False, soft_wrap=True)
         self.progress_console = Console(stderr=True, highlight=False)
@@ -123,7 +125,7 @@ class Simulations:
     def plan(self, nodes: int, duration_ms: int, rate: int, mutant: str) -> Plan:
         from comity.simulator.campaign import Plan
 
-        return Plan(
+        plan = Plan(
             protocol=self.protocol,
             source=self.source,
             nodes=nodes,
@@ -132,6 +134,12 @@ class Simulations:
             mutant=mutant,
             mixed=self.mixed,
         )
+        try:
+            return self.world.applied(plan)
+        except OSError as error:
+            self.refuse(f"{error.filename}: {error.strerror}")
+        except ValueError as error:
+            self.refuse(str(error))
 
     def with_liars(self, plan: Plan, liars: int, lies: tuple[str, ...]) -> Plan:
         """The plan in which so many nodes lie; it is said where that is more than the protocol bears."""
@@ -187,7 +195,6 @@ class Simulations:
     ) -> NoReturn:
         """Run a case, tell everything, draw it where asked."""
         from comity.simulator.campaign import Summary
-        from comity.simulator.diagram import draw
         from comity.simulator.recording import record
 
         span = self.window(window)
@@ -196,13 +203,15 @@ class Simulations:
         wall_ns = time.perf_counter_ns() - before
         result = recording.result
         if diagram is not None:
-            diagram.parent.mkdir(parents=True, exist_ok=True)
-            diagram.write_text(draw(recording, span, title))
+            write_diagram(recording, diagram, span, title)
         saved: dict[str, str] = {}
         if result.violation is not None and replayed is None:
             saved = self.save(case)
         if history is not None:
-            saved |= {f"history of {level}": str(file) for level, file in _save(recording, history).items()}
+            saved |= {
+                f"history of {level}": str(file)
+                for level, file in write_histories(recording, history).items()
+            }
         if self.as_json:
             import msgspec
 
@@ -234,7 +243,7 @@ class Simulations:
         if case.liars:
             self.console.print(f"  lying: node {', '.join(map(str, case.liars))} ({', '.join(case.lies)})")
         self.console.print(
-            f"  {len(case.operations)} operations of {len(case.clients)} clients, {len(case.faults)} faults, "
+            f"  {len(case.operations)} operations of {len(case.clients)} clients, {_faults(case)}, "
             f"loss {settings.loss:g}, duplicates {settings.duplicate:g}, reordered {settings.reorder:g}, "
             f"{'leases, ' if settings.lease else ''}{settings.groups} keyspace(s)"
         )
@@ -245,37 +254,28 @@ class Simulations:
         )
         self.console.print(f"  outcomes: {_counts(result.operations)}")
         self.console.print(f"  faults: {_counts(result.faults) or 'none'}")
+        self.tell_story(case)
         self.console.print(f"  trace hash: {result.trace_hash}")
         if result.violation is None:
             self.console.print("every promise was kept")
         else:
             violation = result.violation
             where = f" at node {violation.node}" if violation.node else ""
-            self.console.print(f"VIOLATION of {violation.kind}{where} after {violation.time_ms} ms")
+            began = f" (the times of the case count from {result.began_ms} ms)" if result.began_ms else ""
+            self.console.print(f"VIOLATION of {violation.kind}{where} after {violation.time_ms} ms{began}")
             self.console.print(violation.detail)
+
+    def tell_story(self, case: Case) -> None:
+        from comity.simulator.story import told
+
+        for line in told(case):
+            self.console.print(f"    {line}")
 
     # -- failures
 
     def save(self, case: Case) -> dict[str, str]:
         """Shrink, save and draw a failing case: {"case": file, "diagram": file, "replay": command}."""
-        from comity.simulator.diagram import draw
-        from comity.simulator.recording import record
-        from comity.simulator.settings import encode_case
-
-        small = self.shrunk(case) if self.shrinks else case
-        name = f"{case.mutant or case.protocol}-seed-{case.seed}"
-        self.out.mkdir(parents=True, exist_ok=True)
-        file, picture = self.out / f"{name}.json", self.out / f"{name}.svg"
-        file.write_bytes(encode_case(small))
-        recording = record(small)
-        picture.write_text(draw(recording))
-        histories = _save(recording, self.out / f"{name}.jsonl")
-        return {
-            "case": str(file),
-            "diagram": str(picture),
-            **{f"history of {level}": str(path) for level, path in histories.items()},
-            "replay": f"comity simulate --replay {shlex.quote(str(file))}",
-        }
+        return write_case(self.shrunk(case) if self.shrinks else case, self.out)
 
     def shrunk(self, case: Case) -> Case:
         from rich.progress import BarColumn, Progress, TextColumn
@@ -304,6 +304,7 @@ class Simulations:
             self.console.print(
                 f"seed {case.seed} shrunk in {result.runs} runs: {_size(case)} -> {_size(result.case)}{rest}"
             )
+            self.tell_story(result.case)
         return result.case
 
     def point_at(self, saved: dict[str, str]) -> None:
@@ -329,7 +330,7 @@ class Simulations:
         """The same seeds of each plan; what is known of them also where some have no result."""
         from comity.simulator.campaign import Summary, campaigns
 
-        summaries = [Summary() for _ in plans]
+        summaries = [Summary(protocol=plan.trial.replication) for plan in plans]
         done: list[set[int]] = [set() for _ in plans]
         numbers = range(self.start_seed, self.start_seed + seeds)
         cores = max(1, min(self.jobs, seeds * len(plans)))
@@ -400,6 +401,7 @@ class Simulations:
             ("restarts", f"{summary.restarts:,}"),
             ("damaged logs refused", f"{summary.refused_logs:,}"),
             ("keys left unknown", f"{summary.unknown_keys:,}"),
+            *how_sure(summary.confidence),
         ]
         self.console.print("")
         for name, value in rows:
@@ -420,27 +422,20 @@ class Simulations:
             self.console.print(f"{kind}no result of seed {', '.join(seeds[:SHOWN_SEEDS])}{more}: {reason}")
 
 
-def _save(recording: Recording, path: Path) -> dict[str, Path]:
-    """Write what the clients saw, a file a level: level -> file."""
-    from comity.checkers import write_history
-
-    path.parent.mkdir(parents=True, exist_ok=True)
-    files = {"linearizable clients": path}
-    write_history(recording.history, path)
-    for level, history in recording.levels.items():
-        files[f"{level} clients"] = path.with_name(f"{path.stem}-{level}{path.suffix}")
-        write_history(history, files[f"{level} clients"])
-    return files
-
-
 def _counts(counts: dict[str, int]) -> str:
     return ", ".join(f"{name} {count:,}" for name, count in sorted(counts.items()))
 
 
+def _faults(case: Case) -> str:
+    """Each delay or loss that is written in a case counts as one."""
+    of_them = f" ({len(case.delays)} of them delays or losses)" if case.delays else ""
+    return f"{len(case.faults) + len(case.delays)} faults{of_them}"
+
+
 def _size(case: Case) -> str:
     return (
-        f"{len(case.faults)} faults, {len(case.operations)} operations, {len(case.clients)} clients, "
-        f"{case.nodes} nodes, {case.duration_ms} ms"
+        f"{_faults(case)}, {len(case.operations)} operations, {len(case.clients)} clients"
+        f"{' and the listeners' * case.settings.listeners}, {case.nodes} nodes, {case.duration_ms} ms"
     )
 
 
@@ -455,4 +450,4 @@ def _options(plan: Plan, seed: int) -> str:
         words += ["--byzantine", str(plan.liars), *(["--lies", ",".join(plan.lies)] if plan.lies else [])]
     if plan.mutant:
         words += ["--mutant", plan.mutant]
-    return " ".join(words)
+    return " ".join([*words, *map(shlex.quote, plan.choice.words)])

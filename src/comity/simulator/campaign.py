@@ -11,12 +11,15 @@ from typing import Any
 
 import msgspec
 
+from comity.simulator.choice import Choice
+from comity.simulator.coverage import Confidence, Coverage, Covered
 from comity.simulator.errors import Violation
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
 from comity.simulator.mutants import mutant_named
 from comity.simulator.outside import include
 from comity.simulator.settings import Case
 from comity.simulator.simulation import Result
+from comity.simulator.trials import Trial, trial_of
 from comity.workers import Tell, silent, spread
 
 COLLECT_EVERY = 50_000
@@ -41,6 +44,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """See `with_liars`."""
     mixed: bool = False
     """Whether every case has nodes of two versions, see `versions`."""
+    choice: Choice = Choice()
+
+    @property
+    def trial(self) -> Trial:
+        """The keyspace that is tried."""
+        include(self.source)
+        mutant = mutant_named(self.mutant) if self.mutant else None
+        return trial_of((mutant.trial or mutant.protocol) if mutant else self.protocol)
 
     def case(self, seed: int) -> Case:
         """The case of a seed; the same for ever. Raises `KeyError` for an unknown mutant."""
@@ -54,8 +65,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
                 protocol=self.protocol,
                 mixed=self.mixed,
             )
-            return with_liars(case, self.liars, self.lies)
-        case = mutant_case(mutant_named(self.mutant), seed)
+            return self.choice.applied(with_liars(case, self.liars, self.lies))
+        case = self.choice.applied(mutant_case(mutant_named(self.mutant), seed))
         return case if self.bug else msgspec.structs.replace(case, mutant="")
 
 
@@ -86,6 +97,9 @@ class Summary(msgspec.Struct, kw_only=True):
     """How many keys the checker gave up on."""
     operations: dict[str, int] = {}
     faults: dict[str, int] = {}
+    covered: Covered = msgspec.field(default_factory=Covered)
+    protocol: str = ""
+    """Whose mutants are the yardstick."""
 
     def add(self, result: Result, cpu_ns: int) -> None:
         """One more seed. The order in which seeds arrive makes no difference."""
@@ -99,6 +113,7 @@ class Summary(msgspec.Struct, kw_only=True):
         self.unknown_keys += result.unknown_keys
         self.operations = _sum(self.operations, result.operations)
         self.faults = _sum(self.faults, result.faults)
+        self.covered.add(result)
 
     def settle(self, asked: range, done: set[int]) -> None:
         """Draw up the account. done: the seeds that results named."""
@@ -123,12 +138,20 @@ class Summary(msgspec.Struct, kw_only=True):
         """Simulated seconds per wall second and core."""
         return self.simulated_ms * 1e6 / (self.wall_ns * self.cores) if self.wall_ns else 0.0
 
+    @property
+    def confidence(self) -> Confidence:
+        """How sure these seeds make one. A seed that has no verdict may have failed."""
+        doubtful = self.failures or self.lost or self.unknown_keys or not self.operations.get("ok")
+        return self.covered.confidence(self.protocol, bool(doubtful))
+
     def to_json(self) -> dict[str, Any]:
         """For programs."""
         words: dict[str, Any] = msgspec.to_builtins(self)
         words["failures"] = [
             {"seed": seed, **msgspec.to_builtins(violation)} for seed, violation in self.failures.items()
         ]
+        del words["covered"]
+        words["confidence"] = msgspec.to_builtins(self.confidence)
         words["passed"] = self.passed
         words["simulated_seconds_per_wall_second_and_core"] = round(self.speed, 2)
         return words
@@ -155,7 +178,8 @@ def run_seed(plan: Plan, seed: int) -> tuple[Result, int]:
     """One task: (result, CPU nanoseconds)."""
     _collect_seldom()
     before = time.process_time_ns()
-    result = run_case(plan.case(seed))
+    coverage = Coverage()
+    result = coverage.added_to(run_case(plan.case(seed), coverage.attach))
     return result, time.process_time_ns() - before
 
 

@@ -8,41 +8,41 @@ from typing import Any
 import msgspec
 
 from comity.checkers import History
-from comity.keyspaces.definition import FIRST_NUMBER
 from comity.node import Envelope
-from comity.node.messages import KIND_CORE, KIND_DECLINE, KIND_FORWARD
-from comity.node.served.log import ReplicatedLog
+from comity.node.served.served import Served
 from comity.replica.trials import Drawn
 from comity.simulator.clients import Request, SimulatedClient
 from comity.simulator.cluster import Cluster
 from comity.simulator.generate import run_case
-from comity.simulator.settings import Case
+from comity.simulator.messages import names_of, opened, plain, shortened
+from comity.simulator.settings import Case, Client
 from comity.simulator.simulation import Result, Simulation
+from comity.simulator.story import command_of
 
 FORWARD = "forward"
-OTHER = "other"
 
 DRAWN = (
     Drawn("vote", "#c2255c", ("vote",)),
     Drawn("snapshot", "#7048e8", ("snapshot",)),
     Drawn("append", "#1c7ed6", ("append",)),
-    Drawn(FORWARD, "#e8590c", ("forward",)),
+    Drawn(FORWARD, "#e8590c", ("forward", "decline", "relay")),
     Drawn("read", "#0ca678", ("read",)),
-    Drawn(OTHER, "#868e96", ("",)),
     Drawn("heartbeat", "#adb5bd", ("heartbeat",)),
 )
 """Messages that no protocol says how to draw, by words in their names, the most telling first. A frame with
 several messages counts as the first of these that it carries."""
 
-WRITES = ("set", "cas", "setnx", "getset", "append", "pair")
-"""Operations whose value is worth saying."""
+COLOURS = ("#1098ad", "#ae3ec9", "#74b816", "#f59f00", "#4263eb", "#d6336c", "#868e96")
+"""For all other messages, each of which is a kind of its own."""
 
-FRAMES = 2_000_000
-"""Most frames that are kept."""
+FRAMES = 500_000
+"""Most frames that are kept, and most statuses."""
+ERAS = ("term", "view", "ballot", "epoch")
+"""What a status may call the time of one leader."""
 
 
 class Frame(msgspec.Struct, frozen=True):
-    """One frame between nodes."""
+    """One frame between nodes, with messages of the keyspace under trial."""
 
     source: int
     target: int
@@ -52,11 +52,12 @@ class Frame(msgspec.Struct, frozen=True):
     kind: str
     """A key of `Recording.colours`."""
     words: str
+    messages: tuple[tuple[str, Any], ...] = ()
+    """The name and the fields of each."""
 
 
 class Reign(msgspec.Struct):
-    """A node believed itself leader of a term of the first keyspace; end_ns -1 where it still does. words:
-    where it was something else."""
+    """A replica under trial said in its status that it leads; end_ns -1 where it still does."""
 
     node: int
     term: int
@@ -84,6 +85,9 @@ class Asked(msgspec.Struct):
     outcome: str = ""
     """One of ok, fail and info; "" where it never ended."""
     answer: str = ""
+    key: str = ""
+    guilty: bool = False
+    """Whether the checker says that its answer cannot be."""
 
 
 class Recording(msgspec.Struct, kw_only=True):
@@ -105,12 +109,19 @@ class Recording(msgspec.Struct, kw_only=True):
     anything."""
     colours: dict[str, str]
     """Kind of message -> colour, the most telling first."""
+    began_ns: int = 0
+    """From when the times of the case count."""
+    statuses: list[tuple[int, int, dict[str, Any]]] = []
+    """(time_ns, node, the words and numbers of its replica's status), whenever they have changed."""
 
 
 def record(case: Case) -> Recording:
     """Run a case and watch it."""
     watch = _Watch()
     result = run_case(case, watch.attach)
+    if result.violation is not None and (guilt := result.violation.guilt) is not None:
+        for each in watch.asked:
+            each.guilty = each.start_ns in guilt.asked_ns and each.key in ("", guilt.key)
     return Recording(
         case=case,
         result=result,
@@ -127,6 +138,8 @@ def record(case: Case) -> Recording:
             if (history := recorder.history()).operations
         },
         colours={drawn.kind: drawn.colour for drawn in watch.drawn},
+        began_ns=watch.simulation.began_ns,
+        statuses=watch.statuses,
     )
 
 
@@ -138,17 +151,15 @@ class _Watch:
         self.reigns: list[Reign] = []
         self.absences: list[Absence] = []
         self.asked: list[Asked] = []
-        self._reigning: dict[int, Reign] = {}
+        self.statuses: list[tuple[int, int, dict[str, Any]]] = []
+        self._kinds: dict[str, str] = {}
+        self._reigning: dict[tuple[int, int], Reign] = {}
         self._under_way: dict[int, tuple[Request, Asked]] = {}
 
     def attach(self, simulation: Simulation) -> None:
         cluster = self.cluster = simulation.cluster
-        protocols = cluster.protocols
-        tried = protocols[cluster.trial.replication]
-        self._codec = tried.codec
-        self._codec_of_hosts = protocols["raft"].codec if cluster.trial.prefix else tried.codec
-        """Of the groups that are there from the start."""
-        self.drawn = (*cluster.trial.drawn, *DRAWN)
+        self.simulation = simulation
+        self.drawn = [*cluster.trial.drawn, *DRAWN]
         cluster.network.on_frame = self._frame
         network = cluster.network
         cut, mend, heal = network.cut, network.mend, network.heal
@@ -168,35 +179,44 @@ class _Watch:
         network.cut = cut_one  # type: ignore[method-assign]
         network.mend = mended  # type: ignore[method-assign]
         network.heal = healed  # type: ignore[method-assign]
-        watch = cluster.oracle.watch
-
-        def watched(node: int, group: ReplicatedLog) -> None:
-            watch(node, group)
-            if group.name == "default":
-                self._follow(node, group)
-
-        cluster.oracle.watch = watched  # type: ignore[method-assign]
+        cluster.watchers.append(self._follow)
         event = cluster.event
 
         def happened(node: int, what: str) -> None:
             event(node, what)
             if node in cluster.processes and cluster.processes[node].host is None:
-                self._end_reign(node)
+                self.statuses.append((cluster.world.now_ns, node, {"role": "down"}))
+                for number in cluster.codecs:
+                    self._end_reign(node, number)
 
         cluster.event = happened  # type: ignore[method-assign]
         for client in simulation.clients.values():
             self._listen(client)
+        new_client = simulation.client
+
+        def heard_client(plan: Client) -> SimulatedClient:
+            self._listen(client := new_client(plan))
+            return client
+
+        simulation.client = heard_client  # type: ignore[method-assign]
 
     def _frame(
         self, source: int, target: int, sent_ns: int, arrival_ns: int, envelopes: Sequence[Envelope]
     ) -> None:
-        if len(self.frames) >= FRAMES:
+        for node, number in list(self._reigning):
+            host = self.cluster.processes[node].host
+            if host is None or number not in host.directory.replicas:
+                self._end_reign(node, number)  # Its keys have moved.
+        if len(self.frames) >= FRAMES or not (messages := opened(self.cluster.codecs, envelopes)):
             return
-        names = [self._name(*envelope) for envelope in envelopes]
-        kinds = {self._kind_of(name) for name in names}
+        names = [names_of(message) for message in messages]
+        kinds = {self._kind_of(name) for name, *_ in names}
         kind = next(drawn.kind for drawn in self.drawn if drawn.kind in kinds)
-        words = ", ".join(dict.fromkeys(names))
-        self.frames.append(Frame(source, target, sent_ns, arrival_ns, kind, words))
+        whole = [f"{name}({', '.join(inner)})" if inner else name for name, *inner in names]
+        fields = tuple(zip(whole, map(plain, messages), strict=True))
+        self.frames.append(
+            Frame(source, target, sent_ns, arrival_ns, kind, ", ".join(dict.fromkeys(whole)), fields)
+        )
 
     def _note_absences(self) -> None:
         for node in self.cluster.processes:
@@ -208,48 +228,49 @@ class _Watch:
             elif not away and open_one is not None:
                 open_one.end_ns = self.cluster.world.now_ns
 
-    def _name(self, group: int, kind: int, body: bytes | memoryview) -> str:
-        if kind == KIND_FORWARD:
-            return "Forward"
-        if kind == KIND_DECLINE:
-            return "ForwardDeclined"
-        if kind != KIND_CORE:
-            return OTHER
-        codec = self._codec if group >= FIRST_NUMBER else self._codec_of_hosts
-        try:
-            return type(codec.decode(body)).__name__
-        except msgspec.DecodeError:
-            return OTHER  # Of a group that has changed its protocol.
-
     def _kind_of(self, name: str) -> str:
-        """The kind with the longest word that is in the name of a message."""
-        words: dict[str, str] = {
-            word.lower(): drawn.kind for drawn in reversed(self.drawn) for word in drawn.messages
-        }
-        return words[max((word for word in words if word in name.lower()), key=len)]
+        """The kind with the longest word that is in the name of a message; else one of its own."""
+        if name not in self._kinds:
+            words = {word.lower(): drawn.kind for drawn in reversed(self.drawn) for word in drawn.messages}
+            fitting = [word for word in words if word in name.lower()]
+            self._kinds[name] = words[max(fitting, key=len)] if fitting else name
+            if not fitting:
+                self.drawn.insert(-1, Drawn(name, COLOURS[len(self.drawn) % len(COLOURS)], ()))
+        return self._kinds[name]
 
-    def _follow(self, node: int, group: ReplicatedLog) -> None:
+    def _follow(self, node: int, group: Served) -> None:
+        if group.name.startswith("group") and not self.cluster.trial.prefix:
+            return  # A second keyspace beside `default`.
         core: Any = group.core
         take = core.take
+        last: dict[str, Any] = {}
 
         def taken(now_ns: int) -> Any:
+            nonlocal last
             effects = take(now_ns)
-            term = getattr(core, "term", 0)
-            reign = self._reigning.get(node)
-            leads = core.leader == node
-            if reign is not None and not (leads and reign.term == term):
-                self._end_reign(node)
-                reign = None
-            if leads and reign is None:
-                reign = Reign(node, term, self.cluster.world.now_ns, -1)
-                self._reigning[node] = reign
-                self.reigns.append(reign)
+            status = {name: value for name, value in core.status().items() if isinstance(value, int | str)}
+            if status != last and len(self.statuses) < FRAMES:
+                last = status
+                self.statuses.append((self.cluster.world.now_ns, node, status))
+                self._note_reign(node, group.number, status)
             return effects
 
         core.take = taken
 
-    def _end_reign(self, node: int) -> None:
-        reign = self._reigning.pop(node, None)
+    def _note_reign(self, node: int, number: int, status: dict[str, Any]) -> None:
+        era = next((name for name in ERAS if isinstance(status.get(name), int)), "")
+        term, role = status.get(era, 0), status.get("role", "leader")
+        leads, reign = status.get("leader") == node, self._reigning.get((node, number))
+        if leads and reign is not None and reign.term == term:
+            return
+        self._end_reign(node, number)
+        if leads:
+            words = "leads" + (f" {era} {term}" if era else "") + (f" as {role}" if role != "leader" else "")
+            self.reigns.append(Reign(node, term, self.cluster.world.now_ns, -1, words))
+            self._reigning[node, number] = self.reigns[-1]
+
+    def _end_reign(self, node: int, number: int) -> None:
+        reign = self._reigning.pop((node, number), None)
         if reign is not None:
             reign.end_ns = self.cluster.world.now_ns
 
@@ -258,14 +279,8 @@ class _Watch:
 
         def sent(request: Request) -> None:
             if request.process >= 0 and id(request) not in self._under_way:
-                operation = request.operation
-                value = f" {operation.value}" if operation.kind in WRITES else ""
-                asked = Asked(
-                    client.plan.number,
-                    client.node,
-                    f"{operation.kind} {operation.key}{value}",
-                    self.cluster.world.now_ns,
-                )
+                words, now_ns = command_of(request.operation), self.cluster.world.now_ns
+                asked = Asked(client.plan.number, client.node, words, now_ns, key=request.operation.key)
                 self.asked.append(asked)
                 self._under_way[id(request)] = (request, asked)
             send(request)
@@ -291,4 +306,4 @@ class _Watch:
             asked.outcome = outcome
             if outcome == "ok" and request.replies:
                 reply = request.replies[1] if len(request.replies) == 2 else request.replies[-1]
-                asked.answer = "nothing" if reply is None else str(reply)
+                asked.answer = "nothing" if reply is None else shortened(str(reply).rstrip("."), 60)

@@ -64,6 +64,11 @@ def _guilty_ms(result: Result) -> tuple[float, float]:
     return start_ms - result.began_ms, end_ms - result.began_ms
 
 
+def shows_early(case: Case, result: Result) -> bool:
+    """Whether it goes wrong before the faults are over."""
+    return _guilty_ms(result)[1] + 1 < case.duration_ms
+
+
 def _changed(case: Case, name: str, position: int, **changes: Any) -> Case:
     items = list(getattr(case, name))
     items[position] = replace(items[position], **changes)
@@ -200,7 +205,33 @@ def joined_delays(case: Case, result: Result) -> Iterator[Case]:
             yield replace(case, delays=(both, *(each for each in case.delays if each not in (one, other))))
 
 
+def sidesteps(case: Case, result: Result) -> Iterator[Case]:
+    """No smaller, but maybe something else is not needed then: a delay is for longer, or for all peers; a
+    fault lasts longer; a client asks elsewhere, or later instead of being held up, or sooner."""
+    nodes, end_ms = range(1, case.nodes + 1), case.duration_ms
+    for position, delay in enumerate(case.delays):
+        until_ms = delay.until_ms and max(delay.until_ms, end_ms)
+        yield _changed(case, "delays", position, to_ms=max(delay.to_ms, end_ms), until_ms=until_ms)
+        yield _changed(case, "delays", position, from_ms=0)
+        peers = tuple(node for node in nodes if node != delay.node and delay.peers)
+        yield _changed(case, "delays", position, peers=peers)
+    for position, fault in enumerate(case.faults):
+        yield _changed(case, "faults", position, duration_ms=max(fault.duration_ms, end_ms - fault.at_ms))
+    for position, operation in enumerate(case.operations):
+        for node in nodes:
+            yield _changed(case, "operations", position, node=node)
+        later = [each.until_ms for each in case.delays if operation.at_ms < each.until_ms < end_ms]
+        yield _changed(case, "operations", position, at_ms=min(later, default=operation.at_ms))
+        before = [each.at_ms + SLACK_MS for each in case.operations[:position][-1:]]
+        yield _changed(case, "operations", position, at_ms=min([operation.at_ms, *before]))
+
+
 # -- nodes, faults and operations
+
+
+def no_listeners(case: Case, result: Result) -> Iterator[Case]:
+    """Before operations go: else what listeners write would stand in for them, and not be counted."""
+    yield replace(case, settings=replace(case.settings, listeners=False))
 
 
 def guilty_key(case: Case, result: Result) -> Iterator[Case]:
@@ -255,6 +286,24 @@ def milder_settings(case: Case, result: Result) -> Iterator[Case]:
         for names in (together, *((name,) for name in together)):
             mild = {name: getattr(MILD, name) for name in names}
             yield replace(case, settings=replace(case.settings, **mild))
+
+
+def one_less(case: Case, result: Result) -> Iterator[Case]:
+    """Without one fault or delay."""
+    for fault in case.faults:
+        yield replace(case, faults=tuple(each for each in case.faults if each is not fault))
+    for delay in case.delays:
+        yield replace(case, delays=tuple(each for each in case.delays if each is not delay))
+
+
+def joined_faults(case: Case, result: Result) -> Iterator[Case]:
+    """One long fault for two alike."""
+    for one, other in combinations(case.faults, 2):
+        if (one.kind, one.nodes) == (other.kind, other.nodes) and one.at_ms < other.at_ms:
+            both = replace(one, duration_ms=other.at_ms + other.duration_ms - one.at_ms)
+            yield replace(
+                case, faults=tuple(both if each is one else each for each in case.faults if each is not other)
+            )
 
 
 def gentler_faults(case: Case, result: Result) -> Iterator[Case]:

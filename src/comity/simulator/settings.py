@@ -55,6 +55,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Where not empty, in which zone each node says that it is."""
     speeds: tuple[float, ...] = ()
     """Where not empty, how fast the processor of each node is, see `processor`; else all take no time."""
+    listeners: bool = True
+    """Whether there are `listeners`, whose commands are no operations of the case."""
     steady: bool = False
     """Whether, once clients ask, everything takes its least time and no frame is lost, repeated or overtaken,
     but for the faults and the delays of the case."""

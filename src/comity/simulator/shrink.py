@@ -16,6 +16,7 @@ from comity.simulator.settings import Case
 from comity.simulator.simulation import Result, Simulation
 
 Item = TypeVar("Item")
+Run = Callable[[Case, Callable[[Simulation], None] | None], Result]
 
 
 class Shrunk(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,7 +44,7 @@ def shrink(
     runs: int = 400,
     expired: Callable[[], bool] = lambda: False,
     progress: Callable[[int, Case], None] | None = None,
-    run: Callable[[Case], Result] = run_case,
+    run: Run = run_case,
 ) -> Shrunk:
     """Remove what the failure does not need: time, faults, operations, delays, nodes, hard settings.
 
@@ -53,7 +54,7 @@ def shrink(
     outcome depends only on the case and `runs`, unless `expired` (asked before each run) ends it.
     progress: called after each run with the runs so far and the smallest case. Raises `NotFailing`.
     """
-    first = run(case)
+    first = run(case, None)
     if first.violation is None:
         raise NotFailing(f"the case of seed {case.seed} does not fail")
     work = _Work(case, first, runs, expired, progress, run)
@@ -62,13 +63,17 @@ def shrink(
         work.reduce()
     except _Exhausted:
         complete = False
-    return Shrunk(
-        case=work.case,
-        violation=work.violation,
-        trace_hash=work.result.trace_hash,
-        runs=work.runs,
-        complete=complete,
-    )
+    for small in reversed(work.kept):
+        result = first if small is case else run(small, None)
+        if result.violation is not None and result.violation.kind == work.kind:
+            return Shrunk(
+                case=small,
+                violation=result.violation,
+                trace_hash=result.trace_hash,
+                runs=work.runs,
+                complete=complete,
+            )
+    raise AssertionError("the first case fails")
 
 
 class _Work:
@@ -81,12 +86,13 @@ class _Work:
         limit: int,
         expired: Callable[[], bool],
         progress: Callable[[int, Case], None] | None,
-        run: Callable[[Case], Result],
+        run: Run,
     ) -> None:
         assert result.violation is not None
         self.case = case
         self.kind = result.violation.kind
-        self.violation = result.violation
+        self.kept = [case]
+        """Each was the smallest once. Most were not run to the end, where they may fail otherwise."""
         self.result = result
         self.runs = 1
         self._limit = limit
@@ -101,7 +107,8 @@ class _Work:
         while True:
             before = self.case
             self._attempt(reductions.recorded(self._watched()))
-            self._apply(reductions.no_delays, reductions.later_start, reductions.guilty_key)
+            self._apply(reductions.no_listeners, reductions.no_delays)
+            self._apply(reductions.no_listeners, reductions.later_start, reductions.guilty_key)
             self._items("faults")
             self._apply(reductions.no_delays, reductions.earlier_end)
             self._items("operations")
@@ -109,8 +116,8 @@ class _Work:
             self._items("delays")
             self._name_delays()
             self._apply(reductions.joined_delays, reductions.plainer_clients, reductions.fewer_nodes)
-            self._apply(reductions.milder_settings, reductions.gentler_faults)
-            if _size(self.case) == _size(before):
+            self._apply(reductions.milder_settings, reductions.joined_faults, reductions.gentler_faults)
+            if _size(self.case) == _size(before) and not self._sidestep():
                 break
         self._apply(reductions.earlier_end, reductions.rounder_times)
 
@@ -130,9 +137,10 @@ class _Work:
             return False
         self._count()
         self._seen.add(digest)
-        result = self._run(candidate)
+        result = self._run(candidate, _hurry if reductions.shows_early(self.case, self.result) else None)
         if result.violation is not None and result.violation.kind == self.kind:
-            self.case, self.result, self.violation = candidate, result, result.violation
+            self.case, self.result = candidate, result
+            self.kept.append(candidate)
         if self._progress is not None:
             self._progress(self.runs, self.case)
         return self.case is candidate
@@ -154,6 +162,21 @@ class _Work:
 
         minimise(getattr(self.case, name), fails)
 
+    def _sidestep(self) -> bool:
+        """Whether changes that make nothing smaller have let a fault go; they are taken back otherwise."""
+        before = self.case, self.result, list(self.kept)
+        faults, operations, _ = _size(self.case)
+        if faults <= 2 or max(faults, operations) > reductions.FEW:
+            return False
+        places = len(list(reductions.sidesteps(self.case, self.result)))
+        for place in 2 * list(range(places)):
+            if self._attempt(list(reductions.sidesteps(self.case, self.result))[place]):
+                self._apply(reductions.one_less, reductions.joined_delays)
+                if _size(self.case)[0] < faults:
+                    return True
+        self.case, self.result, self.kept = before
+        return False
+
     def _name_delays(self) -> None:
         if 0 < len(self.case.delays) <= reductions.FEW and (timing := self._watched().cluster.network.timing):
             for delay, names in timing.struck.items():
@@ -172,6 +195,10 @@ def watched(case: Case) -> Simulation:
 
     run_case(case, attach)
     return ran[0]
+
+
+def _hurry(simulation: Simulation) -> None:
+    simulation.recovers = False
 
 
 def _size(case: Case) -> tuple[int, int, int]:

@@ -25,6 +25,8 @@ from comity.simulator.versions import STEPS
 
 ORDERED = frozenset({*PLAIN, "pair", "both", "ttl"})
 """What doubters ask for."""
+OF_SIEGES = ("amend", "usurp")
+"""What operators and liars do, whatever else goes wrong."""
 DAY_MS = 86_400_000
 
 

@@ -29,6 +29,8 @@ MILLISECOND_NS = 1_000_000
 STEP_NS = 200 * MILLISECOND_NS
 CHECK_STATES = 400_000
 RESTORE_EVERY_STEPS = 15
+LAST_READER = 10_000
+"""The client that reads every key once the cluster has recovered."""
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,6 +121,8 @@ class Simulation:
         self.began_ns = 0
         self.notes_luck = False
         """Whether it is written down, see `timing`."""
+        self.recovers = True
+        """False judges what clients have seen by the end of the faults, and is much quicker."""
 
     def client(self, plan: Client) -> SimulatedClient:
         """One that is not connected yet."""
@@ -130,7 +134,8 @@ class Simulation:
         unknown = 0
         try:
             self._start()
-            self._recover()
+            if self.recovers:
+                self._recover()
             unknown = self._judge()
         except ViolationFound as found:
             violation = self._violation(found.kind, found.detail, found.node, found.guilt)
@@ -166,7 +171,8 @@ class Simulation:
         if self.cluster.trial.prefix:
             create_keyspace(self.cluster)
         honest = self.cluster.honest
-        self.listeners = [Listener(self.cluster, node) for node in sorted({honest[0], honest[-1]})]
+        if self.case.settings.listeners:
+            self.listeners = [Listener(self.cluster, node) for node in sorted({honest[0], honest[-1]})]
 
     def _recover(self) -> None:
         """Faults are over: everything that can must agree, and serve, in bounded time."""
@@ -301,22 +307,22 @@ class Simulation:
     def _final_reads(self, deadline: int) -> None:
         """Every key is read once more, so that a lost write is seen."""
         keys = sorted({operation.key for operation in self.case.operations if operation.kind in FINAL})
-        reader = self.client(Client(number=10_000, node=1 + self.case.seed % self.case.nodes))
-        self.clients[10_000] = reader
+        reader = self.client(Client(number=LAST_READER, node=1 + self.case.seed % self.case.nodes))
+        self.clients[LAST_READER] = reader
         reader.connect()
         for key in keys:
-            reader.ask(Operation(at_ms=0, client=10_000, kind="get", key=key))
+            reader.ask(Operation(at_ms=0, client=LAST_READER, kind="get", key=key))
         counters = sorted(self.cluster.totals) if self.cluster.trial.totals else []
         for key in counters:
-            reader.ask(Operation(at_ms=0, client=10_000, kind="see", key=key))
+            reader.ask(Operation(at_ms=0, client=LAST_READER, kind="see", key=key))
         counts = 0
         if self.cluster.trial.transactions:
             every = msgspec.json.encode([(key, None) for key in transfers.LISTS]).decode()
             for kind, text in (("lists", every), ("sum", "[]")):
-                reader.ask(Operation(at_ms=0, client=10_000, kind=kind, key="", value=text))
+                reader.ask(Operation(at_ms=0, client=LAST_READER, kind=kind, key="", value=text))
                 counts += 1
         writer = Operation(
-            at_ms=0, client=10_000, kind="set", key=f"{self.cluster.trial.prefix}after", value="recovery"
+            at_ms=0, client=LAST_READER, kind="set", key=f"{self.cluster.trial.prefix}after", value="recovery"
         )
         reader.ask(writer)
         limit = deadline + self.case.recovery_ms * MILLISECOND_NS

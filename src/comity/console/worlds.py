@@ -1,0 +1,111 @@
+"""The options of `comity simulate` that choose a world, and the words for how sure a campaign makes one."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from comity.simulator.campaign import Plan
+    from comity.simulator.coverage import Confidence, Novelty
+    from comity.simulator.topologies import Topology
+
+USUAL_NODES = 5
+
+
+def topology_of(name: str) -> Topology:
+    """A built-in one, or that of a file. Raises `TopologyError` and `OSError`."""
+    from comity.simulator.topologies import named, parse
+
+    suffix = Path(name).suffix.lower()
+    if suffix not in (".toml", ".json"):
+        return named(name)
+    return parse(Path(name).read_bytes(), name, json=suffix == ".json")
+
+
+@dataclass(frozen=True)
+class WorldOptions:
+    """As they were typed."""
+
+    faults: str = ""
+    without: str = ""
+    topology: str = ""
+    schedule: str = ""
+
+    @property
+    def words(self) -> tuple[str, ...]:
+        """Those that were given."""
+        return tuple(word for name, value in asdict(self).items() if value for word in (f"--{name}", value))
+
+    def applied(self, plan: Plan) -> Plan:
+        """The plan in this world; its nodes are 0 where nobody said. Raises `ValueError` and `OSError`."""
+        from msgspec.structs import replace
+
+        from comity.simulator import story
+        from comity.simulator.choice import Choice, commands_of, kinds_of, possible
+        from comity.simulator.mutants import mutant_named
+
+        if not self.words:
+            return replace(plan, nodes=plan.nodes or USUAL_NODES)
+        fixed = mutant_named(plan.mutant).nodes if plan.mutant else plan.nodes
+        topology = topology_of(self.topology) if self.topology else None
+        nodes = fixed or (len(topology.nodes) if topology else USUAL_NODES)
+        told = None
+        if self.schedule:
+            if self.faults or self.without or plan.mixed:
+                raise ValueError(
+                    "--schedule says all that goes wrong: leave out --faults, --without and --mixed"
+                )
+            try:
+                told = story.read(Path(self.schedule).read_text("utf-8-sig"), nodes, commands_of(plan.trial))
+            except ValueError as error:
+                raise ValueError(f"{self.schedule}: {error}") from None
+            if fixed not in (0, nodes := told.nodes):
+                raise ValueError(
+                    f"{self.schedule} has {nodes} nodes, and {plan.mutant or '--nodes'} wants {fixed}"
+                )
+        if topology and len(topology.nodes) != nodes:
+            topology = topology.with_nodes(nodes)
+        only, without = kinds_of(self.faults) if self.faults else None, kinds_of(self.without)
+        if only and not (only - without).intersection(possible(plan.trial, nodes)):
+            raise ValueError(
+                f"nothing of --faults {self.faults} is left to strike {plan.trial.name}; name others, or none"
+            )
+        if plan.mixed and "upgrade" in without:
+            raise ValueError("--mixed upgrades every cluster: it does not go with --without upgrade")
+        if plan.mixed and only is not None:
+            only |= kinds_of("upgrade")
+        choice = Choice(only=only, without=without, topology=topology, story=told, words=self.words)
+        return replace(plan, nodes=nodes, choice=choice, mixed=plan.mixed or only == kinds_of("upgrade"))
+
+
+def how_sure(confidence: Confidence) -> list[tuple[str, str]]:
+    """Rows for the report of a campaign."""
+    known, share = confidence.yardstick, confidence.failing_share_below
+    rows = [
+        ("states covered", _novelty(confidence.states)),
+        ("behaviours", _novelty(confidence.behaviours)),
+        ("newest behaviour", confidence.newest_behaviour or "none"),
+    ]
+    if share is None:
+        return rows
+    return [
+        *rows,
+        ("how sure", f"fewer than {100 * share:.3g} % of this world's seeds fail (with 95 % confidence)"),
+        (
+            "yardstick",
+            f"so many seeds catch {known.caught} of {known.mutants} mutants of {known.of}",
+        ),
+        ("", f"in worlds made for them, half take at most {known.median_seeds} seed(s)"),
+        ("", f"the hardest, {known.hardest}, takes {known.most_seeds}"),
+    ]
+
+
+def _novelty(of: Novelty) -> str:
+    if of.last_new_seed is None:
+        return "none"
+    return (
+        f"{of.seen:,}; the last new one in seed {of.last_new_seed}, none in the {of.seeds_since:,} after it; "
+        f"{of.unique_seeds:,} seed(s) had one that no other had"
+    )

@@ -1,0 +1,183 @@
+"""How much of a protocol a campaign has seen, and how sure that makes one. Looking changes nothing of a run.
+
+A *state* is how the replicas of a group stand to one another, whichever node is which: the role of each by
+its `status`, in what it is behind the others, and whether it is paused or has links cut. A *behaviour* is
+what one replica did: after which message it sent which, or from which role it came to which.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib.resources import files
+from statistics import median_high
+from typing import Any
+from zlib import crc32
+
+import msgspec
+
+from comity.node.served.served import Served
+from comity.simulator.simulation import Result, Simulation
+
+LOOK_EVERY_NS = 200_000_000
+COMPARED = ("term", "ballot", "commit", "last")
+"""Numbers of a status in which a replica can be behind."""
+MOST_SEEN = 1_000_000
+DOUBT = 0.05
+
+
+class Coverage:
+    """Of one simulation."""
+
+    def __init__(self) -> None:
+        self._states: set[int] = set()
+        self._sent: set[tuple[type | None, type]] = set()
+        self._changes: set[str] = set()
+        self._roles: dict[tuple[int, int], str] = {}
+        self._look_ns = 0
+
+    def attach(self, simulation: Simulation) -> None:
+        """Before it starts."""
+        self._cluster = simulation.cluster
+        self._cluster.watchers.append(self._watch)
+
+    def added_to(self, result: Result) -> Result:
+        """The result, with what was seen."""
+        sent = {
+            f"{sent.__name__} {f'after {heard.__name__}' if heard else 'unasked'}"
+            for heard, sent in self._sent
+        }
+        behaviours = tuple(sorted(sent | self._changes))
+        return msgspec.structs.replace(result, states=tuple(sorted(self._states)), behaviours=behaviours)
+
+    def _watch(self, node: int, group: Served) -> None:
+        core: Any = group.core
+        receive, take, world, seen = core.receive, core.take, self._cluster.world, self._sent.add
+        heard: type | None = None
+
+        def received(now_ns: int, sender: int, message: Any) -> None:
+            nonlocal heard
+            heard = type(message)
+            receive(now_ns, sender, message)
+
+        def taken(now_ns: int) -> Any:
+            nonlocal heard
+            effects = take(now_ns)
+            for send in effects.send:
+                seen((heard, type(send.message)))
+            for send in effects.send_durable:
+                seen((heard, type(send.message)))
+            heard = None
+            if world.now_ns >= self._look_ns:
+                self._look_ns = world.now_ns + LOOK_EVERY_NS
+                self._look(group.number)
+            return effects
+
+        core.receive, core.take = received, taken
+
+    def _look(self, number: int) -> None:
+        processes = self._cluster.processes
+        told = {
+            node: group.core.status()
+            for node, process in processes.items()
+            if process.host and (group := process.host.directory.replicas.get(number))
+        }
+        names = [name for name in COMPARED if all(isinstance(each.get(name), int) for each in told.values())]
+        most = {name: max((each[name] for each in told.values()), default=0) for name in names}
+        cut = [link.source for link in self._cluster.network.links.values() if link.cuts]
+        state = []
+        for node, status in told.items():
+            role = str(status.get("role", "replica"))
+            if (before := self._roles.get((node, number), role)) != role:
+                self._changes.add(f"from {before} to {role}")
+            self._roles[node, number] = role
+            behind = [status[name] < most[name] for name in names]
+            state.append((role, behind, processes[node].paused, cut.count(node)))
+        self._states.add(crc32(msgspec.json.encode(sorted(state))))
+
+
+class Novelty(msgspec.Struct, frozen=True):
+    """Of states, or of behaviours."""
+
+    seen: int
+    last_new_seed: int | None
+    seeds_since: int
+    unique_seeds: int
+    """Those that showed one that no other did: about as large a share of the next ones will (Good 1953)."""
+
+
+class Yardstick(msgspec.Struct, frozen=True):
+    """How many seeds the known mutants took, each in the world that was made for it."""
+
+    of: str
+    """Their protocol; comity, for all of them, where none of this protocol is on record."""
+    mutants: int
+    caught: int
+    """By as many seeds as were tried."""
+    median_seeds: int
+    most_seeds: int
+    hardest: str
+
+
+class Confidence(msgspec.Struct, frozen=True):
+    """How sure a campaign makes one."""
+
+    failing_share_below: float | None
+    """Of all seeds of this world, with 95 % confidence; None where one has failed, or none was tried."""
+    states: Novelty
+    behaviours: Novelty
+    newest_behaviour: str
+    yardstick: Yardstick
+
+
+class Covered(msgspec.Struct):
+    """Of many simulations, in whatever order: what was seen -> its lowest seed, and how many showed it."""
+
+    seeds: set[int] = set()
+    states: dict[int, tuple[int, int]] = {}
+    behaviours: dict[str, tuple[int, int]] = {}
+
+    def add(self, result: Result) -> None:
+        """One more seed."""
+        self.seeds.add(result.seed)
+        seen: dict[Any, tuple[int, int]]
+        for seen, found in ((self.states, result.states), (self.behaviours, result.behaviours)):
+            for each in found:
+                first, count = seen.get(each, (result.seed, 0))
+                if count or len(seen) < MOST_SEEN:
+                    seen[each] = min(first, result.seed), count + 1
+
+    def confidence(self, protocol: str, failed: bool) -> Confidence:
+        """What it comes to."""
+        tried = len(self.seeds)
+        return Confidence(
+            failing_share_below=1 - DOUBT ** (1 / tried) if tried and not failed else None,
+            states=self._novelty(self.states),
+            behaviours=self._novelty(self.behaviours),
+            newest_behaviour=max(sorted(self.behaviours), key=self.behaviours.__getitem__, default=""),
+            yardstick=_yardstick(protocol, tried),
+        )
+
+    def _novelty(self, seen: dict[Any, tuple[int, int]]) -> Novelty:
+        last = max((first for first, _ in seen.values()), default=None)
+        since = sum(last is None or seed > last for seed in self.seeds)
+        return Novelty(len(seen), last, since, len({first for first, count in seen.values() if count == 1}))
+
+
+@cache
+def seeds_of_mutants() -> dict[str, dict[str, int]]:
+    """Protocol -> mutant -> how many seeds it took, as docs/proof/build.py has kept it."""
+    kept = files("comity.simulator.mutants").joinpath("seeds.json").read_bytes()
+    return msgspec.json.decode(kept, type=dict[str, dict[str, int]])
+
+
+def _yardstick(protocol: str, tried: int) -> Yardstick:
+    known = seeds_of_mutants()
+    took = known.get(protocol) or {name: seeds for each in known.values() for name, seeds in each.items()}
+    return Yardstick(
+        of=protocol if protocol in known else "comity",
+        mutants=len(took),
+        caught=sum(seeds <= tried for seeds in took.values()),
+        median_seeds=median_high(took.values()),
+        most_seeds=max(took.values()),
+        hardest=max(took, key=took.__getitem__),
+    )
