@@ -26,6 +26,7 @@ from comity.keyspaces.definition import Catalogue, Wanted, decided, with_groups
 from comity.node.backup.messages import OF, RUN
 from comity.node.served.importing import asker, bring
 from comity.node.served.served import Served
+from comity.protocols import load
 from comity.replica import LINEARIZABLE, View
 from comity.security.chain import Line
 from comity.server.audit import AuditLog
@@ -46,8 +47,9 @@ PATIENCE_NS = 600 * 10**9
 
 def successor(image: Image, node: int, version: int) -> Catalogue:
     """The catalogue of the new cluster: no move is under way, and one node has everything. Groups keep how
-    many replicas they want, and get them as members are added."""
-    old, alone = image.catalogue, (node,)
+    many replicas they want, and get them as members are added. Protocols from outside the tree give way
+    to Raft: their files need not be here, and they need not be able to grow."""
+    old, alone, known = image.catalogue, (node,), load()
     used = {number for shards in old.placed().values() for number in shards.groups}
     shift = (
         old.numbers
@@ -56,7 +58,7 @@ def successor(image: Image, node: int, version: int) -> Catalogue:
     )
     groups = {
         name: replace(
-            group,
+            group if group.replication in known else replace(group, replication="raft", options={}),
             number=group.number + shift,
             nodes=alone,
             founders=alone,

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple, cast
 
+from comity.backup.errors import BackupError
 from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
 from comity.keyspaces.definition import DEFAULT, FIRST_NUMBER
 from comity.keyspaces.moves import SEALED
@@ -18,6 +19,7 @@ from comity.node import Host
 from comity.node.served.registers import Registers
 from comity.node.served.served import Served
 from comity.replica import Committed
+from comity.replica.logged.log import Log
 from comity.server.node import Node
 from comity.server.settings import Settings
 from comity.store.cells import CLIENT
@@ -50,14 +52,21 @@ def opened(settings: Settings) -> Iterator[Host]:
         for served in host.directory.replicas.values():
             _apply_all(served)
         host.start()
+        if reason := next(iter(host.directory.lacking.values()), ""):
+            raise BackupError(f"{reason.partition(':')[0]}: say where that is with --protocol")
         yield host
     finally:
         asyncio.run(node.close())
 
 
 def _apply_all(served: Served) -> None:
-    if served.logged:
-        log, machine = served.core.log, served.machine
+    log, machine = getattr(served.core, "log", None), served.machine
+    if served.logged and not isinstance(log, Log):
+        raise BackupError(
+            f"the log of {served.name} cannot be read, for {served.protocol.name} does not keep it as a "
+            "DurableLog; what is left is a back-up: comity restore"
+        )
+    if isinstance(log, Log):
         for index, entry in enumerate(log.entries, log.base + 1):
             if index > machine.applied:
                 apply(machine, Committed(index, entry.term, entry.kind, entry.payload))

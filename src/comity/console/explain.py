@@ -7,7 +7,15 @@ from typing import Annotated
 
 import typer
 
-from comity.console.options import AsJson, Consistency, KeyspaceName, ProtocolOption, Replication, Url
+from comity.console.options import (
+    AsJson,
+    Consistency,
+    KeyspaceName,
+    ProtocolOption,
+    Replication,
+    Sources,
+    Url,
+)
 from comity.console.port import ask, fail, words_of
 
 
@@ -15,6 +23,7 @@ def explain(
     keyspace: KeyspaceName = "",
     url: Url = "",
     replication: Replication = "",
+    protocol: Sources = None,
     consistency: Consistency = "",
     replicas: Annotated[
         int,
@@ -36,12 +45,12 @@ def explain(
     running cluster. With --replication and what follows it describes one that need not exist, and asks no
     cluster.
     """
-    described = bool(replicas or voters or option or consistency)
+    described = bool(replicas or voters or option or consistency or protocol)
     if keyspace and (replication or described):
         fail(
             "explain",
             f"keyspace {keyspace!r} is asked of the cluster, which knows its protocol; leave out either the "
-            "name or --replication, --consistency, --replicas, --option and --voters",
+            "name or --replication, --protocol, --consistency, --replicas, --option and --voters",
             2,
         )
     if not keyspace and not replication:
@@ -50,19 +59,30 @@ def explain(
         answer = ask("explain", url, "KEYSPACE", "EXPLAIN", keyspace, "JSON" if as_json else "TEXT")
         text = answer if as_json else "\n".join(answer)
     else:
-        text = _described(replication.lower(), replicas, voters, option, consistency.lower(), as_json)
+        text = _described(
+            replication.lower(), replicas, voters, option, consistency.lower(), as_json, protocol
+        )
     typer.echo(text.rstrip())
 
 
 def _described(
-    replication: str, replicas: int, voters: int, options: list[str] | None, level: str, as_json: bool
+    replication: str,
+    replicas: int,
+    voters: int,
+    options: list[str] | None,
+    level: str,
+    as_json: bool,
+    sources: list[str] | None,
 ) -> str:
     from comity.keyspaces import choices, explain
     from comity.keyspaces.definition import KeyspaceError
-    from comity.protocols import load
+    from comity.protocols.outside import with_outside
 
+    protocols, troubles = with_outside(sources or ())
+    if troubles:
+        fail("explain", troubles[0], 2)
     try:
-        protocol = choices.find_protocol(load(), replication)
+        protocol = choices.find_protocol(protocols, replication)
         replicas = replicas or choices.usual_replicas(protocol)
         checked = choices.checked_options(protocol, words_of(options))
         given = choices.chosen_level(protocol, checked, replicas, level or None)

@@ -96,6 +96,14 @@ Wanted = Annotated[
         help="A keyspace to be created if missing, such as carts=gossip:causal; may be given several times.",
     ),
 ]
+Sources = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--protocol",
+        metavar="SOURCE",
+        help="A protocol of your own: ./file.py, ./folder or an entry point; may be given several times.",
+    ),
+]
 Jobs = Annotated[int, typer.Option(min=0, help="Processes; 0 for one a core.")]
 Backend = Annotated[
     str,

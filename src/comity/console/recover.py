@@ -17,7 +17,7 @@ import typer
 from comity.backup.errors import BackupError, when
 from comity.backup.founding import found
 from comity.backup.survivors import Remains, foremost, has_others, opened, salvage
-from comity.console.options import AsJson, RaftLogs
+from comity.console.options import AsJson, RaftLogs, Sources
 from comity.console.port import CONNECT_TIMEOUT_S, fail
 from comity.console.restoring import bar, disk_key, record_of, scratch, told
 from comity.node import Host
@@ -57,6 +57,7 @@ def recover(
     ] = False,
     encryption_key: Annotated[str, typer.Option(metavar="SOURCE", help="As the nodes have it.")] = "",
     keyspaces: RaftLogs = None,
+    protocol: Sources = None,
     as_json: AsJson = False,
 ) -> None:
     """Say what may be lost; then, if you agree, make the first survivor a new cluster of one node.
@@ -66,13 +67,15 @@ def recover(
     with told("recover"), ExitStack() as stack:
         paths = _directories(data or [Path("comity-data")])
         key = disk_key(paths[0].parent, encryption_key)
-        hosts = _open(paths, Settings(encryption_key=key, keyspaces=keyspaces or ""), stack)
+        given = Settings(encryption_key=key, keyspaces=keyspaces or "", protocol=tuple(protocol or ()))
+        hosts = _open(paths, given, stack)
         lost = _lost(hosts)
         home, host = next(iter(hosts.items()))
         room, engine = stack.enter_context(scratch(home, sealed=bool(key)))
         image, remains = salvage(list(hosts.values()), engine)
         notes = [ACROSS] * (sum(bool(each.last_index) for each in remains) > 1)
         notes += [OTHERS] * any(map(has_others, hosts.values()))
+        notes += ["Keyspaces of a --protocol go on as raft."] * bool(protocol)
         gone = f"nodes {', '.join(map(str, lost))}"
         typer.echo("\n".join([f"Without {gone}:", "", *_table(remains), "", *notes]), err=as_json)
         question = f"Are {gone} lost for good, with their disks, and do you accept that?"

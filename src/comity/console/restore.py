@@ -35,6 +35,7 @@ from comity.console.restoring import (
     told,
 )
 from comity.keyspaces.definition import KeyspaceError, check_name
+from comity.protocols import load
 from comity.server.settings import Settings
 from comity.server.successor import sync_directory
 
@@ -146,6 +147,8 @@ def _notes(
                 else "was named by --keyspaces: leave it out there"
             )
             notes.append(f"{name} is an ordinary keyspace of raft now, and {was}")
+        if group.replication not in load():
+            notes.append(f"{name} was of {group.replication}, a --protocol: in a new cluster it is of raft")
         if name in image.catalogue.wishes:
             notes.append(f"{name} was being changed: it is as it was before that")
     return notes

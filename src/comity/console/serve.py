@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from comity.console.options import ENGINE, Config, RaftLogs, Wanted, among
+from comity.console.options import ENGINE, Config, RaftLogs, Sources, Wanted, among
 from comity.server.errors import StartError
 
 if TYPE_CHECKING:
@@ -96,6 +96,7 @@ def serve(
     client_key: Annotated[str, typer.Option(help="With --charter: the key of a client that it names.")] = "",
     keyspaces: RaftLogs = None,
     keyspace: Wanted = None,
+    protocol: Sources = None,
     log_level: Annotated[
         str | None,
         typer.Option(
@@ -115,6 +116,7 @@ def serve(
     own = {"config", "gateway", "charter", "client_key", "stop_with_stdin"}
     flags: dict[str, Any] = {name: value for name, value in locals().items() if name not in {*own, "own"}}
     flags["keyspace"] = keyspace or None
+    flags["protocol"] = protocol or None
     flags["joining"] = joining or gateway or None
     try:
         if charter or client_key:

@@ -88,6 +88,7 @@ def _notes(seen: Sequence[Seen]) -> list[str]:
         for each in seen
         if each.status is not None and not each.status["ready"]
     ]
+    notes += [reason for each in seen for reason in (each.status or {}).get("lacking", ())]
     if any(each.status.get("insecure") for each in seen if each.status is not None):
         notes.append("insecure: whoever reaches a port may do everything; see how-to/secure.md")
     wanted = [each.status["catalogue"].get("settings", {}) for each in seen if each.status is not None]

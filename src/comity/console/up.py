@@ -13,7 +13,7 @@ from comity.console import detached
 from comity.console.local_cluster import DEFAULT_BASE_PORT, USAGE, LocalCluster, say
 from comity.console.local_data import LOG, number_at, places_in, runner_of
 from comity.console.login import Login, use
-from comity.console.options import Config, Engine, RaftLogs, Wanted
+from comity.console.options import Config, Engine, RaftLogs, Sources, Wanted
 
 DISK_KEY = "secrets/disk.key"
 """Opens the data of a cluster that has begun with --secure."""
@@ -34,6 +34,7 @@ def up(
     engine: Engine = "rocksdb",
     keyspaces: RaftLogs = None,
     keyspace: Wanted = None,
+    protocol: Sources = None,
     byzantine: Annotated[
         str,
         typer.Option(metavar="NAME", help="A Byzantine keyspace, on four nodes or more; see DATA/charters."),
@@ -78,12 +79,14 @@ def up(
         raise typer.Exit(_detach(context, data))
     if engine == "memory":
         say("the memory engine forgets everything when it stops")
-    _check(config, keyspaces, keyspace)
+    _check(config, keyspaces, keyspace, protocol)
     shared = ["--engine", engine]
     if keyspaces:
         shared += ["--keyspaces", keyspaces]
     for each in keyspace or ():
         shared += ["--keyspace", each]
+    for each in protocol or ():
+        shared += ["--protocol", each]
     if config is not None:
         shared += ["--config", config]
     if insecure:
@@ -173,15 +176,27 @@ def _secrets(data: Path, numbers: list[int], host: str) -> Path:
     return path
 
 
-def _check(config: str | None, keyspaces: str | None, keyspace: list[str] | None) -> None:
+def _check(
+    config: str | None, keyspaces: str | None, keyspace: list[str] | None, protocol: list[str] | None
+) -> None:
     """Say what is wrong once, rather than in the log of every node."""
-    if not (config or keyspaces or keyspace or any(name.startswith("COMITY_") for name in os.environ)):
+    if not (
+        config or keyspaces or keyspace or protocol or any(name.startswith("COMITY_") for name in os.environ)
+    ):
         return
+    from comity.protocols.outside import with_outside
     from comity.server.errors import SettingsError
     from comity.server.settings import load
 
     try:
-        load(config, {"keyspaces": keyspaces, "keyspace": keyspace or None})
+        flags = {"keyspaces": keyspaces, "keyspace": keyspace or None, "protocol": protocol or None}
+        settings = load(config, flags)
+        protocols, troubles = with_outside(settings.protocol)
+        for trouble in troubles:
+            say(f"a protocol is left out: {trouble}")
+        for name, table in settings.keyspace.items():
+            if table.get("replication", "raft").lower() not in protocols:
+                raise SettingsError(f"keyspace {name!r} needs it: mend the one, or leave out the other")
     except SettingsError as error:
         say(str(error).replace(" from the command line", ""))
         raise typer.Exit(USAGE) from None

@@ -136,7 +136,7 @@ def contradiction(protocols: Mapping[str, AnyProtocol], found: Keyspace, wish: W
     else:
         if wish.level and wish.level != found.level:
             said.append(f"is {found.level}, not {wish.level}")
-        said += _options(protocols, found, wish)
+        said += _options(protocols, found, wish) if found.replication in protocols else []
     if wish.replicas and wish.replicas != found.replicas:
         said.append(f"has {found.replicas} replicas, not {wish.replicas}")
     return " and ".join(said)

@@ -84,6 +84,7 @@ class Inside:
             "newest_format": config.formats.newest,
             "ready": healthy,
             "health": text,
+            "lacking": sorted(set(self.directory.lacking.values())),
             "insecure": self.open,
             "stopping": context.stopping,
             "links": {peer: peer in self.peers.up for peer in sorted(self.peers.links)},

@@ -9,7 +9,7 @@ import importlib
 import re
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from hashlib import blake2b
 from importlib.util import find_spec, module_from_spec, spec_from_file_location
@@ -76,6 +76,20 @@ def read(source: str) -> Outside:
         if protocol.promise is not None:
             protocol.promise(options, 3)
         return Outside(source, module, protocol)
+
+
+def with_outside(sources: Iterable[str]) -> tuple[dict[str, Protocol | KeyedProtocol], list[str]]:
+    """The protocols of comity and of these sources by name, and what is wrong with those that give none."""
+    protocols, troubles = load(), []
+    for source in sources:
+        try:
+            protocol = read(source).protocol
+        except UnusableProtocol as error:
+            troubles.append(str(error))
+            continue
+        if protocols.setdefault(protocol.name, protocol) is not protocol:
+            troubles.append(f"{source}: an earlier one is called {protocol.name!r}, and is used instead")
+    return protocols, troubles
 
 
 @contextmanager

@@ -16,7 +16,7 @@ import msgspec
 
 from comity.formats.errors import CorruptLog, CutLog
 from comity.node import Host, HostConfig, Journal
-from comity.protocols import load as load_protocols
+from comity.protocols.outside import with_outside
 from comity.replica import ReplicaError, UnusableRecord
 from comity.security.ciphers import Cipher
 from comity.server.atrest import DataKeys, is_sealed, outer_key
@@ -135,13 +135,16 @@ class Node:
     def _build(self, config: HostConfig, journal: Journal, files: SegmentFiles | NoFiles) -> Host:
         settings = self.settings
         self._engine = self._open_engine(files)
+        protocols, troubles = with_outside(settings.protocol)
+        for trouble in troubles:
+            self.note("protocol failed to load", reason=trouble)
         self.building = True
         try:
             host = Host(
                 config,
                 journal,
                 self._engine,
-                load_protocols(),
+                protocols,
                 int.from_bytes(os.urandom(16), "big"),
                 self.note,
                 StoreLimits(cache_bytes=settings.cache_bytes),

@@ -55,7 +55,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     with secrets it is DATA/audit, unless this is "none". labels: where this node runs, as zone=a,machine=b:
     replicas keep apart. cluster_port: where it speaks to cluster clients, on the host of `redis`; 0 for
     nowhere. charters: a directory with the charters of Byzantine keyspaces, and this node's key for them.
-    charters_only: serve these and nothing else.
+    charters_only: serve these and nothing else. protocol: files, folders or entry points of protocols that
+    are no part of comity. They are run, so no command changes this.
     """
 
     node: int = 1
@@ -80,6 +81,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     joining: bool = False
     keyspaces: str = ""
     keyspace: dict[str, dict[str, Any]] = {}
+    protocol: tuple[str, ...] = ()
     log_level: str = "info"
     log_format: str = "auto"
     stop_timeout_s: float = 10.0
@@ -102,7 +104,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
                 members=members,
                 joining=self.joining,
                 keyspaces=self._keyspaces(),
-                wanted=tuple(wish(name, table) for name, table in self.keyspace.items()),
+                wanted=tuple(wish(name, table, self.protocol) for name, table in self.keyspace.items()),
                 bounds=msgspec.convert(self.bounds, Bounds),
                 version=version,
                 admin=self.admin,
@@ -282,6 +284,8 @@ def load(
     for name in values:
         if name not in Settings.__struct_fields__:
             raise SettingsError(f"{sources[name]} names {name!r}, which is no setting{_nearest(name)}")
+    if isinstance(values.get("protocol"), str):
+        values["protocol"] = [source.strip() for source in values["protocol"].split(",") if source.strip()]
     for table, options in (("bounds", Bounds), ("raft", RaftOptions)):
         values[table] = _table(table, values.get(table, {}), options, sources.get(table, ""))
     for name in ("cache_bytes", "block_cache_bytes", "reserve_bytes"):
@@ -369,7 +373,7 @@ def _validate(settings: Settings, sources: Mapping[str, str]) -> None:
     if settings.log_format not in ("auto", "json", "console"):
         raise SettingsError(f"log_format is {settings.log_format!r}; use auto, json or console")
     for name, table in settings.keyspace.items():
-        wish(name, table)
+        wish(name, table, settings.protocol)
     for name in ("redis", "peer", "admin"):
         text = getattr(settings, name)
         if text or name != "admin":

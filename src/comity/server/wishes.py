@@ -67,9 +67,9 @@ def _table(name: str, table: object, source: str) -> dict[str, Any]:
     return dict(table)
 
 
-def wish(name: str, table: Mapping[str, Any]) -> Wish:
+def wish(name: str, table: Mapping[str, Any], sources: Sequence[str]) -> Wish:
     """The keyspace of a table. Raises `SettingsError` for one that no cluster could have."""
-    from comity.protocols import load
+    from comity.protocols.outside import with_outside
 
     asked = Wish(
         name=name,
@@ -81,8 +81,11 @@ def wish(name: str, table: Mapping[str, Any]) -> Wish:
             for option, value in table.get("options", {}).items()
         },
     )
+    protocols, troubles = with_outside(sources)
+    if troubles and asked.replication not in protocols:
+        return asked  # Its file may be the broken one, and the node starts all the same.
     try:
-        check(load(), asked)
+        check(protocols, asked)
     except KeyspaceError as error:
         raise SettingsError(f"keyspace {name!r} of the settings cannot be: {error}") from error
     return asked

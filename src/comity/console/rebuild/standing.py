@@ -12,6 +12,8 @@ from comity.keyspaces.choices import is_chartered, one_survives, promise_of
 from comity.protocols import load
 
 PROTOCOLS = load()
+RAFT = PROTOCOLS["raft"]
+"""Stands for a protocol from outside the tree: it is taken to need a majority."""
 STEP = 1000
 """A successor's number is so much higher: node 3 becomes 1003, then 2003. Nobody has had it before, it says
 whose place it is, and 4 stays free for the next member."""
@@ -49,8 +51,8 @@ class Standing:
         for name, replication, nodes in self._holders():
             if not set(nodes) & set(leaving):
                 continue
-            protocol, keyspace = PROTOCOLS[replication], name.partition(":")[0]
-            chosen = options[keyspace] if current.get(keyspace) == replication else {}
+            protocol, keyspace = PROTOCOLS.get(replication, RAFT), name.partition(":")[0]
+            chosen = options[keyspace] if current.get(keyspace) == protocol.name else {}
             promise = promise_of(protocol, chosen, len(nodes))
             copies = (promise.holders if promise is not None else 0) or len(nodes)
             absent = [node for node in nodes if node in leaving or not self.works(node)]
@@ -63,8 +65,10 @@ class Standing:
     def warnings(self) -> Iterator[str]:
         """What a rebuild does not bring back."""
         for each in self.keyspaces:
-            protocol = PROTOCOLS[each.replication]
-            if is_chartered(protocol):
+            protocol = PROTOCOLS.get(each.replication)
+            if protocol is None:
+                yield f"keyspace {each.name!r} gets its replica back only if its protocol changes members"
+            elif is_chartered(protocol):
                 yield f"keyspace {each.name!r} needs the new number in its charter: `comity charter amend`"
             elif (replicas := each.info.get("replicas", 0)) > 1:
                 promise = promise_of(protocol, each.info["options"], replicas)
@@ -75,7 +79,10 @@ class Standing:
         """(name, protocol, nodes) of each group; of one that is moving, also the nodes that it leaves."""
         deleted = {each.name for each in self.keyspaces if each.move.get("to") == "nothing"}
         for name, group in self.leader.keyspaces.items():
-            if not is_chartered(PROTOCOLS[group["protocol"]]) and name.partition(":")[0] not in deleted:
+            if (
+                not is_chartered(PROTOCOLS.get(group["protocol"], RAFT))
+                and name.partition(":")[0] not in deleted
+            ):
                 members = group.get("members", {})
                 yield name, group["protocol"], group.get("nodes") or members.get("voters", ())
                 yield name, group["protocol"], members.get("outgoing", ())

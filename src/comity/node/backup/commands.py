@@ -140,7 +140,7 @@ class BackupCommands(Commands):
             for number in context.tails.of:
                 context.tails.trim(number, request.fetched.get(number, 0))
         addresses = {member.node: member.redis for member in self.directory.default.known()}
-        groups = self.groups() if version >= request.version else None
+        groups = self.groups() if version >= request.version and not self.directory.lacking else None
         return Greeting(context.node, context.incarnation, self._run, version, addresses, groups)
 
     def groups(self) -> dict[int, Group]:

@@ -55,7 +55,9 @@ class Relays:
         connection = self._connection(peer, number, relay)
         served = self.directory.replicas.get(number)
         first = relay.commands[0][0] if relay.commands else b""
-        if served is None or self.directory.serving(number) is not served or served.closed:
+        if number in self.directory.lacking:
+            refusal = BEHIND if relay.choosy else resp.error(self.directory.serving(number).closed)
+        elif served is None or self.directory.serving(number) is not served or served.closed:
             # Who is told so need not wait to see that no answer comes.
             refusal = MOVED
         elif relay.choosy and served.lags:

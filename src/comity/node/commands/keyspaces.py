@@ -267,7 +267,7 @@ class KeyspaceCommands(Commands):
             # A move ends when everybody who is to hold it has everything: rather not with one that is away.
             others = layout.choose(others, len(others), kept)
             others.sort(key=away)
-            protocol = self.protocols[group.replication]
+            protocol = find_protocol(self.protocols, group.replication)
             if not is_log(protocol) or not is_viewed(protocol):
                 kept.sort(key=away)
             chosen[group.name] = tuple((kept + others)[: after.replicas])
@@ -305,7 +305,7 @@ class KeyspaceCommands(Commands):
         if not groups:
             raise KeyspaceError(f"there is no keyspace '{name}'; see KEYSPACE LIST")
         kind = groups[0].replication
-        if is_viewed(self.protocols[kind]):
+        if is_viewed(find_protocol(self.protocols, kind)):
             ordered, first = is_log(self.protocols[kind]), groups[0].view.nodes[0]
             told = f"node {first} is the first of those left" if ordered else "all its nodes take commands"
             raise KeyspaceError(f"nobody can be chosen to lead a {kind} keyspace: {told}")
@@ -344,7 +344,7 @@ class KeyspaceCommands(Commands):
         is_kept = word == "KEEP"
         if (
             is_kept
-            and is_log(self.protocols[before.replication])
+            and is_log(find_protocol(self.protocols, before.replication))
             and name not in self.control.catalogue.moves
         ):
             return self.decisions.change(

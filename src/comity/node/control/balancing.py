@@ -124,7 +124,9 @@ class Balancing:
         first = Placed(DEFAULT, (here, *(node for node in nodes if node != here)), (), commands[0])
         placed = [first]
         for group in catalogue.keyspaces.values():
-            protocol = protocols[group.replication]
+            protocol = protocols.get(group.replication)
+            if protocol is None:
+                continue
             rests = self._rests.get(group.name, (0, 0))[0] > self.context.now_ns
             moves = group.state == ACTIVE and can_move(protocol) and not rests
             homes = catalogue.homes.get(group.keyspace, nodes) if moves else ()

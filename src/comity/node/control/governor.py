@@ -93,7 +93,13 @@ class Governor:
     def __post_init__(self) -> None:
         self.balancing = Balancing(self.context, Parting(self.context, self.nodes))
         self.moving = Moving(
-            self.context, self.reports, self._present, self.nodes, self.unconfirmed, self._protocol
+            self.context,
+            self.reports,
+            self._present,
+            self.nodes,
+            self.unconfirmed,
+            self._protocol,
+            self.directory.lacking,
         )
 
     def catalogue_changed(self) -> None:
@@ -206,6 +212,8 @@ class Governor:
         members = self.control.members
         known = members == self._members
         for name, keyspace in (self.control.unsettled if known else catalogue.keyspaces).items():
+            if keyspace.number in self.directory.lacking:
+                continue
             if keyspace.state == ACTIVE:
                 nodes = self._still_members(keyspace)
                 if nodes != keyspace.nodes:

@@ -291,6 +291,9 @@ class Keyspaces:
             self.recalled(number)
 
     def _bring_in_line(self, keyspace: Keyspace) -> None:
+        if keyspace.replication not in self.protocols:
+            self.holdings.lack(keyspace)
+            return
         node, number = self.context.node, keyspace.number
         here = node in keyspace.view.everyone()
         served = self.directory.replicas.get(number)
@@ -361,7 +364,7 @@ class Keyspaces:
     def _needed(self, keyspace: Keyspace, leaving: Sequence[int]) -> str:
         """Why a keyspace cannot do without members that are to leave and work, "" if it can."""
         view = keyspace.view
-        protocol = self.protocols[keyspace.replication]
+        protocol = self.directory.serving(keyspace.number).protocol
         working = self.peers.up | {self.context.node}
         if not any(node in working for node in leaving if node in (*view.nodes, *view.outgoing)):
             return ""

@@ -53,6 +53,8 @@ class Moving:
     unconfirmed: Callable[[int], list[int]]
     protocol: Callable[[int], AnyProtocol]
     """Of a group."""
+    lacking: Mapping[int, str] = field(default_factory=dict)
+    """See `Directory.lacking`."""
     _looked: dict[str, Looked] = field(default_factory=dict)
 
     def forget(self) -> None:
@@ -83,6 +85,8 @@ class Moving:
         self.context.note("move " + what, keyspace=name, **fields)
 
     def _step(self, catalogue: Catalogue, name: str, move: Move) -> Catalogue | None:
+        if move.after is not None and any(source in self.lacking for source in move.sources):
+            return None  # Only its protocol knows when all keys have left: this waits for another governor.
         now = self.context.now_ns
         looked = self._looked.get(name)
         if looked is None:

@@ -20,6 +20,8 @@ class Directory:
     def __init__(self) -> None:
         self.replicas: dict[int, Served] = {}
         """Groups that this node holds a replica of, by number."""
+        self.lacking: dict[int, str] = {}
+        """Groups whose protocol this node does not have, each with a sentence that says so."""
         self.remotes: dict[int, Served] = {}
         """Groups that other nodes serve, by number. This node may still hold a replica from before."""
         self.departing: dict[int, Served] = {}

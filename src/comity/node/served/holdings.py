@@ -20,6 +20,7 @@ from comity.node.disk.journal import Journal
 from comity.node.peers import Peers
 from comity.node.served.chartered import CharteredLog
 from comity.node.served.directory import Directory
+from comity.node.served.lacking import Lacking
 from comity.node.served.log import ReplicatedLog
 from comity.node.served.registers import Registers
 from comity.node.served.remote import Remote
@@ -151,6 +152,21 @@ class Holdings:
         remote.adopt(keyspace.view)
         remote.first = (keyspace.view if remote.viewed else keyspace).nodes[0]
 
+    def lack(self, keyspace: Keyspace) -> None:
+        """Refuse the keys of a group whose protocol this node does not have."""
+        number, directory = keyspace.number, self.directory
+        if number not in directory.lacking:
+            lacking = directory.remotes[number] = Lacking(self.context, self.clients, self.peers, keyspace)
+            directory.lacking[number] = lacking.reason
+            self.context.note("keyspace failed to start", reason=lacking.reason)
+            self._pin()
+        directory.remotes[number].level = keyspace.level
+        self.serve_elsewhere(keyspace)
+
+    def _pin(self) -> None:
+        """No core is there to repeat its votes in new segments, so the old ones stay."""
+        self.journal.pinned = not self.directory.lacking.keys().isdisjoint(self.journal.unclaimed())
+
     def drop(self, number: int) -> None:
         """Hold or know a keyspace no more; what it stored goes."""
         directory = self.directory
@@ -163,6 +179,9 @@ class Holdings:
         if replica is not None:
             self.context.tails.drop(number)
             self.jobs.erase(replica.machine.erase, partial(self.journal.forget, number))
+        elif directory.lacking.pop(number, None):
+            self._pin()
+            self.clear_leftovers(range(number, number + 1))
 
     def changed(
         self, places: dict[bytes, Served], rest: Served, ready: bool, missing: Collection[bytes]
@@ -191,7 +210,7 @@ class Holdings:
             if place not in self.directory.replicas:
                 left.add(place)
             place += 1
-        for number in sorted(left):
+        for number in sorted(left - self.directory.lacking.keys()):
             self.context.note("leftover of a keyspace removed", number=number)
             self.jobs.erase(CellStore(number, self.engine).erase, partial(self.journal.forget, number))
 

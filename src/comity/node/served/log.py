@@ -463,6 +463,7 @@ class ReplicatedLog(Served):
         machine = self.machine
         return {
             "protocol": self.protocol.name,
+            "members": {"voters": list(self.core.members.voters)},
             **self.core.status(),
             "applied": machine.applied,
             "durable": machine.durable,

@@ -116,6 +116,7 @@ class Served(abc.ABC):
 
     def configure(self, options: dict[str, Any], replicas: int) -> None:
         """Work out the levels that it gives with these options."""
+        self.most_holders = replicas
         if self.protocol.promise is not None:
             promise = self.protocol.promise(msgspec.convert(options, self.protocol.options), replicas)
             self.levels, self.refusals = promise.levels, promise.refusals

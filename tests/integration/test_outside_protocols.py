@@ -1,0 +1,91 @@
+"""The files that are simulated serve redis-py on real processes, and a node without them loses nothing."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import redis
+from tests.integration.nodes import ServedNode, served, until
+
+from comity.console.main import main
+
+EXAMPLES = Path(__file__).parents[2] / "examples" / "protocols"
+NAMES = ("abd", "viewstamped")
+
+
+@pytest.fixture(autouse=True)
+def _settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sources = [str(shutil.copy(EXAMPLES / f"{name}.py", tmp_path)) for name in NAMES]
+    monkeypatch.setenv("COMITY_PROTOCOL", ",".join(sources))
+    monkeypatch.setenv("COMITY_KEYSPACE", "abd=abd,viewstamped=viewstamped")
+    monkeypatch.setenv("COMITY_BOUNDS_SEGMENT_BYTES", "64kb")
+
+
+def write(node: ServedNode, value: str) -> None:
+    until("written", lambda: all(node.call("SET", f"{name}:key", value) == b"OK" for name in NAMES))
+
+
+def values(node: ServedNode) -> set[object]:
+    with redis.Redis(port=node.port) as client:
+        return {client.get(f"{name}:key") for name in NAMES}
+
+
+@pytest.mark.slow
+def test_they_serve_redis_py_and_go_on_when_the_primary_comes_back_without_them(tmp_path: Path) -> None:
+    with served(tmp_path, 3) as nodes:
+        write(nodes.all[0], "one")
+        assert [values(node) for node in nodes.all] == [{b"one"}] * 3
+        leader = json.loads(nodes.all[0].call("KEYSPACE", "INFO", "viewstamped"))["here"]["leader"]
+        primary, other = nodes.all[leader - 1], nodes.all[leader % 3]
+        primary.kill()
+        primary.environment = {"COMITY_PROTOCOL": "", "COMITY_KEYSPACE": ""}
+        primary.start().ready()
+        assert "lacks the protocol abd" in primary.call("GET", "abd:key")
+        assert values(other) == {b"one"}
+        with redis.Redis(port=other.port) as client:
+            assert client.set("abd:key", "two")
+            assert client.pipeline().incr("viewstamped:n").incr("viewstamped:n").execute() == [1, 2]
+            with pytest.raises(redis.ResponseError, match="not possible"):
+                client.incr("abd:n")
+            with pytest.raises(redis.ResponseError):
+                client.config_set("protocol", "./other.py")
+
+
+@pytest.mark.slow
+def test_a_node_whose_files_are_broken_says_so_serves_the_rest_and_keeps_their_data(tmp_path: Path) -> None:
+    with served(tmp_path) as nodes:
+        (node,) = nodes.all
+        write(node, "kept")
+        assert node.call("KEYSPACE", "CREATE", "spare", "REPLICATION", "abd") == b"OK"
+        node.stop()
+        for name in NAMES:
+            (tmp_path / f"{name}.py").write_text("def (")
+        node.start().ready()
+        assert "SyntaxError in line 1 of abd.py" in node.err.read_text()
+        assert "lacks the protocol viewstamped" in node.call("SET", "viewstamped:key", "lost")
+        assert len(until("status", node.status)["lacking"]) == 3
+        for words in ("ALTER abd REPLICATION raft", "LEAD abd 1", "DROP abd KEEP", "EXPLAIN abd"):
+            assert "no replication 'abd'" in node.call("KEYSPACE", *words.split())
+        assert node.call("KEYSPACE", "DROP", "spare", "DELETE") == b"OK"
+        for _ in range(20):
+            assert node.call("SET", "other", "x" * 30_000) == b"OK"
+        node.stop()
+        shutil.copytree(EXAMPLES, tmp_path, dirs_exist_ok=True)
+        assert values(node.start().ready()) == {b"kept"}
+
+
+@pytest.mark.soak
+def test_a_survivor_is_recovered_only_with_their_files(tmp_path: Path) -> None:
+    with served(tmp_path, 2) as nodes:
+        node = nodes.all[0]
+        write(node, "kept")
+        for each in nodes.all:
+            each.kill()
+        for code, options in ((2, []), (0, [f"--protocol={EXAMPLES / name}.py" for name in NAMES])):
+            with pytest.raises(SystemExit) as ended:
+                main(["recover", "--yes", "--data", str(node.data), *options])
+            assert ended.value.code == code
+        assert values(node.start().ready()) == {b"kept"}
