@@ -47,6 +47,12 @@ def test_an_example_fails_by_its_planted_bug_and_not_without(name: str) -> None:
     assert name not in load()
 
 
+@pytest.mark.parametrize("name", ["abd", "viewstamped"])
+def test_its_promise_is_spelled_out(name: str, capsys: Captured) -> None:
+    assert comity(f"explain --protocol {EXAMPLES / name}.py --replication {name}") == 0
+    assert "wait for a majority" in " ".join(capsys.readouterr().out.split())
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["abd", "viewstamped"])
 def test_an_example_keeps_its_promise(name: str) -> None:

@@ -76,7 +76,7 @@ class Taker:
         return ours
 
     def _adopt(self, told: Collection[Greeting]) -> None:
-        newest = max(told, key=lambda each: each.version)
+        newest = max(told, key=lambda each: (each.version, each.groups is not None))
         self._addresses = newest.addresses
         if newest.groups is None:
             return
