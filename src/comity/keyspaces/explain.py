@@ -165,7 +165,9 @@ def as_text(explained: Mapping[str, Any]) -> str:
         if each in explained["at"]:
             lines += _row("  " + each, _level(explained["at"][each]))
         else:
-            lines += _row("  " + each, f"refused: {explained['refusals'].get(each, 'its protocol does not offer it')}")
+            lines += _row(
+                "  " + each, f"refused: {explained['refusals'].get(each, 'its protocol does not offer it')}"
+            )
     lines += ["", "commands", *_commands(explained)]
     return "\n".join(lines) + "\n"
 
