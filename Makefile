@@ -76,6 +76,9 @@ docs: setup
 	$(BIN)/python docs/proof/build.py
 	$(BIN)/comity simulate --replay docs/images/space-time.case.json --diagram docs/images/space-time.svg \
 		--window 880:1480 --title "Three nodes: the leader crashes, another is elected"
+	for bug in abd-no-write-back viewstamped-keeps-own-log; do \
+		$(BIN)/comity simulate --replay examples/protocols/cases/$$bug.json --diagram docs/images/$$bug.svg; \
+		test $$? = 1 || exit 1; done
 	$(BIN)/comity simulate --replication two-phase-classic --seed 29 --diagram docs/images/two-phase-classic.svg
 	$(BIN)/comity simulate --replication two-phase --seed 29 --diagram docs/images/two-phase.svg
 

@@ -52,7 +52,7 @@ def test_a_smaller_cluster_still_has_room_for_the_replicas() -> None:
     case = msgspec.structs.replace(case, settings=msgspec.structs.replace(case.settings, replicas=3))
     failed = run_case(msgspec.structs.replace(case, operations=(), faults=()))
     broken = msgspec.structs.replace(failed, violation=Violation(kind="liveness", detail="", time_ms=0))
-    assert shrink(case, runs=50, run=lambda _: broken).case.nodes == 3
+    assert shrink(case, runs=50, run=lambda *_: broken).case.nodes == 3
 
 
 @pytest.mark.slow

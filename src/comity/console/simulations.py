@@ -429,14 +429,17 @@ def _counts(counts: dict[str, int]) -> str:
 def _faults(case: Case) -> str:
     """Each delay or loss that is written in a case counts as one."""
     of_them = f" ({len(case.delays)} of them delays or losses)" if case.delays else ""
-    return f"{len(case.faults) + len(case.delays)} faults{of_them}"
+    return f"{_many(len(case.faults) + len(case.delays), 'fault')}{of_them}"
+
+
+def _many(count: int, word: str) -> str:
+    return f"{count} {word}{'s' * (count != 1)}"
 
 
 def _size(case: Case) -> str:
-    return (
-        f"{_faults(case)}, {len(case.operations)} operations, {len(case.clients)} clients"
-        f"{' and the listeners' * case.settings.listeners}, {case.nodes} nodes, {case.duration_ms} ms"
-    )
+    clients = _many(len(case.clients), "client") + " and the listeners" * case.settings.listeners
+    sizes = _faults(case), _many(len(case.operations), "operation"), clients, _many(case.nodes, "node")
+    return f"{', '.join(sizes)}, {case.duration_ms} ms"
 
 
 def _options(plan: Plan, seed: int) -> str:

@@ -25,6 +25,10 @@ MOST_SEEN = 1_000_000
 DOUBT = 0.05
 
 
+class Several:
+    """Stands for messages of several types in one turn."""
+
+
 class Coverage:
     """Of one simulation."""
 
@@ -56,7 +60,7 @@ class Coverage:
 
         def received(now_ns: int, sender: int, message: Any) -> None:
             nonlocal heard
-            heard = type(message)
+            heard = type(message) if heard in (None, type(message)) else Several
             receive(now_ns, sender, message)
 
         def taken(now_ns: int) -> Any:

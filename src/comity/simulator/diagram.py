@@ -318,7 +318,9 @@ class Drawing:
         words = reign.words or f"leads term {reign.term}"
         yield rect(x, y - 4, width, 8, f"node {reign.node} {words}", rx=4, fill=colour)
         wide = width_of(words) + 6
-        if place := self.room.take(wide, [(x + wide / 2, y + 24 if reign.node == self.nodes else y - 14)]):
+        if place := self.room.take(
+            wide, [(x + wide / 2, y + 24 if self.close and reign.node == self.nodes else y - 14)]
+        ):
             yield rect(place[0] - wide / 2, place[1] - 11, wide, 15, rx=3, fill=colour)
             yield text(*place, words, "term", "middle")
 

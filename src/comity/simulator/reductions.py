@@ -34,6 +34,7 @@ PLAINER = {
     **dict.fromkeys(("crash-in-turn", "crash-all", "restart", "rot", "upgrade", "downgrade"), "crash"),
     "flap": "isolate",
 }
+INSIDE = ("invariant", "state-machine-safety", "election-safety", "digest")
 ANYWHERE = ("crash-leader", "crash-all", "crash-voters", "crash-young-leaders", "isolate-leader", "reshape")
 """Faults that find their nodes themselves."""
 
@@ -111,6 +112,13 @@ def shorter_waits(case: Case, result: Result) -> Iterator[Case]:
         for count in (beats, beats // 2):
             if count > 0:
                 yield _without(case, end_ms - 20 - count * BEAT_MS, end_ms - 20)
+
+
+def closer_operations(case: Case, result: Result) -> Iterator[Case]:
+    """One soon after the other: less is sent again meanwhile, and lost again."""
+    for one, other in pairwise(case.operations) if len(case.operations) <= FEW else ():
+        if (start_ms := int(one.at_ms) + SLACK_MS) < (end_ms := int(other.at_ms)):
+            yield _without(case, start_ms, end_ms)
 
 
 def _without(case: Case, start_ms: int, end_ms: int) -> Case:
@@ -315,7 +323,7 @@ def gentler_faults(case: Case, result: Result) -> Iterator[Case]:
 
 
 def plainer_clients(case: Case, result: Result) -> Iterator[Case]:
-    """None that asks nothing, no greeting, no pipelining, no long values, no write before a read."""
+    """None that asks nothing, no greeting, no pipelining, no long values, GET and SET."""
     asking = {operation.client for operation in case.operations}
     clients: list[Client] = [each for each in case.clients if each.number in asking]
     yield replace(case, clients=tuple(clients))
@@ -323,12 +331,15 @@ def plainer_clients(case: Case, result: Result) -> Iterator[Case]:
     operations = case.operations
     yield replace(case, operations=tuple(replace(each, pipelined=False) for each in operations))
     yield replace(case, operations=tuple(replace(each, value=each.value.rstrip(".")) for each in operations))
-    for kind, plain in (
-        ("behind", "get"),
-        ("cas", "get"),
-        ("cas", "set"),
-        ("getset", "set"),
-        ("once", "incr"),
-    ):
-        plainer = (replace(each, kind=plain) if each.kind == kind else each for each in operations)
-        yield replace(case, operations=tuple(plainer))
+    for kind, plainer in (("behind", "get"), ("cas", "set"), ("getset", "set")):
+        yield replace(
+            case,
+            operations=tuple(
+                replace(each, kind=plainer) if each.kind == kind else each for each in operations
+            ),
+        )
+    # Only what replicas find among themselves: clients judge each key by the commands that it is made for.
+    plain = len(operations) <= FEW and result.violation is not None and result.violation.kind in INSIDE
+    for position, operation in enumerate(operations if plain else ()):
+        for kind in ("set", "get") if operation.kind not in ("get", "set", "put", "look") else ():
+            yield _changed(case, "operations", position, kind=kind, value=f"v{position}", amount=0)

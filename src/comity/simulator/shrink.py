@@ -119,7 +119,7 @@ class _Work:
             self._apply(reductions.milder_settings, reductions.joined_faults, reductions.gentler_faults)
             if _size(self.case) == _size(before) and not self._sidestep():
                 break
-        self._apply(reductions.earlier_end, reductions.rounder_times)
+        self._apply(reductions.closer_operations, reductions.earlier_end, reductions.rounder_times)
 
     def _count(self) -> None:
         if self.runs >= self._limit or self._expired():

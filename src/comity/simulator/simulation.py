@@ -390,6 +390,7 @@ class Simulation:
         for client in self.clients.values():
             for outcome, count in client.outcomes.items():
                 outcomes[outcome] = outcomes.get(outcome, 0) + count
+        timing = self.cluster.network.timing
         return Result(
             seed=self.case.seed,
             violation=violation,
@@ -397,7 +398,7 @@ class Simulation:
             simulated_ms=self.world.now_ns // MILLISECOND_NS,
             events=self.world.events,
             operations=outcomes,
-            faults=dict(sorted(self.nemesis.injected.items())),
+            faults=dict(sorted((self.nemesis.injected | (timing.met if timing else {})).items())),
             elections=self.cluster.oracle.elections,
             entries=self.cluster.oracle.entries,
             messages=self.cluster.network.sent,

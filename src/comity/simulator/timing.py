@@ -28,6 +28,10 @@ def _line(kind: DelayKind, node: int, peer: int) -> Line:
     return "delay" if kind in ("loss", "reorder") else kind, node, peer
 
 
+def _name(delay: Delay) -> str:
+    return f"{delay.kind} of {delay.message}" if delay.message else delay.kind
+
+
 class Timing:
     """The delays of a case, from the moment at which its times begin. notes: whether to write luck down."""
 
@@ -39,6 +43,8 @@ class Timing:
         """With these a steady world does what this one did."""
         self.struck: dict[Delay, list[str]] = {}
         """The delays of the case that met anything, with the names of the messages they met."""
+        self.met = dict.fromkeys(map(_name, case.delays), 0)
+        """How many frames, or other waits, the delays have met, by their kind and message."""
         self._last_ms = case.duration_ms + NOTED_AFTER_MS
         self._coming: dict[Line, list[Delay]] = {}
         self._open: dict[Line, list[Delay]] = {}
@@ -72,6 +78,7 @@ class Timing:
         count = count + 1 if asked_ms == now_ms else 0
         self._asked[line] = now_ms, count
         delay = found[min(count, len(found) - 1)]
+        self.met[_name(delay)] += 1
         if self.notes:
             self.struck.setdefault(delay, []).extend(names)
         return delay

@@ -7,6 +7,7 @@ import json
 from pathlib import Path
 from types import ModuleType
 
+from comity.simulator.coverage import seeds_of_mutants
 from comity.simulator.mutants import MUTANTS
 from comity.simulator.trials import TRIALS
 
@@ -37,3 +38,7 @@ def test_nothing_was_broken_and_no_mutant_survived() -> None:
     found = json.loads((DOCS / "proof" / "kept.json").read_text())
     assert all(row["passed"] == row["seeds"] for row in found["seeds"].values())
     assert all(row["seed"] is not None for row in found["mutants"].values())
+
+
+def test_the_yardstick_of_campaigns_is_what_was_kept() -> None:
+    assert seeds_of_mutants() == _build().yardstick(json.loads((DOCS / "proof" / "kept.json").read_text()))

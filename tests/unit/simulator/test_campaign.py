@@ -1,9 +1,13 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from comity.simulator.campaign import Plan, Summary, campaign, run_seed
+from comity.simulator.choice import Choice
+from comity.simulator.coverage import Novelty
 from comity.simulator.errors import Violation
+from comity.simulator.generate import run_case
 from comity.simulator.simulation import Result
 
 
@@ -49,3 +53,29 @@ def test_a_campaign_over_processes_gives_what_each_seed_gives_alone() -> None:
     plan = Plan(nodes=3, duration_ms=1_000)
     spread = {each.seed: each for each, _ in campaign(plan, range(4), jobs=2)}
     assert spread == {seed: run_seed(plan, seed)[0] for seed in range(4)}
+
+
+def test_a_campaign_says_when_it_last_saw_something_new_and_how_sure_that_makes_one() -> None:
+    summary = Summary(protocol="raft")
+    for seed in reversed(range(300)):
+        rare = ("rare",) if seed in (40, 70) else ()
+        summary.add(
+            replace(result(seed), unknown_keys=0, states=(seed % 299,), behaviours=("usual", *rare)), 0
+        )
+    sure = summary.confidence
+    assert (sure.behaviours, sure.newest_behaviour) == (Novelty(2, 40, 259, 0), "rare")
+    assert sure.states == Novelty(299, 298, 1, 298)
+    assert sure.failing_share_below == pytest.approx(3 / 300, rel=0.01), "the rule of three"
+    assert sure.yardstick.caught == sure.yardstick.mutants > 50
+    assert Summary(protocol="raft").confidence.yardstick.caught == 0
+    summary.lost[300] = "its worker died"
+    assert summary.to_json()["confidence"]["failing_share_below"] is None
+
+
+def test_looking_changes_nothing_and_faults_cover_more() -> None:
+    calm = Plan(nodes=3, duration_ms=1_500, per_second=10, choice=Choice(only=frozenset()))
+    rough = replace(calm, choice=Choice(only=frozenset({"isolate-leader"})))
+    little, much = run_seed(calm, 1)[0], run_seed(rough, 1)[0]
+    assert replace(much, states=(), behaviours=()) == run_case(rough.case(1))
+    assert "AppendReply after Append" in little.behaviours
+    assert len(much.states) > len(little.states)

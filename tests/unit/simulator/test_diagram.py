@@ -5,8 +5,9 @@ from xml.etree import ElementTree
 
 import pytest
 
-from comity.simulator.diagram import Window, draw, thin, window_of
+from comity.simulator.diagram import draw
 from comity.simulator.generate import case_of, run_case
+from comity.simulator.layout import Window, thin, window_of
 from comity.simulator.recording import Frame, Recording, record
 from comity.simulator.settings import Case, Client, Fault, Operation, Settings
 

@@ -1,0 +1,77 @@
+"""The diagram and the page of a simulation in a real browser: measured, stepped, filtered and hovered."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import combinations
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from selenium import webdriver
+from selenium.webdriver.common.action_chains import ActionChains
+from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
+from tests.integration.browsers import NEEDED, running
+from tests.simulation.slides import ABD, BUGS, kept
+
+from comity.console.run_files import write_diagram
+from comity.simulator.generate import case_of
+from comity.simulator.recording import record
+
+pytestmark = [*NEEDED, pytest.mark.slow]
+BOXES = """return [...document.querySelectorAll('text')].map(each => {
+    const box = each.getBBox();
+    return [each.textContent, box.x, box.x + box.width, box.y + 1, box.y + box.height - 1];
+})"""
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chrome]:
+    with running(tmp_path_factory.mktemp("profile")) as driver:
+        yield driver
+
+
+@pytest.mark.parametrize("bug", [*BUGS, ""])
+def test_no_words_lie_on_others_or_beyond_the_edge(
+    bug: str, browser: webdriver.Chrome, tmp_path: Path
+) -> None:
+    case = kept(bug) if bug else case_of(1, duration_ms=1_500, per_second=15)
+    browser.get(write_diagram(record(case), tmp_path / "run.svg").as_uri())
+    boxes = browser.execute_script(BOXES)
+    assert len(boxes) > 30
+    assert all(0 <= left < right <= 1200 for _, left, right, *_ in boxes)
+    for one, other in combinations(boxes, 2):
+        assert one[2] <= other[1] or other[2] <= one[1] or one[4] <= other[3] or other[4] <= one[3]
+
+
+def test_the_page_steps_filters_and_shows_fields(browser: webdriver.Chrome, tmp_path: Path) -> None:
+    case, hostile = kept(ABD), "</script><img src=x>"
+    case = replace(case, operations=tuple(replace(each, value=hostile) for each in case.operations))
+    browser.get(write_diagram(record(case), tmp_path / "run.html", title=hostile).as_uri())
+
+    def said(name: str) -> str:
+        return browser.find_element(By.ID, name).text
+
+    def names(but: str) -> set[str]:
+        return {
+            each.text for each in browser.find_elements(By.CSS_SELECTOR, f"text[data-part^=m]:not({but})")
+        }
+
+    assert said("now").endswith("nothing, which cannot be")
+    store = browser.find_element(By.XPATH, "//*[name()='text' and .='Store']")
+    ActionChains(browser).move_to_element(store).perform()
+    assert all(words in said("tip") for words in ("lost", "key: t:register", '"tag":[1,1,', hostile))
+    ActionChains(browser).send_keys(Keys.HOME, Keys.ARROW_RIGHT).perform()
+    assert said("now").endswith("node 1 sends Query to node 2")
+    assert names(but=".coming") == {"Query"}
+    assert "operations 1 0 0" in said("statuses")
+    browser.find_element(By.NAME, "Query").click()
+    assert names(but=".filtered") == {"Found", "Store"}
+    browser.find_element(By.ID, "next").click()
+    assert "sends Found" in said("now")
+    browser.find_element(By.ID, "search").send_keys("lost")
+    assert names(but=".filtered") == {"Store"}
+    browser.find_element(By.CSS_SELECTOR, "option[value='2']").click()
+    assert said("steps").count("ms:") == 1
+    assert browser.get_log("browser") == []  # type: ignore[no-untyped-call]

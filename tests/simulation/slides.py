@@ -1,0 +1,18 @@
+"""The shrunk cases of the planted bugs in examples/protocols."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from comity.simulator.settings import Case, decode_case
+
+ROOT = Path(__file__).parents[2]
+CASES = ROOT / "examples" / "protocols" / "cases"
+ABD, VIEWSTAMPED = BUGS = ("abd-no-write-back", "viewstamped-keeps-own-log")
+
+
+def kept(bug: str) -> Case:
+    case = decode_case((CASES / f"{bug}.json").read_bytes())
+    return replace(case, source=str(ROOT / case.source))

@@ -1,0 +1,83 @@
+"""Counterexamples that fit a slide: at most three faults and six operations, on one screen."""
+
+from __future__ import annotations
+
+from xml.etree import ElementTree
+
+import pytest
+from msgspec.structs import replace
+from tests.simulation.slides import ABD, BUGS, ROOT, VIEWSTAMPED, kept
+
+from comity.simulator.campaign import Plan, hunt
+from comity.simulator.diagram import Drawing, draw
+from comity.simulator.generate import case_of, run_case
+from comity.simulator.recording import record
+from comity.simulator.reductions import recorded
+from comity.simulator.settings import Case, Fault, decode_case, encode_case
+from comity.simulator.shrink import shrink, watched
+
+
+def fits_a_slide(case: Case) -> str:
+    assert case.settings.steady, "luck that is not written down would not be counted"
+    assert not case.settings.listeners, "nor would their commands"
+    assert len(case.faults) + len(case.delays) <= 3
+    assert len(case.operations) <= 6
+    assert run_case(replace(case, mutant="")).violation is None
+    recording = record(case)
+    assert recording.result.violation is not None
+    assert sum(recording.result.faults.values()) <= 3, "also where every frame that is struck counts as one"
+    picture = draw(recording)
+    size = ElementTree.fromstring(picture).attrib
+    assert int(size["width"]) <= 1280
+    assert int(size["height"]) <= 720
+    return picture
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_kept_case_fails_by_its_bug_alone_as_the_docs_draw_it(bug: str) -> None:
+    assert fits_a_slide(kept(bug)) == (ROOT / "docs" / "images" / f"{bug}.svg").read_text("utf-8"), (
+        "make docs"
+    )
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_planted_bug_is_found_and_shrunk_anew(bug: str) -> None:
+    source = kept(bug).source
+    seed = hunt(bug, seeds=300, healthy=0, source=source).seed
+    assert seed is not None
+    small = shrink(Plan(mutant=bug, source=source).case(seed))
+    assert small.complete
+    fits_a_slide(small.case)
+
+
+def test_luck_in_writing_gives_the_same_history_to_the_nanosecond() -> None:
+    case = case_of(2, protocol="quorum", nodes=3, duration_ms=600, per_second=100)
+    rough = replace(case.settings, loss=0.1, duplicate=0.1, reorder=0.1)
+    crash = Fault(at_ms=200, kind="crash", nodes=(2,), duration_ms=100)
+    ran = watched(replace(case, settings=rough, faults=(crash,)))
+    assert ran.world.trace_hash() == run_case(ran.case).trace_hash, "noting changes nothing"
+    written = decode_case(encode_case(recorded(ran)))
+    assert {"loss", "duplicate", "reorder", "turn", "sync", "dial"} <= {each.kind for each in written.delays}
+    seen = ran.cluster.history().operations
+    assert watched(written).cluster.history().operations == seen
+    assert watched(replace(written, delays=())).cluster.history().operations != seen
+
+
+def test_only_the_own_keyspace_is_drawn_and_its_leader_is_who_its_status_says() -> None:
+    leaderless, led = record(kept(ABD)), record(kept(VIEWSTAMPED))
+    assert not leaderless.reigns, "the control group has a leader, which is none of ABD's"
+    names = {name for frame in leaderless.frames for name, _ in frame.messages}
+    assert names == {"Query", "Found", "Store", "Stored"}
+    assert [(each.node, each.words) for each in led.reigns] == [
+        (1, "leads term 1 as primary"),
+        (3, "leads term 3 as primary"),
+    ]
+
+
+def test_of_a_large_failure_the_guilty_operations_are_drawn() -> None:
+    small = kept(ABD)
+    recording = record(Plan(mutant=ABD, source=small.source).case(small.seed))
+    drawing = Drawing(recording, None, "")
+    assert len(drawing.asked) < 24 < 200 < len(recording.asked)
+    assert any(each.guilty and each.words.startswith("get") for each in drawing.asked)

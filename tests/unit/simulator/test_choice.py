@@ -1,0 +1,122 @@
+"""Chosen worlds: kinds of fault, topologies, and stories."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from tests.simulation.slides import ABD, CASES, ROOT, kept
+
+from comity.console.main import main
+from comity.console.worlds import WorldOptions
+from comity.simulator import story
+from comity.simulator.campaign import Plan
+from comity.simulator.choice import FAMILIES, NAMED
+from comity.simulator.generate import run_case
+from comity.simulator.recording import record
+from comity.simulator.settings import Case
+
+PLAN = Plan(nodes=0, per_second=1)
+COMMANDS = {"set": "set", "get": "get"}
+
+
+def cases(**options: str) -> list[Case]:
+    return list(map(WorldOptions(**options).applied(PLAN).case, range(30)))
+
+
+def test_every_kind_of_fault_is_in_one_family() -> None:
+    assert all(sum(kind in family for family in FAMILIES.values()) == 1 for kind in NAMED)
+
+
+def test_all_chosen_faults_strike_and_no_others() -> None:
+    chosen = cases(faults="crash,partition", without="flap")
+    wanted = {*FAMILIES["crash"], *FAMILIES["partition"]} & set(NAMED) - {"flap"}
+    assert {fault.kind for case in chosen for fault in case.faults} == wanted
+    assert all(case.faults for case in chosen)
+    assert all(case.settings.loss and not case.faults for case in cases(faults="loss"))
+
+
+def test_with_none_nothing_goes_wrong() -> None:
+    for case in cases(faults="none"):
+        of = case.settings
+        assert not any((case.faults, of.loss, of.duplicate, of.reorder, of.drift_ppm, of.earlier))
+
+
+def test_without_a_kind_all_else_of_a_seed_stays() -> None:
+    usual = cases()
+    spared = [
+        replace(case, faults=tuple(each for each in case.faults if each.kind != "rot")) for case in usual
+    ]
+    assert cases(without="rot") == spared != usual
+
+
+def test_frames_take_as_long_as_the_topology_says() -> None:
+    case = (
+        WorldOptions(faults="none", topology="three-regions").applied(replace(PLAN, duration_ms=1000)).case(0)
+    )
+    over_the_ocean = [each for each in record(case).frames if {each.source, each.target} == {1, 3}]
+    assert case.nodes == 3
+    assert min(each.arrival_ns - each.sent_ns for each in over_the_ocean) // 1_000_000 == 43
+
+
+def test_a_story_breaks_the_bug_that_it_was_written_for_and_nothing_else() -> None:
+    world = WorldOptions(schedule=str(CASES / "new-then-old.story"))
+    case = world.applied(Plan(protocol="abd", source=kept(ABD).source, nodes=0)).case(7)
+    sound, broken = run_case(case), record(replace(case, mutant=ABD))
+    assert sound.violation is None
+    assert broken.result.faults == {"isolate": 1, "loss of Store": 2}
+    reads = [(each.node, each.answer, each.guilty) for each in broken.asked[1:3]]
+    assert reads == [(1, "new", False), (3, "nothing", True)]
+
+
+def test_every_sentence_is_documented_is_told_as_it_was_read_and_runs(tmp_path: Path) -> None:
+    page = (ROOT / "docs" / "reference" / "stories.md").read_text()
+    lines = re.findall(r"^    ((?:at|from) .*)$", page, re.MULTILINE)
+    for line in lines:
+        read = story.read(line, 5, COMMANDS)
+        case = Case(seed=0, faults=(*read.faults,), delays=(*read.delays,), operations=(*read.operations,))
+        assert story.told(case) == [line]
+    (tmp_path / "all").write_text("\n".join(lines))
+    result = run_case(WorldOptions(schedule=str(tmp_path / "all")).applied(PLAN).case(0))
+    assert result.violation is None
+    assert {name.split()[0] for name in result.faults} == {*story.FAULTS, *story.DELAYS}
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("# nothing", "nothing happens"),
+        ("\nat 5 ms node 1 crash for 2 s", "line 2.*like 'at 100 ms node 1 crashes for 2 s'"),
+        ("at 5 ms node 4 restarts", "the nodes are 1 to 3"),
+        ("at 5 ms node 1 cannot reach node 1 for 1 s", "names each once"),
+        ("at 5 ms node 3 restarts\nthere are 2 nodes", "before anything happens"),
+        ("at 601 s node 1 restarts", "within 600 s"),
+        ("at 0.5 ms node 1 restarts", "whole milliseconds"),
+        ("from 1 s to 2 s a sync at node 1 takes until 30 ms", "ends before it begins"),
+        ("at 1 s client 1 asks node 1: set x", "set KEY VALUE, get KEY"),
+        (2 * "at 1 s client 1 asks node 1: set x 1\n", "take another value"),
+    ],
+)
+def test_a_story_that_cannot_be_is_refused_with_its_line(text: str, said: str) -> None:
+    with pytest.raises(story.StoryError, match=said):
+        story.read(text, 3, COMMANDS)
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("--faults fire", "there is no fault 'fire'"),
+        ("--faults rot --without disk", "nothing of --faults rot is left"),
+        ("--faults membership --replication quorum", "is left to strike quorum"),
+        ("--topology moon", "there is no topology"),
+        ("--schedule nowhere.story", "nowhere.story: No such file"),
+        ("--schedule any --faults crash", "says all that goes wrong"),
+        ("--without rot --mutants", "they bring their worlds"),
+    ],
+)
+def test_a_world_that_cannot_be_is_refused(words: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["simulate", *words.split()])
+    assert said in capsys.readouterr().err
