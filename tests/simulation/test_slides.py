@@ -81,3 +81,12 @@ def test_of_a_large_failure_the_guilty_operations_are_drawn() -> None:
     drawing = Drawing(recording, None, "")
     assert len(drawing.asked) < 24 < 200 < len(recording.asked)
     assert any(each.guilty and each.words.startswith("get") for each in drawing.asked)
+
+
+@pytest.mark.soak
+def test_a_bug_of_timing_shrinks_also_from_a_world_that_was_not_made_for_it() -> None:
+    """The first of the ordinary seeds that finds it: five nodes, which crash at delicate moments."""
+    small = shrink(replace(Plan(protocol="abd", source=kept(ABD).source).case(110), mutant=ABD)).case
+    assert small.settings.steady
+    assert len(small.faults) + len(small.delays) <= 3
+    assert len(small.operations) <= 6

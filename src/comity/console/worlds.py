@@ -106,6 +106,6 @@ def _novelty(of: Novelty) -> str:
     if of.last_new_seed is None:
         return "none"
     return (
-        f"{of.seen:,}; the last new one in seed {of.last_new_seed}, {of.seeds_since:,} seed(s) before the end; "
+        f"{of.seen:,}; last new in seed {of.last_new_seed}, {of.seeds_since:,} seed(s) before the end; "
         f"{of.unique_seeds:,} seed(s) had one that no other had"
     )

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterator, Sequence
-from itertools import combinations, islice, pairwise
+from itertools import combinations, islice, pairwise, product
 from typing import Any
 
 from msgspec.structs import replace
 
-from comity.simulator.settings import Case, Client, Delay, Settings
+from comity.simulator.recording import record
+from comity.simulator.settings import Case, Client, Delay, Fault, Settings
 from comity.simulator.simulation import Result, Simulation
 
 Reduction = Callable[[Case, Result], Iterator[Case]]
@@ -34,6 +36,11 @@ PLAINER = {
     **dict.fromkeys(("crash-in-turn", "crash-all", "restart", "rot", "upgrade", "downgrade"), "crash"),
     "flap": "isolate",
 }
+IN_WAIT = {
+    "crash at a delicate moment": ("crash-voters", "crash-young-leaders"),
+    "crash in turn": ("crash-in-turn",),
+}
+"""What happens to a node -> the faults that choose the moment for it."""
 INSIDE = ("invariant", "state-machine-safety", "election-safety", "digest")
 ANYWHERE = ("crash-leader", "crash-all", "crash-voters", "crash-young-leaders", "isolate-leader", "reshape")
 """Faults that find their nodes themselves."""
@@ -55,6 +62,26 @@ def recorded(ran: Simulation) -> Case:
         operations=tuple(sorted(operations, key=lambda operation: operation.at_ms)),
         delays=tuple(timing.struck if timing.steady else timing.noted),
     )
+
+
+def spelled_out(case: Case, ran: Simulation) -> Iterator[Case]:
+    """Instead of faults that lie in wait, the crashes that they came to in this run: those stay where they
+    are when something else goes, and each is counted."""
+    events = [((time_ns - ran.began_ns) / 1e6, node, what) for time_ns, node, what in ran.cluster.events]
+    for event, kinds in IN_WAIT.items():
+        faults = [fault for fault in case.faults if fault.kind not in kinds]
+        if len(faults) == len(case.faults):
+            continue
+        for place, (at_ms, node, what) in enumerate(events):
+            if what == event:
+                back_ms = next(
+                    (each[0] for each in events[place:] if each[1:] == (node, "boot")),
+                    at_ms + case.duration_ms,
+                )
+                faults.append(
+                    Fault(at_ms=at_ms, kind="crash", nodes=(node,), duration_ms=round(back_ms - at_ms))
+                )
+        yield replace(case, faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)))
 
 
 def _guilty_ms(result: Result) -> tuple[float, float]:
@@ -106,7 +133,11 @@ def later_start(case: Case, result: Result) -> Iterator[Case]:
 
 def shorter_waits(case: Case, result: Result) -> Iterator[Case]:
     """Cut out time in which nothing begins."""
-    moments = {0, *(fault.at_ms for fault in case.faults), *(int(each.at_ms) for each in case.operations)}
+    moments = {
+        0,
+        *(int(fault.at_ms) for fault in case.faults),
+        *(int(each.at_ms) for each in case.operations),
+    }
     for start_ms, end_ms in pairwise(sorted(moments)) if len(moments) <= FEW else ():
         beats = (end_ms - start_ms - 40) // BEAT_MS
         for count in (beats, beats // 2):
@@ -134,7 +165,7 @@ def _without(case: Case, start_ms: int, end_ms: int) -> Case:
         case,
         duration_ms=moved(case.duration_ms),
         faults=tuple(
-            replace(each, at_ms=moved(each.at_ms), duration_ms=moved(over_ms) - moved(each.at_ms))
+            replace(each, at_ms=moved(each.at_ms), duration_ms=round(moved(over_ms) - moved(each.at_ms)))
             for each in case.faults
             if stays(each.at_ms, over_ms := each.at_ms + each.duration_ms)
         ),
@@ -153,6 +184,7 @@ def _without(case: Case, start_ms: int, end_ms: int) -> Case:
 
 def rounder_times(case: Case, result: Result) -> Iterator[Case]:
     """Whole milliseconds, or tenths or hundredths of them."""
+    yield replace(case, faults=tuple(replace(each, at_ms=round(each.at_ms)) for each in case.faults))
     for parts in (1, 10, 100):
         operations = (replace(each, at_ms=round(each.at_ms * parts) / parts) for each in case.operations)
         yield replace(case, operations=tuple(operations))
@@ -213,6 +245,25 @@ def joined_delays(case: Case, result: Result) -> Iterator[Case]:
             yield replace(case, delays=(both, *(each for each in case.delays if each not in (one, other))))
 
 
+def loss_for_faults(case: Case, result: Result) -> Iterator[Case]:
+    """Several crashes and cuts may do no more than keep one message of an operation from all peers, or from
+    all but one. Then that loss does for them all."""
+    if len(case.faults) < 2 or not 3 < len(case.faults) + len(case.delays) <= FEW:
+        return
+    asked = {each.node for each in case.operations if each.kind not in ("get", "look")}
+    sent = dict.fromkeys(
+        (frame.source, name)
+        for frame in record(case).frames
+        if frame.source in asked
+        for name in re.findall(r"\w+", frame.words)
+    )
+    nodes = range(1, case.nodes + 1)
+    for (node, name), spared in islice(product(sent, nodes), 4 * FEW):
+        peers = tuple(peer for peer in nodes if peer not in (node, spared))
+        loss = Delay(kind="loss", node=node, peers=peers, message=name, from_ms=0, to_ms=case.duration_ms)
+        yield replace(case, faults=(), delays=(loss, *case.delays))
+
+
 def sidesteps(case: Case, result: Result) -> Iterator[Case]:
     """No smaller, but maybe something else is not needed then: a delay is for longer, or for all peers; a
     fault lasts longer; a client asks elsewhere, or later instead of being held up, or sooner."""
@@ -224,7 +275,9 @@ def sidesteps(case: Case, result: Result) -> Iterator[Case]:
         peers = tuple(node for node in nodes if node != delay.node and delay.peers)
         yield _changed(case, "delays", position, peers=peers)
     for position, fault in enumerate(case.faults):
-        yield _changed(case, "faults", position, duration_ms=max(fault.duration_ms, end_ms - fault.at_ms))
+        yield _changed(
+            case, "faults", position, duration_ms=max(fault.duration_ms, end_ms - int(fault.at_ms))
+        )
     for position, operation in enumerate(case.operations):
         for node in nodes:
             yield _changed(case, "operations", position, node=node)
@@ -308,7 +361,7 @@ def joined_faults(case: Case, result: Result) -> Iterator[Case]:
     """One long fault for two alike."""
     for one, other in combinations(case.faults, 2):
         if (one.kind, one.nodes) == (other.kind, other.nodes) and one.at_ms < other.at_ms:
-            both = replace(one, duration_ms=other.at_ms + other.duration_ms - one.at_ms)
+            both = replace(one, duration_ms=round(other.at_ms + other.duration_ms - one.at_ms))
             yield replace(
                 case, faults=tuple(both if each is one else each for each in case.faults if each is not other)
             )

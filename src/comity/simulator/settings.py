@@ -84,7 +84,7 @@ class Delay(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One planned fault: when, which kind (see `faults.KINDS`), where, how long, how much."""
 
-    at_ms: int
+    at_ms: int | float
     kind: str
     nodes: tuple[int, ...] = ()
     duration_ms: int = 0

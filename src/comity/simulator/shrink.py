@@ -106,7 +106,7 @@ class _Work:
         self._apply(reductions.earlier_end)
         while True:
             before = self.case
-            self._attempt(reductions.recorded(self._watched()))
+            self._record()
             self._apply(reductions.no_listeners, reductions.no_delays)
             self._apply(reductions.no_listeners, reductions.later_start, reductions.guilty_key)
             self._items("faults")
@@ -117,6 +117,7 @@ class _Work:
             self._name_delays()
             self._apply(reductions.joined_delays, reductions.plainer_clients, reductions.fewer_nodes)
             self._apply(reductions.milder_settings, reductions.joined_faults, reductions.gentler_faults)
+            self._apply(reductions.loss_for_faults)
             if _size(self.case) == _size(before) and not self._sidestep():
                 break
         self._apply(reductions.closer_operations, reductions.earlier_end, reductions.rounder_times)
@@ -161,6 +162,11 @@ class _Work:
             return self._attempt(msgspec.structs.replace(self.case, **{name: tuple(items)}))
 
         minimise(getattr(self.case, name), fails)
+
+    def _record(self) -> None:
+        ran = self._watched()
+        self._attempt(reductions.recorded(ran))
+        self._apply(lambda case, _: reductions.spelled_out(case, ran))
 
     def _sidestep(self) -> bool:
         """Whether changes that make nothing smaller have let a fault go; they are taken back otherwise."""

@@ -163,7 +163,7 @@ class Simulation:
             client = self.clients[operation.client]
             self.world.at(began_ns + round(operation.at_ms * MILLISECOND_NS), client.ask, operation)
         for fault in self.case.faults:
-            self.world.at(began_ns + fault.at_ms * MILLISECOND_NS, self.nemesis.inject, fault)
+            self.world.at(began_ns + round(fault.at_ms * MILLISECOND_NS), self.nemesis.inject, fault)
         self.world.run_until(began_ns + self.case.duration_ms * MILLISECOND_NS)
 
     def _prepare(self) -> None:

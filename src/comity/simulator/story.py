@@ -177,10 +177,10 @@ def _add(story: Story, kind: Any, gaps: dict[str, str], commands: dict[str, str]
     if story.end_ms > LONGEST_MS:
         raise StoryError(f"a story ends within {LONGEST_MS // 1000} s")
     if kind in FAULTS:
-        if at % 1 or duration % 1:
-            raise StoryError("such a fault begins and ends at whole milliseconds")
+        if duration % 1:
+            raise StoryError("such a fault lasts whole milliseconds")
         amount = int(gaps.get("factor") or gaps.get("amount", 0))
-        fault = Fault(at_ms=int(at), kind=kind, nodes=nodes or (1,), duration_ms=int(duration), amount=amount)
+        fault = Fault(at_ms=at, kind=kind, nodes=nodes or (1,), duration_ms=int(duration), amount=amount)
         story.faults.append(fault)
     elif kind in DELAYS:
         if to < at or ("until" in gaps and until < at):

@@ -72,10 +72,10 @@ def test_a_campaign_says_when_it_last_saw_something_new_and_how_sure_that_makes_
     assert summary.to_json()["confidence"]["failing_share_below"] is None
 
 
-def test_looking_changes_nothing_and_faults_cover_more() -> None:
+def test_looking_changes_nothing_and_faults_bring_other_states() -> None:
     calm = Plan(nodes=3, duration_ms=1_500, per_second=10, choice=Choice(only=frozenset()))
     rough = replace(calm, choice=Choice(only=frozenset({"isolate-leader"})))
     little, much = run_seed(calm, 1)[0], run_seed(rough, 1)[0]
     assert replace(much, states=(), behaviours=()) == run_case(rough.case(1))
     assert "AppendReply after Append" in little.behaviours
-    assert len(much.states) > len(little.states)
+    assert set(much.states) - set(little.states)

@@ -93,7 +93,7 @@ def test_every_sentence_is_documented_is_told_as_it_was_read_and_runs(tmp_path: 
         ("at 5 ms node 1 cannot reach node 1 for 1 s", "names each once"),
         ("at 5 ms node 3 restarts\nthere are 2 nodes", "before anything happens"),
         ("at 601 s node 1 restarts", "within 600 s"),
-        ("at 0.5 ms node 1 restarts", "whole milliseconds"),
+        ("at 5 ms node 1 pauses for 0.5 ms", "whole milliseconds"),
         ("from 1 s to 2 s a sync at node 1 takes until 30 ms", "ends before it begins"),
         ("at 1 s client 1 asks node 1: set x", "set KEY VALUE, get KEY"),
         (2 * "at 1 s client 1 asks node 1: set x 1\n", "take another value"),

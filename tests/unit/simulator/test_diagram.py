@@ -45,7 +45,7 @@ def test_a_recording_holds_what_happened(recording: Recording) -> None:
     assert {"vote", "append", "heartbeat"} <= {frame.kind for frame in recording.frames}
     assert [absence.node for absence in recording.absences] == [3]
     assert recording.absences[0].start_ns == 1_400_000_000
-    assert len(recording.asked) == 17
+    assert sum(each.client == 0 for each in recording.asked) == 17
     assert all(each.outcome for each in recording.asked)
 
 
