@@ -88,7 +88,7 @@ bench: setup
 	$(BIN)/python -m benchmarks
 
 soak: setup
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check "psycopg[binary]>=3.1" \
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
 		rq celery huey dramatiq flask-limiter django-redis kubernetes-validate "moto[s3]" flask-cors
 	$(BIN)/python -m pytest -m soak
 	$(BIN)/python examples/locked_dict.py

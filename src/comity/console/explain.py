@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from typing import Annotated
 
 import typer
@@ -69,4 +70,13 @@ def _described(
         explained = explain.explain("", protocol, checked, given, replicas, voters)
     except (KeyspaceError, ValueError) as error:
         fail("explain", str(error), 2)
+    if choices.is_foreign(protocol):
+        from comity.protocols.engine.contract import EngineError
+        from comity.server.engines import connect
+
+        try:
+            with closing(connect(checked["url"])) as engine:
+                explained = explain.looked_into(explained, engine)
+        except EngineError as error:
+            explained = explain.unseen(explained, error)
     return json.dumps(explained, indent=1) if as_json else explain.as_text(explained)

@@ -9,6 +9,7 @@ format what is new in it
 4      keyspaces in shards, and moves of keys from one group to another
 5      transactions over several groups
 6      the history of settings, and exceptions from them for single nodes
+7      keyspaces in other engines
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that the control group has in force. The cluster goes on
@@ -29,6 +30,7 @@ WITH_ELEMENTS = 3
 WITH_SHARDS = 4
 WITH_TRANSACTIONS = 5
 WITH_REVISIONS = 6
+WITH_ENGINES = 7
 
 ONCE_FINAL = "is possible after `comity upgrade finalize`, once every node runs this version of comity"
 """Said of what came with a format that is not in force."""
@@ -56,7 +58,7 @@ class Formats(NamedTuple):
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 
-READ = Formats(FIRST, 6)
+READ = Formats(FIRST, 7)
 """What this version of comity reads."""
 
 UNTOLD = Formats(FIRST, FIRST)

@@ -7,7 +7,8 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces.definition import ACTIVE, Keyspace, KeyspaceError
+from comity.keyspaces.definition import ACTIVE, ENGINE, Keyspace, KeyspaceError
+from comity.protocols.engine.options import EXAMPLES
 from comity.replica import (
     CAUSAL,
     EVENTUAL,
@@ -38,6 +39,11 @@ def is_lattice(protocol: AnyProtocol) -> bool:
     return isinstance(protocol, KeyedProtocol) and protocol.semantics == "lattice"
 
 
+def is_foreign(protocol: AnyProtocol) -> bool:
+    """Whether another engine holds the keys."""
+    return protocol.name == ENGINE
+
+
 def is_viewed(protocol: AnyProtocol) -> bool:
     """Whether the control group decides who replicates, and not the protocol's own members."""
     return not isinstance(protocol, Protocol) or protocol.views
@@ -60,7 +66,7 @@ def can_move(protocol: AnyProtocol) -> bool:
 
 def one_survives(protocol: AnyProtocol) -> bool:
     """Whether any single replica has everything that a move needs; else it takes a majority of them."""
-    return protocol.views if isinstance(protocol, Protocol) else protocol.semantics == "lattice"
+    return protocol.views if isinstance(protocol, Protocol) else is_lattice(protocol) or is_foreign(protocol)
 
 
 def majority_settles(protocol: AnyProtocol) -> bool:
@@ -107,6 +113,8 @@ def checked_options(protocol: AnyProtocol, options: Mapping[str, str]) -> dict[s
             raise KeyspaceError(
                 f"{protocol.name} has no option {name!r}; it has: {', '.join(known) or 'none'}"
             )
+    if is_foreign(protocol) and not options.get("url"):
+        raise KeyspaceError(f"say where the engine is: URL, or the option url, such as {EXAMPLES}")
     try:
         built = msgspec.convert(dict(options), protocol.options, strict=False)
     except (msgspec.ValidationError, ValueError) as error:

@@ -8,7 +8,7 @@ keyspace, another protocol or more shards, is a move: see `moves`.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -19,6 +19,8 @@ from comity.replica import View
 
 DEFAULT = "default"
 ACTIVE = "active"
+ENGINE = "engine"
+"""The replication of keyspaces that another system holds."""
 
 MOST_KEYSPACES = 1000
 MOST_GROUPS = 4000
@@ -39,6 +41,7 @@ class Keyspace(msgspec.Struct, frozen=True, kw_only=True):
     the version of the catalogue that its level is as of, until every node goes by it, then 0. floor: tokens
     of what it was given by the groups that had its keys before; whoever reads there has seen that.
     ordered: whether its keys are kept in their own order, which is so from its first one on.
+    space: where its keys are in another engine, "" where nodes have them.
     state, since: of use to earlier versions, which create and drop keyspaces in steps of their own.
     """
 
@@ -56,6 +59,7 @@ class Keyspace(msgspec.Struct, frozen=True, kw_only=True):
     altered: int = 0
     floor: tuple[bytes, ...] = ()
     ordered: bool = False
+    space: str = ""
 
     @property
     def keyspace(self) -> str:
@@ -178,6 +182,8 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """By node, the settings in which it does not go by those of all."""
     revisions: tuple[Revision, ...] = ()
     """The last changes of settings, the oldest first."""
+    leftovers: dict[str, str] = {}
+    """Spaces that no group has any more and that are not empty yet, each with the URL of its engine."""
 
     def names_group(self, number: int) -> bool:
         """Whether it says anything of the group with that number."""
@@ -321,7 +327,19 @@ def alter(catalogue: Catalogue, name: str, level: str, nodes: tuple[int, ...], r
 def without_groups(catalogue: Catalogue, numbers: Collection[int]) -> Catalogue:
     """The catalogue without these groups, of which nobody needs anything any more."""
     kept = {name: group for name, group in catalogue.keyspaces.items() if group.number not in numbers}
-    return msgspec.structs.replace(catalogue, keyspaces=kept)
+    gone = [group for group in catalogue.keyspaces.values() if group.number in numbers and group.space]
+    left = [*catalogue.leftovers.items(), *((group.space, group.options["url"]) for group in gone)]
+    return msgspec.structs.replace(catalogue, keyspaces=kept, leftovers=dict(left[-MOST_GROUPS:]))
+
+
+def with_spaces(catalogue: Catalogue, draw: Callable[[int], bytes]) -> Catalogue:
+    """The catalogue in which new groups in engines have a space that no other cluster will ever name."""
+    new = {
+        name: msgspec.structs.replace(group, space=draw(10).hex())
+        for name, group in catalogue.keyspaces.items()
+        if group.replication == ENGINE and not group.space
+    }
+    return msgspec.structs.replace(catalogue, keyspaces={**catalogue.keyspaces, **new}) if new else catalogue
 
 
 def without_settings(catalogue: Catalogue, name: str) -> dict[str, str]:

@@ -12,8 +12,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from comity.keyspaces.choices import LEVELS, AnyProtocol, promise_of
-from comity.keyspaces.definition import KeyspaceError
+from comity.keyspaces.definition import ENGINE, KeyspaceError
 from comity.keyspaces.possible import possible_commands
+from comity.protocols.engine.contract import Engine
 from comity.replica import KeyedProtocol, Promise
 from comity.replica.promises import ANYWHERE, RoundTrips, counted, spelled
 
@@ -93,6 +94,19 @@ def explain(
     }
 
 
+def looked_into(explained: dict[str, Any], engine: Engine) -> dict[str, Any]:
+    """The same with what the configuration of its engine means. Raises `EngineError`."""
+    found = engine.inspect()
+    loss = {**explained["loss"], "possible": found.loses, "text": found.loss}
+    return {**explained, "loss": loss, "engine": {**found._asdict(), "abilities": engine.abilities._asdict()}}
+
+
+def unseen(explained: dict[str, Any], error: Exception) -> dict[str, Any]:
+    """The same where its engine does not answer."""
+    text = f"unknown, for the engine could not be looked into: {error}"
+    return {**explained, "loss": {**explained["loss"], "possible": True, "text": text}}
+
+
 def _at(promise: Promise, level: str, replicas: int) -> dict[str, Any]:
     """What requests at one level cost, where they are served, and which class that makes them."""
     service = promise.at(level)
@@ -144,9 +158,14 @@ def as_text(explained: Mapping[str, Any]) -> str:
         words = ", ".join(f"{name} = {_shown(value)}" for name, value in explained["options"].items())
         lines += _row("options", words)
     lines += _row("PACELC", _classes(explained, here))
-    lines += _row("quorums", _quorums(explained, here))
-    lines += _row("round trips", _costs(here))
-    lines += _row("tolerates", _faults(explained))
+    if explained["replication"] == ENGINE:
+        lines += _engine(explained["engine"]) if "engine" in explained else []
+        lines += _row("round trips", "to the engine: a read 1, a plain SET 1, any other write 2")
+        lines += _row("copies", "the engine's own: neither nodes nor `comity backup` have one")
+    else:
+        lines += _row("quorums", _quorums(explained, here))
+        lines += _row("round trips", _costs(here))
+        lines += _row("tolerates", _faults(explained))
     lines += _row("may be lost", _loss(explained))
     lines += _row("may be stale", explained["staleness"])
     lines += _row("in a partition", "")
@@ -168,6 +187,18 @@ def as_text(explained: Mapping[str, Any]) -> str:
             lines += _row("  " + each, f"refused: {explained['refusals'][each]}")
     lines += ["", "commands", *_commands(explained)]
     return "\n".join(lines) + "\n"
+
+
+def _engine(found: Mapping[str, Any]) -> list[str]:
+    can = found["abilities"]
+    settings = ", ".join(f"{name} = {value or 'none'}" for name, value in found["settings"].items())
+    caches = "are told of changes" if can["watch"] else "keep nothing: it has no watch"
+    return [
+        *_row("engine", f"{found['version']}: {settings}"),
+        *_row("  takes", f"keys of {can['key_bytes']:,} bytes, values of {can['value_bytes']:,}"),
+        *_row("  caches", f"clients with CLIENT TRACKING {caches}"),
+        *(line for remark in found["remarks"] for line in _row("  mind", remark)),
+    ]
 
 
 def _row(label: str, text: str) -> list[str]:

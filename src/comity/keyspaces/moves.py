@@ -22,8 +22,10 @@ from typing import Any
 
 import msgspec
 
+from comity.formats.versions import ONCE_FINAL, WITH_ENGINES
 from comity.keyspaces.definition import (
     DEFAULT,
+    ENGINE,
     MOST_KEYSPACES,
     Catalogue,
     KeyspaceError,
@@ -64,6 +66,8 @@ def wish(catalogue: Catalogue, name: str, wanted: Wanted) -> Catalogue:
     """The catalogue in which a keyspace is to be like this, sooner or later. Raises `KeyspaceError`."""
     if name != DEFAULT:
         check_name(name)
+    if wanted.replication == ENGINE and catalogue.format < WITH_ENGINES:
+        raise KeyspaceError(f"a keyspace in another engine {ONCE_FINAL}")
     # Whose keys were kept counts: its groups are there still. It can be created again, and dropped with them.
     known = catalogue.placed().keys() | catalogue.wishes.keys()
     if not wanted.gone and name not in known and len(known) >= MOST_KEYSPACES:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from hashlib import blake2b
+from typing import Any
 
 from comity.node.backup.tails import Tails
 from comity.node.config import HostConfig
@@ -13,7 +14,8 @@ from comity.node.leisure import Leisure
 from comity.node.metrics import Metrics
 from comity.node.settings import Settings
 from comity.node.traces.spans import Spans
-from comity.node.turn import Envelope
+from comity.node.turn import Envelope, Errand
+from comity.protocols.engine.contract import Engine, EngineError
 from comity.replica import NodeId
 from comity.store.changes import Changes
 
@@ -73,6 +75,8 @@ class Context:
         self.tasks: dict[int, Callable[[], None]] = {}
         """What to call when that is done."""
         self._tasks = 0
+        self.errands: list[Errand] = []
+        """Calls of other engines that leave with this turn."""
         self._entropy = config.entropy or b"%d %d" % (config.node, incarnation)
         self._drawn = 0
         self.spans = Spans(config.node, self, b"spans" + self._entropy)
@@ -94,6 +98,16 @@ class Context:
         self._tasks += 1
         self.tasks[self._tasks] = then
         self.begun.append((self._tasks, work))
+
+    def errand(
+        self,
+        url: str,
+        call: Callable[[Engine], Any],
+        done: Callable[[Any], None],
+        failed: Callable[[EngineError], None],
+    ) -> None:
+        """Have the shell call another engine."""
+        self.errands.append(Errand(url, call, done, failed))
 
     def draw(self, size: int) -> bytes:
         """So many bytes that nobody can guess, where this node was given some."""

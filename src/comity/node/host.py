@@ -303,6 +303,7 @@ class Host:
             or self.clients.restless
             or self.jobs.waiting
             or self.context.begun
+            or self.context.errands
             or self.audit.lines
             or (self.journal.due and not self.disk.behind)
             or self.fatal is not None
@@ -474,6 +475,8 @@ class Host:
             turn.audit = self.audit.take()
         if context.begun:
             turn.work, context.begun = context.begun, []
+        if context.errands:
+            turn.errands, context.errands = context.errands, []
         if self.peers.links_changed:
             turn.links = self.peers.take_links()
         turn.cluster_key = self.keyspaces.secret.take()

@@ -66,7 +66,7 @@ class Driven(msgspec.Struct, frozen=True, array_like=True):
     """Of one source of a move, by a node that sees to it, or could: of a log its leader. since: of the move's
     stage that this is about. drives: whether it sees to it. done: whether that stage can end. brought: how
     many keys. floors: by target, what has to be seen there. trouble: why it does not get on; impossible: why
-    it never will."""
+    it never will. compared: how many keys were found at the targets as they are here."""
 
     since: int
     drives: bool
@@ -75,16 +75,18 @@ class Driven(msgspec.Struct, frozen=True, array_like=True):
     floors: dict[int, bytes] = {}
     trouble: str = ""
     impossible: str = ""
+    compared: int = 0
 
 
 class LeavingAsked(msgspec.Struct, frozen=True, array_like=True):
     """Which keys of registers have you written? move: to which group, for one may be given up. number: of the
     question; the same is answered alike. since: the version of the catalogue from which on nothing is
-    taken."""
+    taken. rewound: whether all keys are wanted a second time."""
 
     move: int
     number: int
     since: int
+    rewound: bool = False
 
 
 class LeavingTold(msgspec.Struct, frozen=True, array_like=True):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
+from comity.protocols.engine.contract import Engine, EngineError
 from comity.security.chain import Line
 
 Envelope = tuple[int, int, bytes | memoryview]
@@ -36,6 +38,16 @@ class Job:
     run: Callable[[], None]
 
 
+class Errand(NamedTuple):
+    """Make a call of the engine at a URL, off the loop; then, as a stimulus, call `done` with its result or
+    `failed` with its error."""
+
+    url: str
+    call: Callable[[Engine], Any]
+    done: Callable[[Any], None]
+    failed: Callable[[EngineError], None]
+
+
 @dataclass(slots=True)
 class Turn:
     """The effects of one turn, to be carried out in any order.
@@ -57,6 +69,7 @@ class Turn:
     resume: list[int] = field(default_factory=list)
     jobs: list[Job] = field(default_factory=list)
     work: list[tuple[int, Callable[[], object]]] = field(default_factory=list)
+    errands: Sequence[Errand] = ()
     audit: list[Line] = field(default_factory=list)
     links: dict[int, str] | None = None
     cluster_key: str = ""

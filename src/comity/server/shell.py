@@ -8,6 +8,7 @@ from functools import partial
 from comity.node import Host, Job, JournalWrite, Turn
 from comity.server.audit import AuditLog
 from comity.server.clients import ClientPort
+from comity.server.errands import Errands
 from comity.server.host_loop import HostLoop
 from comity.server.peers import PeerPort
 from comity.server.secret import Secret
@@ -53,6 +54,7 @@ class Shell(HostLoop):
         self._journal = Worker(self.loop, "comity-journal")
         self._checks = Worker(self.loop, "comity-checks")
         self._records = Worker(self.loop, "comity-audit")
+        self._errands = Errands(self)
         self._audit = audit
         self._sync_ns = 0
         self._average_ns = 0
@@ -82,6 +84,8 @@ class Shell(HostLoop):
             self._run(job)
         for number, work in turn.work:
             self._checks.submit(work, partial(self._worked, number))
+        for errand in turn.errands:
+            self._errands.submit(errand)
         if turn.audit and self._audit is not None:
             audit, lines = self._audit, turn.audit
             self._records.submit(lambda: audit.append(lines), partial(self._audited, audit, len(lines)))
@@ -209,6 +213,7 @@ class Shell(HostLoop):
         """Close every socket and thread. Answers already given are flushed, for a moment."""
         await self.clients.shut()
         self.peers.shut()
+        self._errands.close()
         if self._timer is not None:
             self._timer.cancel()
         self._closed = True  # A write that waits, for room or for its turn, must not open the files again.

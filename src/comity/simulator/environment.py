@@ -10,6 +10,7 @@ from comity.formats.versions import Formats
 from comity.node import Envelope, Host
 from comity.protocols import load
 from comity.replica import KeyedProtocol, Member, Protocol
+from comity.simulator.engine import Way
 from comity.simulator.errors import ViolationFound
 from comity.simulator.network import Network
 from comity.simulator.oracle import Oracle
@@ -57,6 +58,8 @@ class Environment(ABC):
         """Stock clients ask no others."""
         self.world = World()
         self.oracle = Oracle()
+        self.way = Way(self.world, case.seed)
+        """To the engine, where a keyspace is in one."""
         self.network = Network(self.world, case.settings, case.seed)
         self.network.sample = _survives_coding
         self.events: list[tuple[int, int, str]] = []

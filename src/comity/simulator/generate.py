@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from comity.keyspaces.definition import ENGINE
 from comity.replica import Stream
 from comity.simulator.charters import IDEAL
 from comity.simulator.faults import fault_of, plan
@@ -43,7 +44,7 @@ def case_of(
         replicas = Stream(seed, "replicas").pick((0, 0, 3)) if nodes > 3 else 0
         settings = msgspec.structs.replace(settings, groups=1, replicas=replicas)
     versions = Stream(seed, "versions")
-    if versions.chance(0.2) or mixed:
+    if (versions.chance(0.2) or mixed) and trial.replication != ENGINE:  # No earlier version has engines.
         settings, faults = upgraded(versions, settings, faults, nodes, duration_ms)
     remembered = Stream(seed, "remembered").pick((0, 0, 1, 2))
     settings = msgspec.structs.replace(settings, remembered=remembered)

@@ -382,6 +382,9 @@ class Process:
             work()
             assert self.host is not None
             self.world.after(MICROSECOND_NS, self.stimulus, self.life, self.host.worked, number)
+        for errand in turn.errands:
+            faulty = bool(self.case.faults) and not self.environment.healed
+            self.environment.way.send(errand, partial(self.stimulus, self.life), faulty=faulty)
         if turn.links is not None:
             self.environment.network.want(self.number, list(turn.links))
 

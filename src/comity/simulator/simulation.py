@@ -239,6 +239,7 @@ class Simulation:
         protocols = self.cluster.protocols
         return any(
             dead.intersection(group.view.nodes)
+            and not group.space
             and not is_log(protocols[group.replication])
             and not majority_settles(protocols[group.replication])
             for group in catalogue.keyspaces.values()

@@ -81,6 +81,10 @@ class Departure:
         """These have to be handed out once more."""
         self._again.update(dict.fromkeys(keys))
 
+    def rewind(self) -> None:
+        """All have to."""
+        self.walked, self._position = False, 0
+
     def look(self) -> int:
         """Learn of all that has changed until now; how many keys that are."""
         fresh = self._fresh(self.context.dirty, self._known, self._gone)

@@ -25,7 +25,7 @@ from comity.store.layout import ABSENT, Cell
 from comity.store.limits import ReplicatedLimits
 from comity.store.values.records import KIND_STRING
 from comity.store.values.rows import Rows
-from comity.store.values.value import Value, value_of
+from comity.store.values.value import KINDS, Value, value_of
 from comity.store.working_set import Created
 
 _HEADER = Struct(">BQQ")
@@ -66,9 +66,14 @@ def client_data(value: bytes) -> bytes:
     return value[_HEADER.size :]
 
 
-def expires_ms(value: bytes) -> int:
+def type_of(value: bytes) -> bytes:
+    """As TYPE calls it."""
+    return KINDS[value[0]].name if value and value[0] in KINDS else b"string"
+
+
+def expires_ms(value: bytes | None) -> int:
     """When what is in a register expires, Unix milliseconds; 0 for never."""
-    expires: int = _HEADER.unpack_from(value)[2]
+    expires: int = _HEADER.unpack_from(value)[2] if value and len(value) >= _HEADER.size else 0
     return expires
 
 
@@ -134,6 +139,13 @@ class Registers:
         if len(data) > MAX_REGISTER_BYTES:
             return value, TOO_LARGE
         return _HEADER.pack(kind, context.now_ms, expires_ms) + data, reply
+
+    expires_ms = staticmethod(expires_ms)
+
+    def overwrites(self, payload: Payload) -> bool:
+        """Whether it is a SET without options."""
+        args = payload[1][0]
+        return len(payload[1]) == 1 and len(args) == 3 and args[0].upper() == b"SET"
 
     def blind(self, payload: Payload) -> bool:
         """Whether value after and reply are the same whatever the value before."""

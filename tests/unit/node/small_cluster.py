@@ -7,9 +7,11 @@ from collections import deque
 from comity.formats.versions import READ, Formats
 from comity.keyspaces.creation import Wish
 from comity.node import Bounds, Host, HostConfig, Job, Journal, KeyspaceConfig, Turn
+from comity.node.turn import Errand
 from comity.placement import NOWHERE, Machine
 from comity.protocols import load
 from comity.replica import Member
+from comity.simulator.engine import SimulatedEngine, carry_out
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import EngineError
 from comity.store.limits import StoreLimits
@@ -53,6 +55,7 @@ class Cluster:
         self.members = tuple(Member(node, f"host{node}:1") for node in range(1, count + 1))
         self.segments: dict[int, dict[str, bytes]] = {node: {} for node in range(1, count + 1)}
         self.engines = {node: MemoryEngine() for node in range(1, count + 1)}
+        self.foreign = SimulatedEngine()
         self.hosts: dict[int, Host] = {}
         self.cut: set[tuple[int, int]] = set()
         self.replies: dict[tuple[int, int], bytes] = {}
@@ -145,6 +148,9 @@ class Cluster:
                 work()
                 host.worked(number)
                 pending.append(at)
+            for errand in turn.errands:
+                self.errand(at, errand)
+                pending.append(at)
             for job in turn.jobs:
                 self._run(host, job)
                 pending.append(at)
@@ -153,6 +159,11 @@ class Cluster:
                     self.hosts[peer].at(self.now_ns, self.wall_ms)
                     self.hosts[peer].peers.frame(at, envelopes)
                     pending.append(peer)
+
+    def errand(self, node: int, errand: Errand) -> None:
+        """A call of the other engine, answered at once."""
+        then, result = carry_out(self.foreign, errand)
+        then(result)
 
     def turned(self, node: int, turn: Turn) -> None:
         """For tests that look at what leaves a host."""

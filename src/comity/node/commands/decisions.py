@@ -40,10 +40,12 @@ class Decisions:
         since: int = FIRST,
         begun: Callable[[Catalogue], bool] | None = None,
         refused: Callable[[Catalogue], str] = lambda _: "",
+        url: str = "",
     ) -> bytes | None:
         """Change the catalogue, unless it is so already; the client is answered when it holds. since: the
         format from which on nodes know of such things, and do not leave them out. begun: whether what may
-        take long is under way. refused: why it never will hold."""
+        take long is under way. refused: why it never will hold. url: of an engine that has to answer
+        first."""
         if self.context.format < since:
             return TOO_OLD
         if begun is None and holds(self.control.catalogue):
@@ -51,7 +53,17 @@ class Decisions:
 
         def begin(done: Callable[[bytes], None]) -> None:
             told = lambda reply: done(answer if reply == resp.OK else reply)  # noqa: E731
-            self.control.change(edit, what, holds, told, begun, refused)
+
+            def change(_: object = None) -> None:
+                self.control.change(edit, what, holds, told, begun, refused)
+
+            def failed(error: Exception) -> None:
+                done(resp.error(f"ERR the engine at {url} cannot be used, and nothing was done: {error}"))
+
+            if url:
+                self.context.errand(url, lambda engine: engine.inspect(), change, failed)
+            else:
+                change()
 
         return self.answer_later(connection, begin)
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -12,9 +13,10 @@ import msgspec
 from comity.formats import resp
 from comity.keyspaces import definition, moves
 from comity.keyspaces import explain as spelled
-from comity.keyspaces.choices import AnyProtocol, find_protocol
+from comity.keyspaces.choices import AnyProtocol, find_protocol, is_foreign
 from comity.keyspaces.definition import Keyspace, KeyspaceError
 from comity.node.clients.connection import Connection
+from comity.node.commands.decisions import Decisions
 from comity.node.commands.keyspace_words import name_of, text_of
 from comity.node.config import KeyspaceConfig
 from comity.node.context import Context
@@ -38,6 +40,7 @@ class Descriptions:
     protocols: Mapping[str, AnyProtocol]
     settings: Sequence[KeyspaceConfig]
     """The keyspaces that were there from the start."""
+    decisions: Decisions
 
     def listed(self, connection: Connection, args: list[bytes]) -> bytes:
         """KEYSPACE LIST."""
@@ -122,6 +125,7 @@ class Descriptions:
             "reason": move.reason,
             "drivers": move.drivers,
             "brought": sum(found.brought for source, found in told if source in move.sources),
+            "compared": sum(found.compared for source, found in told if source in move.sources),
             "trouble": " ".join(found.trouble for source, found in told if source in move.sources),
         }
 
@@ -146,7 +150,7 @@ class Descriptions:
             )
         return told
 
-    def explained(self, connection: Connection, args: list[bytes]) -> bytes:
+    def explained(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """KEYSPACE EXPLAIN name [TEXT|JSON]."""
         name = name_of(args)
         form = text_of(args[3]).upper() if len(args) > 3 else "TEXT"
@@ -178,9 +182,23 @@ class Descriptions:
             policy, most = settings.text("maxmemory-policy", of), settings.number("maxmemory", of)
             gone = "new data is refused" if policy == "noeviction" else f"keys go ({policy})"
             explained["loss"]["text"] += f"; beyond {most:,} bytes {gone}"
-        if form == "JSON":
-            return resp.bulk(json.dumps(explained, indent=1).encode())
-        return resp.page(spelled.as_text(explained), connection.protocol)
+
+        def reply(explained: dict[str, Any]) -> bytes:
+            if form == "JSON":
+                return resp.bulk(json.dumps(explained, indent=1).encode())
+            return resp.page(spelled.as_text(explained), connection.protocol)
+
+        def look_into(done: Callable[[bytes], None]) -> None:
+            self.context.errand(
+                options["url"],
+                partial(spelled.looked_into, explained),
+                lambda found: done(reply(found)),
+                lambda error: done(reply(spelled.unseen(explained, error))),
+            )
+
+        return (
+            self.decisions.answer_later(connection, look_into) if is_foreign(protocol) else reply(explained)
+        )
 
 
 def begins_at(shards: Shards, start: bytes) -> int | str:

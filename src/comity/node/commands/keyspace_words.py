@@ -37,6 +37,9 @@ def options_of(args: Sequence[bytes]) -> tuple[dict[str, str], dict[str, str]]:
         elif word in WORDS and position + 1 < len(args):
             words[word] = text_of(args[position + 1]).lower()
             position += 2
+        elif word == "URL" and position + 1 < len(args):
+            options["url"] = text_of(args[position + 1])
+            position += 2
         elif word == "OPTION" and position + 2 < len(args):
             options[text_of(args[position + 1]).lower().replace("-", "_")] = text_of(args[position + 2])
             position += 3

@@ -22,7 +22,7 @@ from comity.keyspaces.choices import (
     levels_of,
 )
 from comity.keyspaces.creation import MOST_SHARDS, Edit, Wish, begun, checked_partition, creation
-from comity.keyspaces.definition import Catalogue, Keyspace, KeyspaceError, Wanted
+from comity.keyspaces.definition import ENGINE, Catalogue, Keyspace, KeyspaceError, Wanted
 from comity.node.clients.connection import Connection, Run
 from comity.node.clients.routes import READ
 from comity.node.commands.decisions import Decisions
@@ -41,7 +41,7 @@ HELP = (
     "KEYSPACE <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CREATE <name> [REPLICATION <protocol>] [CONSISTENCY <level>] [REPLICAS <count>]",
     "       [PARTITION hash|range] [SHARDS <count>] [NODES <number>,...|any]",
-    "       [OPTION <name> <value>]...",
+    "       [URL <of an engine>] [OPTION <name> <value>]...",
     "    Keys that begin with '<name>:' are replicated in this way from now on.",
     "LIST",
     "    List the keyspaces: name, protocol, level, state.",
@@ -77,7 +77,13 @@ class KeyspaceCommands(Commands):
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"keyspace": self._keyspace}
         told = Descriptions(
-            self.context, self.directory, self.control, self.keyspaces, self.protocols, self.settings
+            self.context,
+            self.directory,
+            self.control,
+            self.keyspaces,
+            self.protocols,
+            self.settings,
+            self.decisions,
         )
         self._subcommands: dict[bytes, Handler] = {
             b"CREATE": self._create,
@@ -148,13 +154,20 @@ class KeyspaceCommands(Commands):
         nodes = self.keyspaces.governor.nodes
         edit = creation(self.protocols, default.core.members.voters, nodes, self.control.driver, wish)
         edit(self.control.catalogue)
-        return self._begin(connection, name, edit, f"keyspace '{name}'")
+        return self._begin(
+            connection,
+            name,
+            edit,
+            f"keyspace '{name}'",
+            url=options.get("url", "") if wish.replication == ENGINE else "",
+        )
 
     def _begin(
-        self, connection: Connection, name: str, edit: Edit, what: str, *, ends: bool = False
+        self, connection: Connection, name: str, edit: Edit, what: str, *, ends: bool = False, url: str = ""
     ) -> bytes | None:
         """Begin what may take long: the client is answered when it is done, or durably begun and not soon.
-        ends: whether keys are to go. Then nobody can write them any more once that is answered."""
+        ends: whether keys are to go. Then nobody can write them any more once that is answered. url: of an
+        engine, which has to answer first."""
 
         def done(catalogue: Catalogue) -> bool:
             return name not in catalogue.wishes and name not in catalogue.troubles
@@ -168,7 +181,7 @@ class KeyspaceCommands(Commands):
             return catalogue.troubles.get(name, "")
 
         return self.decisions.change(
-            connection, edit, what, done, since=WITH_SHARDS, begun=begun, refused=refused
+            connection, edit, what, done, since=WITH_SHARDS, begun=begun, refused=refused, url=url
         )
 
     def _wanted(self, name: str) -> Wanted:
@@ -198,10 +211,8 @@ class KeyspaceCommands(Commands):
                 "the keyspace 'default' is always replicated by raft; create others beside it"
             )
         if replication == before.replication:
-            chosen = {**before.options, **checked_options(protocol, options)}
-            checked_options(protocol, {key: str(value) for key, value in chosen.items()})
-        else:
-            chosen = checked_options(protocol, options)
+            options = {key: str(value) for key, value in before.options.items()} | options
+        chosen = checked_options(protocol, options)
         voters = self.control.members.voters
         replicas = count_of(words["REPLICAS"], "REPLICAS") if "REPLICAS" in words else before.replicas
         homes = self._homes(words["NODES"]) if "NODES" in words else before.homes
@@ -247,7 +258,8 @@ class KeyspaceCommands(Commands):
                 wished = moves.wish(catalogue, name, after)
                 return begun(wished, name, self.keyspaces.governor.nodes, self.control.driver)
 
-            return self._begin(connection, name, edit, f"the change of keyspace '{name}'")
+            url = chosen["url"] if replication == ENGINE else ""
+            return self._begin(connection, name, edit, f"the change of keyspace '{name}'", url=url)
         return self._alter_in_place(connection, name, after)
 
     def _alter_in_place(self, connection: Connection, name: str, after: Wanted) -> bytes | None:

@@ -14,22 +14,26 @@ from typing import cast
 import msgspec
 
 from comity.formats import resp
-from comity.keyspaces.choices import is_lattice
+from comity.keyspaces.choices import is_foreign, is_lattice
 from comity.keyspaces.definition import DEFAULT, Catalogue, Move
 from comity.keyspaces.moves import CLEARING, COPYING, SEALED
 from comity.node import messages
 from comity.node.clients.connection import Connection
 from comity.node.config import MILLISECOND_NS
 from comity.node.context import Context
+from comity.node.control.comparing import Comparison
+from comity.node.control.engine_sources import EngineSource
 from comity.node.control.register_sources import Givers, RegisterSource
-from comity.node.control.sources import LogSource, Source
+from comity.node.control.sources import Leaving, LogSource, Source
+from comity.node.engines.served import Foreign
 from comity.node.messages import Driven
 from comity.node.served.directory import Directory
 from comity.node.served.importing import asker, bring
 from comity.node.served.registers import Registers
 from comity.node.served.served import Served
+from comity.protocols.engine.contract import EngineError, Rejected, Space
 from comity.replica import NEVER
-from comity.store.commands.moving import GONE, element_by_element
+from comity.store.commands.moving import GIVE, GONE, element_by_element
 from comity.store.errors import CommandError
 
 LEAST, MOST = 16, 512
@@ -39,6 +43,8 @@ CALM_NS = 4 * MILLISECOND_NS
 """Where it takes longer, others have work to do: as much time is left to them."""
 MOST_BYTES = 1 << 20
 """Of what is on its way to the targets."""
+FAR = 128
+"""At least so many where another engine takes part: it is the way that takes the time."""
 FEW = 64
 """So many changed keys are soon brought once the source is sealed."""
 ROUNDS = 20
@@ -62,8 +68,15 @@ class Sent(msgspec.Struct, eq=False):
 class Driver:
     """Sees to one source of a move."""
 
-    def __init__(self, directory: Directory, name: str, move: Move, source: Source) -> None:
+    def __init__(
+        self, directory: Directory, name: str, move: Move, source: Source, spaces: dict[int, str]
+    ) -> None:
         self.directory = directory
+        self.spaces = spaces
+        """Of targets in another engine."""
+        self.compares = bool(spaces) or is_foreign(source.served.protocol)
+        self.comparison: Comparison | None = None
+        """Once all keys were brought, where it compares."""
         self.source = source
         self.context = source.served.context
         self.name = name
@@ -74,7 +87,7 @@ class Driver:
         self.due_ns = 0
         self.floors: dict[int, bytes] = {}
         self.under_way = self.bytes = self.rounds = 0
-        self.at_once = LEAST
+        self.at_once = self.least = FAR if self.compares else LEAST
         self.rests_ns = 0
         """Until then no keys are sent."""
         self.clients: Iterator[list[bytes]] = source.clients()
@@ -90,7 +103,7 @@ class Driver:
         """What the governor was last told of at once: the stage, whether it can end, and what is wrong."""
         source.stirred = self.stir
         for number in move.targets:
-            self._greet(number)
+            (self._make_space if spaces else self._greet)(number)
 
     def end(self) -> None:
         """Another node sees to it, or nobody has to."""
@@ -104,8 +117,10 @@ class Driver:
     def progress(self) -> Driven:
         """For the governor."""
         trouble = self.trouble or self.source.trouble
-        brought = self.source.brought
-        return Driven(self.move.since, True, self.done, brought, self.floors, trouble, self.impossible)
+        brought, compared = self.source.brought, self.comparison.compared if self.comparison else 0
+        return Driven(
+            self.move.since, True, self.done, brought, self.floors, trouble, self.impossible, compared
+        )
 
     def at_stage(self, move: Move, source: Source | None) -> None:
         """The move has gone on, or back. source: of what is to be cleared."""
@@ -146,6 +161,8 @@ class Driver:
         if self.context.now_ns < self.rests_ns and self.move.stage != SEALED:
             self.due_ns = min(self.due_ns, self.rests_ns)
             return False
+        if self.compares:  # No key is brought again while it is looked at.
+            return not self.under_way
         return self.under_way < 2 * self.at_once and self.bytes < MOST_BYTES
 
     def _copy(self) -> None:
@@ -156,6 +173,10 @@ class Driver:
             self.due_ns = 0
             return
         if self.under_way or self.source.trouble or not self.source.rests:
+            return
+        if self.compares and self.comparison is None:
+            self.comparison, self.due_ns = Comparison(), 0
+            self.source.rewind()
             return
         # What is committed yet will be among the changed.
         sealed = self.source.sealed and self.source.decided
@@ -176,16 +197,52 @@ class Driver:
         after = self.move.after
         assert after is not None
         found = self.source.next(self.at_once)
-        parts: dict[int, tuple[list[list[bytes]], list[bytes]]] = {}
-        for key, commands in found:
-            sent, keys = parts.setdefault(after.group_of(key), ([], []))
-            sent += commands
-            keys.append(key)
-        for target, (sent, keys) in parts.items():
-            self._send(target, sent, keys)
+        parts: dict[int, Leaving] = {}
+        for key, commands in dict(found).items() if self.compares else found:
+            parts.setdefault(after.group_of(key), []).append((key, commands))
+        for target, keys in parts.items():
+            if self.comparison is None or self.rounds:
+                self._bring(target, keys)
+            else:  # The second way through all keys.
+                self._compare(target, keys, partial(self._bring, target))
         return bool(found)
 
+    def _bring(self, target: int, keys: Leaving) -> None:
+        def read_back(_: object) -> None:
+            if self.comparison is not None:
+                self._compare(target, keys, self._missed)
+
+        commands = [args for _, some in keys for args in some]
+        self._send(target, commands, [key for key, _ in keys], read_back)
+
+    def _compare(self, target: int, keys: Leaving, otherwise: Callable[[Leaving], None]) -> None:
+        def read(replies: list[bytes]) -> None:
+            assert self.comparison is not None
+            if differing := self.comparison.differing(keys, replies, self.context.wall_ms):
+                otherwise(differing)
+
+        self._send(target, [[GIVE, key] for key, _ in keys], then=read)
+
+    def _missed(self, found: Leaving) -> None:
+        assert self.comparison is not None
+        keys = [key for key, _ in found]
+        self.source.again(keys)
+        self.trouble = self.trouble or self.comparison.objection(keys)
+
     # -- what there is to do beside copying
+
+    def _make_space(self, number: int) -> None:
+        def failed(error: EngineError) -> None:
+            if isinstance(error, Rejected):
+                self.impossible = f"the engine: {error}"
+            else:
+                self.trouble = f"the engine: {error}"
+
+        def made(_: object) -> None:
+            self.refused[number] = self.due_ns = 0
+
+        space = Space(self.spaces[number], 0)
+        self.context.errand(self.move.wanted.options["url"], lambda engine: engine.fence(space), made, failed)
 
     def _greet(self, number: int) -> None:
         """A target that has answered can take keys."""
@@ -255,6 +312,8 @@ class Driver:
                 return
         size = sum([len(word) for args in commands for word in args])
         connection = asker(self.context)
+        if commands[0][0] == GIVE:
+            connection.level, connection.tokens[number] = served.levels[0], self.floors.get(number, b"")
         self.under_way += len(commands)
         self.bytes += size
         sent = Sent(served, connection, len(commands), size, self.context.now_ns, keys or [], then)
@@ -276,7 +335,7 @@ class Driver:
         if took_ns > CALM_NS:
             self.rests_ns = self.context.now_ns + took_ns
         if took_ns > QUICK_NS:
-            self.at_once = max(LEAST, self.at_once // 2)
+            self.at_once = max(self.least, self.at_once // 2)
         else:
             self.at_once = min(MOST, self.at_once + LEAST)
         served, connection = sent.target, sent.connection
@@ -286,7 +345,11 @@ class Driver:
             # What a log was given by this node is done in order, if it is done: others may do it too late.
             repeatable = served.logged and served.core is not None
             passes = (b"-TRYAGAIN", b"-CLUSTERDOWN", *([b"-INDETERMINATE"] if repeatable else []))
-            if strange := [reply for reply in failed if not reply.startswith(passes)]:
+            if served.number in self.spaces and failed[0].startswith(b"-ERR"):
+                self.impossible = failed[0][5:].strip().decode("utf-8", "replace")
+            elif served.number in self.spaces and failed[0].startswith(b"-CLUSTERDOWN the engine"):
+                self.trouble = failed[0][13:].strip().decode("utf-8", "replace")
+            elif strange := [reply for reply in failed if not reply.startswith(passes)]:
                 self.trouble = strange[0][1:].strip().decode("utf-8", "replace")
         served.seen_by(connection)
         if token := connection.tokens.get(served.number):
@@ -326,7 +389,13 @@ class Drivers:
                 del self.drivers[source]
                 driver = None
             if driver is None and served is not None:
-                self.drivers[source] = Driver(self.directory, name, move, self._source(name, move, served))
+                groups = catalogue.keyspaces.values()
+                spaces = {
+                    each.number: each.space for each in groups if each.space and each.number in move.targets
+                }
+                self.drivers[source] = Driver(
+                    self.directory, name, move, self._source(name, move, served), spaces
+                )
             elif driver is not None and served is not None:
                 begins = move.stage == CLEARING and driver.move.stage != CLEARING
                 driver.at_stage(move, self._source(name, move, served) if begins else None)
@@ -334,6 +403,8 @@ class Drivers:
     def _source(self, name: str, move: Move, served: Served) -> Source:
         """What leaves a group: where it stays, for it has other keys too, those with the keyspace's name."""
         prefix = f"{name}:".encode() if served.number in move.staying and name != DEFAULT else b""
+        if is_foreign(served.protocol):
+            return EngineSource(cast("Foreign", served), move.since)
         if served.keyed:
             target, patient = max(move.targets, default=0), not move.wanted.force
             return RegisterSource(cast("Registers", served), prefix, target, self.givers, patient=patient)

@@ -28,6 +28,7 @@ from comity.keyspaces.definition import ACTIVE, Catalogue, Keyspace, KeyspaceErr
 from comity.node.config import MILLISECOND_NS
 from comity.node.context import Context
 from comity.node.control.balancing import Balancing
+from comity.node.control.engine_sources import Eraser
 from comity.node.control.group import ControlGroup
 from comity.node.control.moving import Moving
 from comity.node.control.parting import Parting
@@ -92,6 +93,7 @@ class Governor:
 
     def __post_init__(self) -> None:
         self.balancing = Balancing(self.context, Parting(self.context, self.nodes))
+        self.eraser = Eraser(self.context)
         self.moving = Moving(
             self.context, self.reports, self._present, self.nodes, self.unconfirmed, self._protocol
         )
@@ -201,6 +203,8 @@ class Governor:
         if catalogue.users_changed and self._users_known(catalogue):
             return definition.with_users_known(catalogue)
         change = self.moving.next(catalogue) or self._learn_of_machines(catalogue)
+        if change is None and catalogue.leftovers:
+            change = self.eraser.next(catalogue)
         if change is not None:
             return change
         members = self.control.members

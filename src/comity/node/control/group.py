@@ -99,6 +99,7 @@ class ControlGroup:
             or catalogue.users_changed
             or catalogue.moves
             or catalogue.wishes
+            or catalogue.leftovers
         )
 
     @property
@@ -111,6 +112,7 @@ class ControlGroup:
         """Have the control group replace the catalogue of now by this one; `then` gets its answer."""
         connection = Connection(0, "", resp.RequestParser(), self.context.now_ns)
         default = self.directory.default
+        after = definition.with_spaces(after, self.context.draw)
         after = msgspec.structs.replace(after, version=self.catalogue.version + 1)
         command = [NAME, b"%d" % self.version, definition.encode(after)]
         size = sum(map(len, command))

@@ -257,6 +257,10 @@ class Keyspaces:
             self.configured.settle()
         if changed or gone or _places(before) != _places(self.control.catalogue):
             self._reopen(changed)
+        stages = {source: move.stage for move in catalogue.moves.values() for source in move.sources}
+        for number, replica in self.directory.replicas.items():
+            if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
+                replica.go_by(version, leaving=number in stages)
         self._recall(before)
         self.drivers.adopt(self.control.catalogue)
         for group in leaving:

@@ -115,7 +115,8 @@ class Moving:
             if set(self._absent(catalogue, move)) > set(move.absent):
                 return self._seal(catalogue, name, move)
             if done:
-                self._note(name, "switched", keys=sum(each.brought for each in told.values()))
+                keys = sum(each.brought for each in told.values())
+                self._note(name, "switched", keys=keys, compared=sum(each.compared for each in told.values()))
                 return moves.switched(catalogue, name, _floors(move, told))
             if now - looked.since_ns > looked.sealed_ns:
                 looked.again_ns = now + looked.pause_ns

@@ -47,12 +47,15 @@ class Giver:
         """The last answer: it is given again where it was not heard."""
         self.changed: dict[bytes, None] = {}
         self._position: int | None = 0
+        self._rewound = False
         served.machine.written = self.changed
 
-    def tell(self, number: int, since: int) -> LeavingTold:
+    def tell(self, number: int, since: int, rewound: bool = False) -> LeavingTold:
         """The next keys, or the same again."""
         if number == self.said.number:
             return self.said
+        if rewound and not self._rewound:
+            self._rewound, self._position = True, 0
         served, context = self.served, self.served.context
         keys = list(islice(self.changed, TOLD_AT_ONCE))
         changed = len(keys)
@@ -115,7 +118,7 @@ class Givers:
                 then(LeavingTold(asked.move, asked.number, [], more=True, lost=True))
                 return
             giver = self._givers[number] = Giver(served, asked.move)
-        told = giver.tell(asked.number, asked.since)
+        told = giver.tell(asked.number, asked.since, asked.rewound)
         if served.protocol.semantics != "lattice" or not (told.over or told.keys or told.number == 1):
             then(told)
             return
@@ -171,6 +174,7 @@ class RegisterSource(Source):
         self._reading = 0
         self._read: Leaving = []
         self._learned = 0
+        self._rewound = False
         self._ask()
 
     # -- asking the holders
@@ -188,7 +192,7 @@ class RegisterSource(Source):
             elif now_ns - holder.asked_ns < ASK_AGAIN_NS:
                 continue
             holder.asked_ns = now_ns
-            asked = LeavingAsked(self.move, holder.number, holder.since)
+            asked = LeavingAsked(self.move, holder.number, holder.since, self._rewound)
             if node == self.context.node:
                 self.givers.ask(self.served.number, asked, partial(self.told, node))
             else:
@@ -265,6 +269,12 @@ class RegisterSource(Source):
     def again(self, keys: list[bytes]) -> None:
         """These have to be handed out once more."""
         self._keys.update(dict.fromkeys(keys))
+
+    def rewind(self) -> None:
+        """All have to."""
+        self._rewound = True
+        self._met.clear()
+        self._ask(everybody=True)
 
     @property
     def rests(self) -> bool:

@@ -50,6 +50,10 @@ class Source(abc.ABC):
     def again(self, keys: list[bytes]) -> None:
         """These have to be handed out once more."""
 
+    @abc.abstractmethod
+    def rewind(self) -> None:
+        """All have to; once, while it `rests`."""
+
     @property
     @abc.abstractmethod
     def rests(self) -> bool:
@@ -111,6 +115,10 @@ class LogSource(Source):
     def again(self, keys: list[bytes]) -> None:
         """These have to be handed out once more."""
         self.departure.again(keys)
+
+    def rewind(self) -> None:
+        """All have to."""
+        self.departure.rewind()
 
     @property
     def rests(self) -> bool:

@@ -10,13 +10,14 @@ from zlib import crc32
 
 import msgspec
 
-from comity.keyspaces.choices import AnyProtocol, is_log, is_viewed
+from comity.keyspaces.choices import AnyProtocol, is_foreign, is_log, is_viewed
 from comity.keyspaces.definition import DEFAULT, FIRST_NUMBER, Keyspace
 from comity.node.clients.clients import Clients
 from comity.node.config import HostConfig, KeyspaceConfig
 from comity.node.context import Context
 from comity.node.disk.jobs import StateJobs
 from comity.node.disk.journal import Journal
+from comity.node.engines.served import Foreign
 from comity.node.peers import Peers
 from comity.node.served.chartered import CharteredLog
 from comity.node.served.directory import Directory
@@ -112,7 +113,7 @@ class Holdings:
         founds = view.epoch == 1 or self.has_stored(number)
         voters = tuple(sorted(keyspace.founders)) if founds else ()
         members = Members(voters=voters, known=self.directory.default.core.members.known)
-        build: Callable[..., Served] = self._registers
+        build: Callable[..., Served] = partial(self._registers, space=keyspace.space)
         if is_log(self.protocols[keyspace.replication]):
             build = partial(self._log, ordered=keyspace.ordered)
         surroundings = self._surroundings(keyspace.name, members, view)
@@ -223,7 +224,7 @@ class Holdings:
         )
 
     def _registers(
-        self, number: int, replication: str, options: dict[str, Any], surroundings: CoreContext
+        self, number: int, replication: str, options: dict[str, Any], surroundings: CoreContext, space: str
     ) -> Registers:
         protocol = cast("KeyedProtocol", self.protocols[replication])
         machine = CellStore(number, self.engine, self.limits)
@@ -231,17 +232,10 @@ class Holdings:
         semantics = Semantics(protocol.semantics)
         settings = msgspec.convert(options, protocol.options)
         core = protocol.build(surroundings, settings, machine, semantics.meaning)
-        return Registers(
-            self.context,
-            self.clients,
-            self.jobs,
-            number,
-            surroundings.group,
-            protocol,
-            core,
-            machine,
-            semantics,
-        )
+        parts = self.context, self.clients, self.jobs, number, surroundings.group
+        if is_foreign(protocol):
+            return Foreign(*parts, protocol, core, machine, semantics, space=space)
+        return Registers(*parts, protocol, core, machine, semantics)
 
     def _surroundings(self, name: str, members: Members, view: View) -> CoreContext:
         context = self.context

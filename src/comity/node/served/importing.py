@@ -52,7 +52,7 @@ def bring(
     route = ROUTES[commands[0][0]]
     size = sum([len(word) for args in commands for word in args])
     now_ns = served.context.now_ns
-    mode, level = (READ, LINEARIZABLE) if route.kind == READ else (LOG, served.level)
+    mode, level = (READ, connection.level or LINEARIZABLE) if route.kind == READ else (LOG, served.level)
     run = Run(connection, served, route, mode, level, commands, now_ns, size, len(commands), finish)
     if served.choosy:
         run.commands = []

@@ -109,6 +109,8 @@ class Registers(Served):
         self.bounds = self.context.bounds
         self.run_bytes = self.bounds.register_bytes // RUNS
         """Of values and answers that commands of one connection taken at once make."""
+        self.large_bytes = self.run_bytes
+        """Of an answer that may be longer than was foreseen."""
         self.small_bytes = self.bounds.register_bytes // SMALL_RUNS
         self.runs: dict[int, RegisterRun] = {}
         """Not answered, in the order they came."""
@@ -175,9 +177,7 @@ class Registers(Served):
         a short one may make the value longer, or be answered with all of it."""
         size = reaches(args)
         for key in keys:
-            value = self.machine.get(CLIENT + key)
-            if value is not None:
-                size += len(value)
+            size += self.weight(key)
         # Of several keys, one comes after the other where they are large, and only answers are kept.
         return size if len(keys) == 1 or route.name == "mget" else min(size, self.bounds.register_bytes)
 
@@ -340,9 +340,12 @@ class Registers(Served):
                     tokens[self.number] = self.core.join_tokens(before, token) if before else token
             self._done(part, outcome.reply)
         elif isinstance(outcome, Refused):
-            self._done(part, _refused(outcome))
+            self._done(part, self._refusal(outcome))
         else:
             self._done(part, INDETERMINATE)
+
+    def _refusal(self, outcome: Refused, *, late: bool = False) -> bytes:
+        return NO_QUORUM if late else refusal_of(outcome)
 
     def _done(self, part: Part, answer: bytes) -> None:
         owner = part.owner
@@ -359,7 +362,7 @@ class Registers(Served):
 
     def _answer(self, part: Part, answer: bytes) -> None:
         owner = part.owner
-        if len(answer) > self.run_bytes:
+        if len(answer) > self.large_bytes:
             answer = self._keep(part, answer)
         gather = part.gather
         if gather is not None:
@@ -393,7 +396,10 @@ class Registers(Served):
             self.context.making_bytes -= run.makes + run.size
             if self.held:
                 self.context.stirred[self.key] = None
-        self.clients.deliver([run], answers)
+        self._hand_over(owner, answers)
+
+    def _hand_over(self, owner: RegisterRun, answers: list[bytes]) -> None:
+        self.clients.deliver([owner.run], answers)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
         """A token that says a session has seen what either says."""
@@ -459,7 +465,9 @@ class Registers(Served):
         for request, part in asked.items():
             del self.asked[request]
             outcome = self.core.abandon(now_ns, request)
-            self._answer(part, NO_QUORUM if isinstance(outcome, Refused) else INDETERMINATE)
+            self._answer(
+                part, self._refusal(outcome, late=True) if isinstance(outcome, Refused) else INDETERMINATE
+            )
         for part in behind:
             self._answer(part, NO_QUORUM)
 
@@ -538,7 +546,8 @@ class Registers(Served):
         )
 
 
-def _refused(outcome: Refused) -> bytes:
+def refusal_of(outcome: Refused) -> bytes:
+    """The reply where a core has done nothing."""
     if outcome.reason == REASON_INVALID:
         return resp.error(f"ERR {outcome.detail}")
     if outcome.reason == REASON_OVERLOADED:

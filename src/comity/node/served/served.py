@@ -163,6 +163,14 @@ class Served(abc.ABC):
         """Whether nothing can be taken until this node knows who has the keys now."""
         return False
 
+    def go_by(self, version: int, *, leaving: bool) -> None:
+        """By that version of the catalogue it takes commands. leaving: its keys are being copied."""
+
+    @property
+    def tells(self) -> bool:
+        """Whether this node learns of every change, so that clients may keep what they read."""
+        return self.awaited is not None
+
     def recall(self) -> None:
         """Others may have the keys now: put back what is not on its way yet."""
 

@@ -1,0 +1,20 @@
+"""Engine: another system holds the keys, and commands are functions on a value under compare-and-set."""
+
+from __future__ import annotations
+
+import msgspec
+
+from comity.protocols.engine.core import EngineCore
+from comity.protocols.engine.options import EngineOptions
+from comity.protocols.engine.promise import promise
+from comity.replica import Codec, KeyedProtocol
+
+PROTOCOL = KeyedProtocol(
+    name="engine",
+    summary="the keys are in another system, such as etcd or PostgreSQL: as linearizable as that is",
+    options=EngineOptions,
+    codec=Codec(msgspec.msgpack.encode, msgspec.msgpack.Decoder(None).decode),
+    semantics="register",
+    build=EngineCore,
+    promise=promise,
+)

@@ -1,0 +1,320 @@
+"""Commands on keys that an engine holds: read the values, work out the next ones, compare and set.
+
+All keys that wait go in one read and one write, and all commands on a key in one change of it. A key that
+another node has changed in between is read again. A write whose outcome is unknown is never repeated.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import islice
+from typing import Any, Protocol
+
+from comity.protocols.engine.contract import (
+    ANSWER_BYTES,
+    ANY,
+    MARKS,
+    PLACE_BYTES,
+    Abilities,
+    Ask,
+    EngineError,
+    Fenced,
+    Rejected,
+    Row,
+    Space,
+    Unavailable,
+    place_of,
+)
+from comity.protocols.engine.options import EngineOptions
+from comity.replica import (
+    NEVER,
+    REASON_BUSY,
+    REASON_INVALID,
+    Answered,
+    CoreContext,
+    Effects,
+    InvariantBroken,
+    KeyedCore,
+    KeyOperation,
+    NodeId,
+    Outcome,
+    Refused,
+    Reply,
+    RequestId,
+    Unknown,
+    View,
+)
+from comity.replica.keyed import Cells, RegisterSemantics
+
+AGAIN_NS = 100_000_000
+FENCED = Refused("fenced")
+LARGE_BYTES, LARGE_KEYS = 16 << 10, 1000
+"""Of so many keys with so much it is remembered how much they had."""
+
+Outcomes = dict[RequestId, Outcome]
+
+
+class Semantics(RegisterSemantics, Protocol):
+    """What an engine needs to know beside."""
+
+    def overwrites(self, payload: Any) -> bool:
+        """Whether it is blind, and certain to leave a value."""
+
+    def expires_ms(self, value: bytes | None) -> int:
+        """When a value expires; 0 for never."""
+
+
+class EngineCore(KeyedCore):
+    """What one node does for one space. It has no state that outlives it, and sends no messages."""
+
+    ask: Ask
+    space = Space("", 0)
+    marking = False
+    """Whether the keys are about to leave: each write then says so to who carries them. The host keeps these
+    three true."""
+
+    def __init__(
+        self, context: CoreContext, options: EngineOptions, cells: Cells, semantics: Semantics
+    ) -> None:
+        super().__init__()
+        self.context, self.options, self.semantics = context, options, semantics
+        self.abilities: Abilities | None = None
+        self.trouble = ""
+        """What the last call failed with."""
+        self.sizes: OrderedDict[bytes, int] = OrderedDict()
+        self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
+        self._view = context.view
+        self._keys: dict[RequestId, bytes] = {}
+        self._waiting: dict[bytes, OrderedDict[RequestId, KeyOperation]] = {}
+        """By key, all that is not answered."""
+        self._ready: OrderedDict[bytes, None] = OrderedDict()
+        """Keys that wait for a call."""
+        self._taken: dict[bytes, int] = {}
+        """Those that are in one, with the last request that had come: a later one must not get its value."""
+        self._sent: set[RequestId] = set()
+        self._flying = 0
+        self._rests = False
+
+    # -- operations
+
+    def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
+        """It goes with the next call."""
+        key = self._keys[request] = operation.key
+        self._waiting.setdefault(key, OrderedDict())[request] = operation
+        if key not in self._taken:
+            self._ready[key] = None
+
+    def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
+        """Only what is in a write may happen."""
+        sent = request in self._sent or request not in self._keys
+        self._forget(request)
+        return (
+            Unknown("deadline") if sent else self._unanswered(self.trouble or "it has not answered in time")
+        )
+
+    def _unanswered(self, why: object, reason: str = REASON_BUSY) -> Refused:
+        return Refused(reason, f"the engine of '{self.context.group}': {why}")
+
+    def _forget(self, request: RequestId) -> None:
+        if (key := self._keys.pop(request, None)) is not None:
+            self._sent.discard(request)
+            del self._waiting[key][request]
+            if not self._waiting[key]:
+                del self._waiting[key]
+                self._ready.pop(key, None)
+
+    def _settle(self, key: bytes, outcomes: Outcomes) -> None:
+        """A key is in no call any more. What is left of it waits for another."""
+        del self._taken[key]
+        for request, outcome in outcomes.items():
+            self._forget(request)
+            self.effects.reply.append(Reply(request, outcome))
+        if key in self._waiting:
+            self._ready[key] = None
+
+    # -- calls
+
+    def take(self, now_ns: int) -> Effects:
+        """Begin as many calls as may be under way."""
+        if self._rests:
+            self._rests, self.deadline_ns = False, now_ns + AGAIN_NS
+        for _ in range(self.options.in_flight - self._flying):
+            if self._ready and self.deadline_ns == NEVER:
+                self._begin()
+        if self._ready and not self._flying:
+            self.deadline_ns = now_ns if self.deadline_ns == NEVER else self.deadline_ns
+        return super().take(now_ns)
+
+    def _begin(self) -> None:
+        most = self.abilities.keys_at_once // 2 if self.abilities else len(self._ready)  # The rest: marks.
+        keys = list(islice(self._ready, most))
+        for key in keys:
+            del self._ready[key]
+            self._taken[key] = next(reversed(self._waiting[key]))
+        # A read finds out whether an engine is back, and leaves nothing in doubt where it is not.
+        unknown = [key for key in keys if self.trouble or not self._overwritten(key)]
+        space, places = self.space, list(map(place_of, unknown))
+        if self.abilities is None:
+            self._call(keys, lambda engine: engine.abilities, partial(self._learned, keys))
+        elif unknown:
+            self._call(keys, lambda engine: engine.read(space, places), partial(self._change, keys, unknown))
+        else:
+            self._change(keys, [], [])
+
+    def _overwritten(self, key: bytes) -> bool:
+        """Whether what the key holds is of no interest to any that waits for it."""
+        return all(self.semantics.overwrites(each.payload) for each in self._waiting[key].values())
+
+    def _call(self, keys: list[bytes], call: Callable[[Any], Any], then: Callable[[Any], None]) -> None:
+        def done(result: Any) -> None:
+            self._flying -= 1
+            if self.trouble:
+                self.context.note("engine is back")
+            self.trouble = ""
+            then(result)
+
+        self._flying += 1
+        self.counts["calls"] += 1
+        self.ask(call, done, partial(self._failed, keys))
+
+    def _learned(self, keys: list[bytes], abilities: Abilities) -> None:
+        self.abilities = abilities
+        for key in keys:
+            self._settle(key, {})
+
+    def _change(self, keys: list[bytes], unknown: list[bytes], found: list[Row]) -> None:
+        """Answer what changes nothing, and write the rest, as far as one call has room."""
+        assert self.abilities is not None
+        known, unread = dict(zip(unknown, found, strict=False)), set(unknown[len(found) :])
+        rows: list[Row] = []
+        pending: dict[bytes, Outcomes] = {}
+        room, work = self.abilities.value_bytes, ANSWER_BYTES
+        for key in keys:
+            if key in unread or work <= 0 or key not in self._waiting:
+                self._settle(key, {})
+                continue
+            before = known.get(key) or Row(place_of(key), None, ANY)
+            value, outcomes, work = self._work_out(key, before.value, work)
+            size = 3 * len(before.place) + len(value or b"")
+            if value == before.value:
+                self._settle(key, outcomes)
+            elif rows and size > room:
+                self._settle(key, {})
+            else:
+                room -= size
+                rows.append(Row(before.place, value, before.version, self.semantics.expires_ms(value)))
+                pending[key] = outcomes
+                self._sent.update(outcomes)
+        if rows:
+            self._write(rows, pending)
+
+    def _work_out(self, key: bytes, value: bytes | None, work: int) -> tuple[bytes | None, Outcomes, int]:
+        """The next value, the answers that go with it, and how many more bytes may be looked at."""
+        assert self.abilities is not None
+        now_ms, last, most = self.context.wall_ms(), self._taken[key], self.abilities
+        if 0 < self.semantics.expires_ms(value) <= now_ms:
+            value = (
+                None  # Deleted before anybody is told, or a node whose clock is behind would show it again.
+            )
+        outcomes: Outcomes = {}
+        for request, operation in self._waiting[key].items():
+            if request > last or work <= 0:
+                break
+            try:
+                after, reply = self.semantics.change(operation.payload, value, now_ms)
+            except ValueError as error:
+                outcomes[request] = self._unanswered(f"its row is not comity's: {error}", REASON_INVALID)
+                continue
+            work -= len(reply) + len(after or b"")
+            if after is not None and (len(after) > most.value_bytes or len(key) > most.key_bytes):
+                limits = f"it takes keys of {most.key_bytes} bytes and values of {most.value_bytes} at most"
+                outcomes[request] = self._unanswered(f"{key[:64]!r} is too large: {limits}", REASON_INVALID)
+            else:
+                value, outcomes[request] = after, Answered(reply)
+        if value is not None and len(value) > LARGE_BYTES:
+            self.sizes[key] = len(value)
+            if len(self.sizes) > LARGE_KEYS:
+                self.sizes.popitem(last=False)
+        return value, outcomes, work
+
+    def _write(self, rows: list[Row], pending: dict[bytes, Outcomes]) -> None:
+        space = self.space
+        if self.marking:
+            rows += [Row(place_of(row.place[PLACE_BYTES:], MARKS), b"", ANY) for row in rows]
+        self._call(list(pending), lambda engine: engine.write(space, rows), partial(self._written, pending))
+
+    def _written(self, pending: dict[bytes, Outcomes], written: list[bool]) -> None:
+        for (key, outcomes), done in zip(pending.items(), written, strict=False):
+            if not done:
+                self._sent.difference_update(outcomes)
+                self.counts["conflicts"] += 1
+            self._settle(key, outcomes if done else {})
+
+    def _failed(self, keys: list[bytes], error: EngineError) -> None:
+        self._flying -= 1
+        fenced = isinstance(error, Fenced)
+        self.counts["fenced" if fenced else "failures"] += 1
+        if not fenced:
+            if not self.trouble:
+                self.context.note("engine failed", reason=str(error))
+            self.trouble, self._rests = str(error), not isinstance(error, Rejected)
+        for key in keys:
+            waiting = self._waiting.get(key, {})
+            sent = [request for request in waiting if request in self._sent]
+            self._sent.difference_update(sent)
+            match error:
+                case Fenced():
+                    self._settle(key, dict.fromkeys(waiting, FENCED))
+                case Rejected():
+                    self._settle(key, dict.fromkeys(waiting, self._unanswered(error, REASON_INVALID)))
+                case Unavailable():
+                    self._settle(key, {})
+                case _:
+                    self._settle(key, dict.fromkeys(sent, Unknown(str(error))))
+
+    # -- the rest of the contract
+
+    def start(self, now_ns: int) -> None:
+        """There is nothing to recover."""
+
+    def view(self, now_ns: int, view: View) -> None:
+        """Which nodes serve makes no difference to the engine."""
+        self._view = view
+
+    def wake(self, now_ns: int) -> None:
+        """The engine was left alone for long enough."""
+        if now_ns >= self.deadline_ns:
+            self.deadline_ns = NEVER
+
+    def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
+        """Nodes have nothing to tell one another."""
+
+    def persisted(self, now_ns: int, writes: int) -> None:
+        """Nothing is written here."""
+
+    def client_value(self, cell: bytes) -> bytes | None:
+        """A row holds nothing else."""
+        return cell
+
+    @property
+    def current(self) -> View:
+        """The view in force."""
+        return self._view
+
+    @property
+    def settled(self) -> int:
+        """No state has to move."""
+        return self._view.epoch
+
+    def check(self) -> None:
+        """Every key that is waited for is in a call, or waits for one."""
+        if self._waiting.keys() - self._taken.keys() != self._ready.keys() or (
+            self._taken and not self._flying
+        ):
+            raise InvariantBroken(f"keys of {self.context.group} wait for nothing")
+
+    def status(self) -> Mapping[str, Any]:
+        """For people."""
+        return {"space": self.space.name, "trouble": self.trouble, **self.counts}

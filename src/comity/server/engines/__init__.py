@@ -1,0 +1,31 @@
+"""Drivers of other engines. A file here is one: its name is the scheme of a URL, and its `connect(url)` gives
+a `comity.protocols.engine.contract.Engine`. A package can add others as entry points `comity.engines`."""
+
+from __future__ import annotations
+
+import pkgutil
+from importlib.metadata import EntryPoint, entry_points
+
+from comity.protocols.engine.contract import Engine, Rejected
+
+GROUP = "comity.engines"
+ALIASES = {"postgres": "postgresql", "etcds": "etcd"}
+
+
+def connect(url: str) -> Engine:
+    """The engine at a URL; nothing is sent yet. Raises `Rejected`."""
+    known = {point.name: point for point in entry_points(group=GROUP)}
+    for module in pkgutil.iter_modules(__path__):
+        known[module.name] = EntryPoint(module.name, f"{__name__}.{module.name}:connect", GROUP)
+    scheme = url.partition("://")[0]
+    name = ALIASES.get(scheme, scheme)
+    if name not in known:
+        raise Rejected(f"there is no driver for {scheme}://; there are: {', '.join(sorted(known))}")
+    try:
+        engine: Engine = known[name].load()(url)
+    except ImportError as error:
+        raise Rejected(f"{error}: install the extra comity[{name}] on every node") from error
+    except (ValueError, OSError) as error:
+        raise Rejected(str(error)) from error
+    engine.abilities.check()
+    return engine

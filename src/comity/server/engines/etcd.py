@@ -1,0 +1,273 @@
+"""etcd 3.4 and later, over its gRPC API: etcd://[user@]host:port[,host:port...][/prefix], etcds:// with TLS.
+
+Secrets come from etcdctl's variables: ETCDCTL_PASSWORD, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import grpc
+from aetcd import rpc
+
+from comity.protocols.engine.contract import (
+    ABSENT,
+    ANSWER_BYTES,
+    ANY,
+    PATIENCE_S,
+    Abilities,
+    EngineError,
+    Findings,
+    Rejected,
+    Row,
+    Space,
+    Unavailable,
+)
+
+ADDRESS = r"(?:[\w.-]+|\[[0-9a-fA-F:]+\])(?::\d{1,5})?"
+URL = re.compile(rf"etcd(s?)://(?:([\w.-]+)@)?({ADDRESS}(?:,{ADDRESS}){{0,8}})(?:/([\w./-]{{0,100}}))?")
+OPTIONS = [
+    ("grpc.max_receive_message_length", ANSWER_BYTES),
+    ("grpc.enable_retries", 0),
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 500),
+    ("grpc.keepalive_time_ms", 6000),  # etcd ends connections that ping more often than every 5 s.
+    ("grpc.keepalive_timeout_ms", 3000),
+    ("grpc.http2.ping_timeout_ms", 3000),
+    ("grpc.http2.max_pings_without_data", 0),
+]
+NOT_BEGUN = ("failed to connect", "etcdserver: no leader", "too many requests", "DNS resolution", "resolving")
+STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
+REJECTED = ("permission denied", "user name is empty", "authentication", "too large", "too many operations")
+MOST_CHANGES = 10_000
+
+
+class TooMuch(EngineError):
+    """The answer is longer than is taken."""
+
+
+class Member:
+    """The way to one."""
+
+    def __init__(self, address: str, secure: bool) -> None:
+        self.address = address if re.search(r":\d+$", address) else f"{address}:2379"
+        if secure:
+            paths = [os.environ.get(f"ETCDCTL_{name}") for name in ("CACERT", "KEY", "CERT")]
+            trust = grpc.ssl_channel_credentials(
+                *[Path(path).read_bytes() if path else None for path in paths]
+            )
+            self.channel = grpc.secure_channel(self.address, trust, OPTIONS)
+        else:
+            self.channel = grpc.insecure_channel(self.address, OPTIONS)
+        self.keys = rpc.KVStub(self.channel)
+
+
+class Watch:
+    """Gathers the places that change under a prefix, until it fails or too many have."""
+
+    def __init__(self, stream: Any, skipped: int) -> None:
+        self.stream, self.skipped = stream, skipped
+        self.places: list[bytes] = []
+        self.begun = False
+        self.asked_s = time.monotonic()
+        self.thread = threading.Thread(target=self._listen, name="comity-etcd-watch", daemon=True)
+        self.thread.start()
+
+    def _listen(self) -> None:
+        with suppress(grpc.RpcError):
+            for news in self.stream:
+                if news.canceled or len(self.places) > MOST_CHANGES:
+                    break
+                self.begun = True
+                self.places.extend([event.kv.key[self.skipped :] for event in news.events])
+        self.stream.cancel()
+
+
+class Etcd:
+    """A space is the keys under `prefix/name/`, and its fence the key `prefix/name`."""
+
+    abilities = Abilities(
+        linearizable_reads=True,
+        compare_and_set=True,
+        keys_at_once=126,  # --max-txn-ops is 128, and --max-request-bytes 1.5 MiB.
+        watch=True,
+        expiry=False,
+        key_bytes=4096,
+        value_bytes=1 << 20,
+    )
+
+    def __init__(self, url: str) -> None:
+        if (found := URL.fullmatch(url)) is None:
+            raise ValueError("the URL is none such as etcd://[user@]host:2379[,host:2379...][/prefix]")
+        secure, self.user, addresses, prefix = found.groups()
+        self.prefix = (prefix or "comity").rstrip("/")
+        self.members = [Member(address, bool(secure)) for address in addresses.split(",")]
+        self._member = self.members[0]
+        self._token = ""
+        self._watches: dict[str, Watch] = {}
+
+    def _metadata(self) -> list[tuple[str, str]]:
+        return [("hasleader", "true"), *([("token", self._token)] if self._token else [])]
+
+    def _call(self, method: Callable[[Member], Any], request: Any, tries: int = 0) -> Any:
+        """Ask the member that has answered last; the others, where it is certain that nothing was done."""
+        member = self._member
+        try:
+            if self.user and not self._token:
+                login = rpc.AuthenticateRequest(name=self.user, password=os.environ.get("ETCDCTL_PASSWORD"))
+                self._token = rpc.AuthStub(member.channel).Authenticate(login, timeout=PATIENCE_S).token
+            return method(member)(request, timeout=PATIENCE_S, metadata=self._metadata())
+        except grpc.RpcError as error:
+            said = f"{member.address}: {error.details()}"[:300]
+        if "message larger than max" in said:
+            raise TooMuch(said)
+        if any(words in said for words in REJECTED):
+            raise Rejected(said)
+        if any(words in said for words in STALE_TOKEN):
+            self._token = ""
+        else:
+            self._member = self.members[(self.members.index(member) + 1) % len(self.members)]
+            if not any(words in said for words in NOT_BEGUN):
+                raise EngineError(said)  # "database space exceeded" too: such a write may have been applied.
+        if tries == len(self.members):
+            raise Unavailable(said)
+        return self._call(method, request, tries + 1)
+
+    def _fence(self, name: str) -> bytes:
+        return f"{self.prefix}/{name}".encode()
+
+    def _fenced(self, space: Space, request: Any) -> Any:
+        """The answers to the operations of a transaction that takes place only below the fence."""
+        fence, above = self._fence(space.name), b"%020d" % (space.epoch + 1)
+        request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.LESS, value=above)
+        request.failure.add().request_range.key = fence
+        answer = self._call(lambda member: member.keys.Txn, request)
+        if not answer.succeeded:
+            found = answer.responses[0].response_range.kvs
+            space.check(int(found[0].value) if found else None)
+            raise Rejected(f"the key {fence.decode()} is not as comity has written it")
+        return answer.responses
+
+    def fence(self, space: Space) -> None:
+        """Put it, unless it is higher."""
+        fence, value, request = self._fence(space.name), b"%020d" % space.epoch, rpc.TxnRequest()
+        request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.GREATER, value=value)
+        request.failure.add(request_put=rpc.PutRequest(key=fence, value=value))
+        self._call(lambda member: member.keys.Txn, request)
+
+    def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
+        """One transaction of reads, which is not written to etcd's log."""
+        prefix, request = self._fence(space.name) + b"/", rpc.TxnRequest()
+        for place in places:
+            request.success.add().request_range.key = prefix + place
+        try:
+            found = [answer.response_range.kvs for answer in self._fenced(space, request)]
+        except TooMuch:
+            if len(places) == 1:
+                raise
+            return self.read(space, places[: max(1, len(places) // 8)])
+        return [
+            Row(place, rows[0].value, rows[0].mod_revision) if rows else Row(place, None, ABSENT)
+            for place, rows in zip(places, found, strict=True)
+        ]
+
+    def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
+        """Etcd bounds an answer by rows only: where it is too long, fewer are asked for."""
+        prefix, request, most = self._fence(space.name) + b"/", rpc.TxnRequest(), min(most, 256)
+        request.success.add(
+            request_range=rpc.RangeRequest(key=prefix + start, range_end=prefix + end, limit=most)
+        )
+        try:
+            found = self._fenced(space, request)[0].response_range.kvs
+        except TooMuch:
+            if most == 1:
+                raise
+            return self.scan(space, start, end, max(1, most // 8))
+        return [Row(row.key[len(prefix) :], row.value, row.mod_revision) for row in found]
+
+    def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
+        """One transaction, with one inside for each row that has a condition."""
+        prefix, request = self._fence(space.name) + b"/", rpc.TxnRequest()
+        for row in rows:
+            key, operation = prefix + row.place, request.success.add()
+            if row.version != ANY:
+                operation.request_txn.compare.add(key=key, target=rpc.Compare.MOD, mod_revision=row.version)
+                operation = operation.request_txn.success.add()
+            if row.value is None:
+                operation.request_delete_range.key = key
+            else:
+                put = operation.request_put
+                put.key, put.value = key, row.value
+        answers = zip(rows, self._fenced(space, request), strict=True)
+        return [row.version == ANY or answer.response_txn.succeeded for row, answer in answers]
+
+    def changes(self, space: Space) -> list[bytes] | None:
+        """What a watch has gathered."""
+        watch, now_s = self._watches.get(space.name), time.monotonic()
+        if watch is None or not watch.thread.is_alive():
+            for name, other in list(self._watches.items()):
+                if now_s - other.asked_s > 60:
+                    self._watches.pop(name, other).stream.cancel()
+            self.read(space, [b""])  # It finds a member that works, and logs in.
+            fence = self._fence(space.name)
+            request = rpc.WatchRequest(
+                create_request=rpc.WatchCreateRequest(key=fence, range_end=fence + b"0")
+            )
+            stream = rpc.WatchStub(self._member.channel).Watch(iter([request]), metadata=self._metadata())
+            self._watches[space.name] = Watch(stream, len(fence) + 1)
+            return None
+        places, watch.asked_s = watch.places[:], now_s
+        del watch.places[: len(places)]
+        if b"" in places:  # The fence was raised: the keys may be elsewhere.
+            watch.stream.cancel()
+            watch.thread.join()
+            return None
+        return places if watch.begun else None
+
+    def erase(self, name: str) -> bool:
+        """As many rows as can be named in one answer."""
+        start, end = self._fence(name) + b"/", self._fence(name) + b"0"
+        request = rpc.RangeRequest(key=start, range_end=end, limit=ANSWER_BYTES // 4400, keys_only=True)
+        found = self._call(lambda member: member.keys.Range, request)
+        request = rpc.DeleteRangeRequest(key=start, range_end=found.kvs[-1].key if found.more else end)
+        self._call(lambda member: member.keys.DeleteRange, request)
+        return not found.more
+
+    def inspect(self) -> Findings:
+        """Its members and alarms. Its flags it does not tell."""
+        self._call(lambda member: member.keys.Range, rpc.RangeRequest(key=self._fence("")))
+        status = self._call(lambda member: rpc.MaintenanceStub(member.channel).Status, rpc.StatusRequest())
+        listed = self._call(
+            lambda member: rpc.ClusterStub(member.channel).MemberList, rpc.MemberListRequest()
+        )
+        voters = sum(not member.isLearner for member in listed.members)
+        spare = (voters - 1) // 2
+        remarks = [f"etcd reports: {error}" for error in status.errors]
+        remarks.append(f"it goes on while {voters - spare} of its {voters} voting members do")
+        if len(self.members) < voters:
+            remarks.append(f"the URL names {len(self.members)} of them, and no other is ever asked")
+        remarks.append("it keeps every old value until it is full, unless it has --auto-compaction-retention")
+        loss = (
+            f"nothing that was acknowledged, while no more than {spare} of its {voters} disks are lost"
+            if spare
+            else "nothing by a crash; it has no disk to spare"
+        )
+        loss += ". Whether it runs with --unsafe-no-fsync cannot be seen from outside"
+        settings = {"voting members": str(voters), "database bytes": str(status.dbSize)}
+        return Findings(f"etcd {status.version}", settings, False, loss, remarks)
+
+    def close(self) -> None:
+        """Calls and watches end with their channels."""
+        for member in self.members:
+            member.channel.close()
+
+
+connect = Etcd

@@ -1,0 +1,250 @@
+"""PostgreSQL 12 and later, through psycopg: any URL of libpq. The password comes from ~/.pgpass.
+
+Every call is one statement outside a transaction, so that a node that is paused holds no lock.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+
+from comity.protocols.engine.contract import (
+    ABSENT,
+    ANSWER_BYTES,
+    PATIENCE_S,
+    Abilities,
+    EngineError,
+    Findings,
+    Rejected,
+    Row,
+    Space,
+    Unavailable,
+)
+
+SESSION = """SET default_transaction_isolation = 'read committed'; SET statement_timeout = 2500;
+    SET client_min_messages = warning; SET enable_seqscan = off; SET jit = off"""
+TABLES = """DO $$ BEGIN
+    IF to_regclass('comity_rows') IS NULL THEN
+        PERFORM pg_advisory_xact_lock(hashtext('comity'));
+        CREATE TABLE IF NOT EXISTS comity_spaces (space text COLLATE "C" PRIMARY KEY, fence bigint NOT NULL);
+        CREATE TABLE IF NOT EXISTS comity_rows (space text COLLATE "C", place bytea, value bytea NOT NULL,
+            version bigint NOT NULL, PRIMARY KEY (space, place));
+    END IF;
+END $$"""
+FENCE = """INSERT INTO comity_spaces VALUES (%(name)s, %(epoch)s)
+    ON CONFLICT (space) DO UPDATE SET fence = greatest(comity_spaces.fence, excluded.fence)"""
+READ = """SELECT fence, place, value, version FROM comity_spaces LEFT JOIN (
+        SELECT *, sum(size) OVER (ORDER BY at) - size AS before
+        FROM unnest(%(places)b::bytea[]) WITH ORDINALITY AS asked (place, at) LEFT JOIN LATERAL (
+            SELECT value, version FROM comity_rows WHERE space = %(name)s AND place = asked.place LIMIT 1
+        ) AS held ON true, coalesce(length(value), 0) AS size
+    ) AS found ON before < %(bytes)s WHERE space = %(name)s ORDER BY at"""
+SCAN = """SELECT fence, place, value, version FROM comity_spaces LEFT JOIN (
+        SELECT place, value, version, sum(length(value)) OVER (ORDER BY place) - length(value) AS before
+        FROM comity_rows WHERE space = %(name)s AND place >= %(start)s AND place < %(end)s
+        ORDER BY place LIMIT %(most)s
+    ) AS found ON before < %(bytes)s WHERE space = %(name)s ORDER BY place"""
+# The lock on the fence holds until the commit; with it, writes of one space cannot deadlock.
+WRITE = """WITH gate AS MATERIALIZED (SELECT fence FROM comity_spaces WHERE space = %(name)s FOR UPDATE),
+    asked AS MATERIALIZED (
+        SELECT * FROM unnest(%(places)b::bytea[], %(values)b::bytea[], %(versions)s::bigint[])
+        AS given (place, value, version) WHERE (SELECT fence FROM gate) <= %(epoch)s),
+    overwritten AS (
+        INSERT INTO comity_rows SELECT %(name)s, place, value, txid_current() FROM asked WHERE version < 0
+        ON CONFLICT (space, place) DO UPDATE SET value = excluded.value, version = excluded.version
+        RETURNING place),
+    made AS (
+        INSERT INTO comity_rows SELECT %(name)s, place, value, txid_current() FROM asked WHERE version = 0
+        ON CONFLICT DO NOTHING RETURNING place),
+    changed AS (
+        UPDATE comity_rows AS held SET value = asked.value, version = txid_current() FROM asked
+        WHERE space = %(name)s AND held.place = ANY (%(places)b) AND asked.value IS NOT NULL
+        AND (held.place, held.version) = (asked.place, asked.version) RETURNING held.place),
+    deleted AS (
+        DELETE FROM comity_rows AS held USING asked
+        WHERE space = %(name)s AND held.place = ANY (%(places)b) AND asked.value IS NULL
+        AND (held.place, held.version) = (asked.place, asked.version) RETURNING held.place)
+    SELECT (SELECT fence FROM gate),
+        ARRAY (TABLE overwritten UNION ALL TABLE made UNION ALL TABLE changed UNION ALL TABLE deleted)"""
+ERASE = """DELETE FROM comity_rows WHERE space = %(name)s
+    AND place = ANY (ARRAY (SELECT place FROM comity_rows WHERE space = %(name)s LIMIT 1000)) RETURNING 1"""
+INSPECT = """SELECT name, setting FROM pg_settings WHERE name IN
+        ('server_version', 'fsync', 'full_page_writes', 'synchronous_commit', 'synchronous_standby_names')
+    UNION ALL SELECT 'standbys', coalesce(string_agg(coalesce(sync_state, 'hidden'), ' '), '')
+        FROM pg_stat_replication
+    UNION ALL SELECT 'unlogged', relname FROM pg_class
+        WHERE oid IN (to_regclass('comity_rows'), to_regclass('comity_spaces')) AND relpersistence <> 'p'"""
+PASSING = ("25", "40", "55", "57")
+"""Classes of SQLSTATE: it is read-only now, a conflict, a lock, a time limit."""
+
+
+class PostgreSQL:
+    """All spaces are in two tables. The version of a row is the transaction that wrote it."""
+
+    abilities = Abilities(
+        linearizable_reads=True,
+        compare_and_set=True,
+        keys_at_once=512,
+        watch=False,
+        expiry=False,
+        key_bytes=2000,  # An entry of an index has a third of a page.
+        value_bytes=8 << 20,
+    )
+
+    def __init__(self, url: str) -> None:
+        try:
+            given = conninfo_to_dict(url)
+        except psycopg.Error as error:
+            raise ValueError(_said(error)) from None
+        usual = {"connect_timeout": 2, "application_name": "comity"}
+        self._words: dict[str, Any] = {**usual, **given, "target_session_attrs": "read-write"}
+        self._idle: list[psycopg.Connection[Any]] = []
+
+    def _connection(self) -> tuple[psycopg.Connection[Any], bool]:
+        """One that nobody uses, and whether it is new."""
+        with suppress(IndexError):
+            return self._idle.pop(), False
+        try:
+            return psycopg.connect(autocommit=True, **self._words), True
+        except psycopg.Error as error:
+            raise Unavailable(_said(error)) from None
+
+    def _run(self, statement: str, **given: Any) -> list[Any]:
+        connection, new = self._connection()
+        warnings: list[str] = []
+
+        def warned(notice: psycopg.errors.Diagnostic) -> None:
+            if (notice.sqlstate or "").startswith(("57", "01000")):
+                warnings.append(notice.message_primary or "")
+
+        # A commit that is cancelled while it waits for a standby becomes visible. So none is: we hang up.
+        line = socket.socket(fileno=os.dup(connection.fileno()))
+        timer = threading.Timer(PATIENCE_S, _hang_up, [line])
+        timer.start()
+        connection.add_notice_handler(warned)
+        try:
+            if new:
+                connection.execute(SESSION)
+            cursor = connection.execute(statement, given or None, binary=True)
+            rows = cursor.fetchall() if cursor.description else []
+        except psycopg.Error as error:
+            connection.close()
+            self.close()  # The others lead to the same server.
+            if error.diag.severity_nonlocalized != "ERROR" or (error.sqlstate or "").startswith("08"):
+                raise EngineError(_said(error)) from None
+            raise (Unavailable if (error.sqlstate or "").startswith(PASSING) else Rejected)(
+                _said(error)
+            ) from None
+        finally:
+            timer.cancel()
+            timer.join()
+            line.close()
+        connection.remove_notice_handler(warned)
+        self._idle.append(connection)
+        if warnings and statement in (WRITE, FENCE):  # Somebody else has cancelled that wait.
+            raise EngineError(warnings[0])
+        return rows
+
+    def _rows(self, statement: str, space: Space, **given: Any) -> list[Row]:
+        found = self._run(statement, name=space.name, bytes=ANSWER_BYTES, **given)
+        space.check(found[0][0] if found else None)
+        return [
+            Row(place, value, version or ABSENT) for _, place, value, version in found if place is not None
+        ]
+
+    def fence(self, space: Space) -> None:
+        """It waits for writes that are under way."""
+        self._run(TABLES)
+        self._run(FENCE, **space._asdict())
+
+    def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
+        """Rows and fence are of one snapshot."""
+        return self._rows(READ, space, places=list(places))
+
+    def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
+        """Along the primary key."""
+        return self._rows(SCAN, space, start=start, end=end, most=most)
+
+    def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
+        """One statement."""
+        places, values, versions, _ = map(list, zip(*rows, strict=True))
+        ((fence, written),) = self._run(
+            WRITE, **space._asdict(), places=places, values=values, versions=versions
+        )
+        space.check(fence)
+        return list(map(set(written).__contains__, places))
+
+    def changes(self, space: Space) -> None:
+        """NOTIFY would have all commits of the server wait for one another."""
+
+    def erase(self, name: str) -> bool:
+        """A thousand rows."""
+        return not self._run(ERASE, name=name)
+
+    def inspect(self) -> Findings:
+        """Its settings, as they hold for this user, and its standbys."""
+        return findings(dict(self._run(INSPECT)))
+
+    def close(self) -> None:
+        """End the connections that nobody uses."""
+        with suppress(IndexError):
+            while True:
+                self._idle.pop().close()
+
+
+def findings(settings: dict[str, str]) -> Findings:
+    """What these settings mean, by the chapters "Reliability" and "High Availability" of the manual."""
+    version, commit = settings.pop("server_version"), settings["synchronous_commit"]
+    standbys = settings["standbys"].split()
+    waits = bool(settings["synchronous_standby_names"]) and commit not in ("off", "local")
+    risks = {
+        "anything, when power fails: fsync is off": settings["fsync"] == "off",
+        "pages that are torn when power fails: full_page_writes is off": settings["full_page_writes"]
+        == "off",
+        "everything, in a crash: a table is unlogged": "unlogged" in settings,
+        "the last acknowledged writes, in a crash: synchronous_commit is off": commit == "off",
+        "acknowledged writes, when an asynchronous standby is promoted": bool(standbys) and not waits,
+        "acknowledged writes, when a standby is promoted that was not waited for": waits
+        and standbys.count("sync") < len(standbys)
+        and standbys not in (["quorum"], ["hidden"]),
+        "acknowledged writes, when a standby is promoted that had lost power: synchronous_commit is remote_write": waits
+        and commit == "remote_write",
+    }
+    lost = [risk for risk, given in risks.items() if given]
+    kept = (
+        "nothing that was acknowledged, if a synchronous standby is promoted"
+        if waits
+        else "nothing by a crash; everything with its disk, for no standby is connected now"
+    )
+    remarks = [
+        "an old primary that runs on beside a new one gives stale reads, and loses writes: stop it first"
+    ]
+    if waits:
+        remarks.append(
+            "a primary that restarts shows commits that no standby has yet; they may be lost later"
+        )
+        remarks.append(f"writes wait while no standby confirms them{'' if standbys else ', as they do now'}")
+    if "hidden" in standbys:
+        remarks.append("which standbys are waited for is hidden from this user: grant it pg_read_all_stats")
+    return Findings(
+        f"PostgreSQL {version.split()[0]}", settings, bool(lost), "; ".join(lost) or kept, remarks
+    )
+
+
+def _hang_up(line: socket.socket) -> None:
+    with suppress(OSError):
+        line.shutdown(socket.SHUT_RDWR)
+
+
+def _said(error: psycopg.Error) -> str:
+    return str(error).partition("\n")[0][:300]
+
+
+connect = PostgreSQL
