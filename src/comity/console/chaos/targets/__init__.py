@@ -1,0 +1,1 @@
+"""Real clusters of other systems, from the programs installed on this machine: a file each."""

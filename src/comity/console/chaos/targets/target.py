@@ -1,0 +1,131 @@
+"""What a cluster of another system offers, so that it can be started, broken and judged."""
+
+from __future__ import annotations
+
+import abc
+import shutil
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import ClassVar, Self
+
+from comity.console.chaos.cluster import NotConverged
+from comity.console.chaos.network import Endpoint, Loopback, Network
+from comity.console.chaos.processes import ServerProcess, wait_until
+
+START_TIMEOUT_S = 60.0
+
+
+class Unusable(ValueError):
+    """A target cannot be run here, or not with these settings; the text says what to do."""
+
+
+class Member(ServerProcess):
+    """One server of a target. Clients reach it at `host` and `port`."""
+
+    def __init__(self, endpoint: Endpoint, directory: Path) -> None:
+        self.number, self.host, self.port = endpoint.node, endpoint.host, endpoint.redis_port
+        self.peer_address = endpoint.peer_address
+        self.data = directory / f"node-{self.number}"
+        super().__init__(f"node {self.number}", (), self.data.with_suffix(".log"), directory)
+
+
+class Target(abc.ABC):
+    """So many servers on free ports, with their data and logs in a temporary folder.
+
+    with Etcd(3) as etcd:   # it serves
+        etcd.url
+                            # nothing runs on, and the folder is gone unless `keep` was set
+    """
+
+    choices: ClassVar[Mapping[str, Sequence[str]]] = {}
+    """Each setting and its values, the default first."""
+    member: ClassVar[type[Member]] = Member
+
+    def __init__(self, nodes: int = 3, network: Network | None = None, /, **settings: str) -> None:
+        for name, value in settings.items():
+            if value not in self.choices.get(name, ()):
+                offered = ", ".join(f"{each}={'|'.join(values)}" for each, values in self.choices.items())
+                raise Unusable(f"{name}={value} is no setting of this target: choose from {offered}")
+        if missing := self.missing():
+            raise Unusable(missing)
+        self.settings = {name: values[0] for name, values in self.choices.items()} | settings
+        numbers = range(1, nodes + 1)
+        self.network = network or Loopback(numbers)
+        self.keep = False
+        self.directory = Path(tempfile.mkdtemp(prefix="comity-target-"))
+        self.nodes = [self.member(self.network.endpoint(number), self.directory) for number in numbers]
+
+    @classmethod
+    @abc.abstractmethod
+    def missing(cls) -> str:
+        """What is not installed and how to get it; empty when the servers can be started."""
+
+    @property
+    @abc.abstractmethod
+    def url(self) -> str:
+        """How an application names the cluster."""
+
+    @abc.abstractmethod
+    def version(self) -> str:
+        """The name and version of the installed program."""
+
+    @abc.abstractmethod
+    def start(self) -> None:
+        """Give each node its command line and start it for the first time."""
+
+    @abc.abstractmethod
+    def serves(self, node: Member) -> bool:
+        """Whether the node takes its part in the cluster."""
+
+    @abc.abstractmethod
+    def leader(self) -> Member | None:
+        """The node that orders the writes, if one is known."""
+
+    @property
+    def quorum(self) -> int:
+        """How many nodes are a majority."""
+        return len(self.nodes) // 2 + 1
+
+    def wait_ready(self, timeout_s: float = START_TIMEOUT_S, nodes: Sequence[Member] = ()) -> None:
+        """Wait until the nodes (all by default) serve; NotConverged or ProcessFailed when one does not."""
+        late = list(nodes or self.nodes)
+
+        def ready() -> bool:
+            for node in late:
+                node.expect_running()
+            late[:] = [node for node in late if not self.serves(node)]
+            return not late
+
+        try:
+            wait_until(ready, timeout_s, "", pause_s=0.1)
+        except TimeoutError:
+            raise NotConverged(
+                f"{late[0].name} does not serve within {timeout_s:g} s\n{late[0].tail()}"
+            ) from None
+
+    def restore(self) -> None:
+        """Undo every fault: links whole, paused nodes running, dead nodes started."""
+        self.network.heal()
+        for node in self.nodes:
+            node.resume()
+            node.start()
+
+    def close(self) -> None:
+        """End every server and, unless it is kept, remove the folder."""
+        for node in self.nodes:
+            node.kill()
+        if not self.keep:
+            shutil.rmtree(self.directory, ignore_errors=True)
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+            self.wait_ready()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
