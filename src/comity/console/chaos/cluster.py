@@ -18,7 +18,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from comity.console.chaos.network import Endpoint, Loopback, Network
-from comity.console.chaos.processes import ProcessFailed, ServerProcess, wait_until
+from comity.console.chaos.processes import ProcessFailed, wait_until
+from comity.console.chaos.servers import Server, Servers
 from comity.console.login import Login, current
 from comity.server import keeping, tls
 
@@ -27,21 +28,15 @@ class NotConverged(RuntimeError):
     """The nodes did not become ready, catch up or agree in the time given."""
 
 
-class Node(ServerProcess):
+class Node(Server):
     """One node of a cluster. login: how to log in there."""
 
     def __init__(
         self, endpoint: Endpoint, command: Sequence[str], log: Path, data: Path, login: Login
     ) -> None:
-        super().__init__(f"node {endpoint.node}", command, log)
-        self.endpoint = endpoint
+        super().__init__(endpoint, command, log)
         self.data = data
         self.login = login
-
-    @property
-    def number(self) -> int:
-        """The node's number, from 1."""
-        return self.endpoint.node
 
     def ask(self, path: str, timeout_s: float = 1.0) -> tuple[int, bytes] | None:
         """GET from the admin port: (HTTP status, body), or None when it does not answer."""
@@ -117,7 +112,7 @@ def serve_command(
     ]
 
 
-class Cluster:
+class Cluster(Servers):
     """Nodes 1..N as child processes. Use as a context manager: whatever happens, nothing runs on.
 
     directory: holds node-N/ (data) and node-N.log; a temporary one by default, removed at the end
@@ -146,7 +141,7 @@ class Cluster:
         self.options = list(options)
         if self.network.cuts and not secure:
             self.options.append("--insecure")  # Its addresses are not this machine's own.
-        self.nodes = [self._node(endpoint, engine, keyspaces) for endpoint in self.endpoints]
+        self.nodes: list[Node] = [self._node(endpoint, engine, keyspaces) for endpoint in self.endpoints]
 
     def _begin_secrets(self) -> Login:
         secrets = self.directory / "secrets"
@@ -178,11 +173,6 @@ class Cluster:
     def members(self) -> str:
         """As --members has them."""
         return _members(self.endpoints)
-
-    @property
-    def quorum(self) -> int:
-        """How many nodes are a majority."""
-        return len(self.nodes) // 2 + 1
 
     def start(self, timeout_s: float = 30.0) -> None:
         """Start every node and wait until all serve."""
@@ -226,13 +216,6 @@ class Cluster:
                 return leader
             time.sleep(0.02)
         raise NotConverged(f"no leader within {timeout_s:g} s")
-
-    def restore(self) -> None:
-        """Undo every fault: links whole, paused nodes running, dead nodes started."""
-        self.network.heal()
-        for node in self.nodes:
-            node.resume()
-            node.start()
 
     def digests(
         self, timeout_s: float = 60.0, keyspace: str = "default", nodes: Sequence[Node] = ()

@@ -6,34 +6,33 @@ import json
 import random
 import signal
 import time
-from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 from typing import Annotated, NoReturn
 
 import typer
 from rich.console import Console
-from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.progress import Progress
 
 from comity.checkers.history import Outcome
-from comity.checkers.verdict import Status
 from comity.console import exits, login
 from comity.console.chaos.cluster import Cluster, NotConverged
-from comity.console.chaos.faults import FAMILIES, FaultEvent, Nemesis
+from comity.console.chaos.faults import CALM_S, FAMILIES, Families, FaultEvent, Nemesis
 from comity.console.chaos.judgement import Evidence, Judgement, judge
 from comity.console.chaos.network import CannotCutLinks, Loopback, Namespaces, Network
 from comity.console.chaos.processes import ProcessFailed
 from comity.console.chaos.promises import Keyspaces, Levels
+from comity.console.chaos.run import Run
+from comity.console.chaos.targets import target_called
+from comity.console.chaos.targets.target import Unusable
+from comity.console.chaos.targets.trial import TargetRun
 from comity.console.chaos.transactions import NAME, Transactions
 from comity.console.chaos.treason import VAULT, Treason
 from comity.console.chaos.trial import Trial
 from comity.console.chaos.upgrade import NoSuchVersion, Upgrade, unpacked
 from comity.console.options import AsJson, Engine
-
-SHOWN_PROBLEMS = 10
-CALM_S = 3.0
-"""Clients go on this long after the last fault is healed: the cluster must serve again."""
 
 
 def chaos(
@@ -44,13 +43,15 @@ def chaos(
     cut_links: Annotated[
         bool, typer.Option(help="Also cut links between nodes (Linux, root, ip and iptables).")
     ] = False,
-    clients: Annotated[int, typer.Option(min=1, help="Concurrent stock redis-py clients.")] = 10,
+    clients: Annotated[int, typer.Option(min=1, help="Concurrent stock clients.")] = 10,
     rate: Annotated[float, typer.Option(min=1, help="Operations a second of all clients, at most.")] = 300.0,
     seed: Annotated[int | None, typer.Option(help="Draws faults and operations; random by default.")] = None,
     faults: Annotated[
         str,
         typer.Option(
-            help=f"Families to draw from: {', '.join(FAMILIES)}; with --earlier also none.", metavar="LIST"
+            help=f"Families to draw from: {', '.join(FAMILIES)}; with --earlier also none; "
+            "a target has its own.",
+            metavar="LIST",
         ),
     ] = "",
     all_keyspaces: Annotated[
@@ -75,6 +76,15 @@ def chaos(
     secure: Annotated[
         bool, typer.Option("--secure", help="With TLS at every port, and users, as after comity init.")
     ] = False,
+    target: Annotated[
+        str, typer.Option(metavar="NAME", help="Break another system instead, such as etcd or postgresql.")
+    ] = "",
+    setting: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=VALUE", help="Of the target, such as replication=synchronous; may be repeated."
+        ),
+    ] = None,
     engine: Engine = "rocksdb",
     keep: Annotated[
         bool, typer.Option(help="Keep the nodes' data and logs; on a violation they are.")
@@ -98,28 +108,38 @@ def chaos(
         raise typer.BadParameter("--byzantine needs four nodes at least, and does not go with --secure")
     if byzantine and earlier:
         raise typer.BadParameter("--byzantine does not go with --earlier")
-    families = [] if earlier and faults == "none" else _families(faults, cut_links, nodes)
+    if target and (all_keyspaces or transactions or byzantine or earlier or secure or engine != "rocksdb"):
+        raise typer.BadParameter(
+            "--target does not go with --all-keyspaces, --transactions, --byzantine, --earlier, --secure "
+            "or --engine: they are about comity's own nodes"
+        )
+    if setting and not target:
+        raise typer.BadParameter("--setting needs --target")
+    if target and clients < 2:
+        raise typer.BadParameter("--target needs two clients at least: one writes and one reads")
     console = Console(stderr=as_json, highlight=False, soft_wrap=True)
     history.parent.mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGTERM, _interrupt)
     network: Network | None = None
     try:
+        kind = target_called(target) if target else None
+        known = kind.faults() if kind else FAMILIES
+        families = [] if earlier and faults == "none" else _families(faults, cut_links, nodes, known)
+        given = (families, seed, clients, rate, history, console)
         network = Namespaces(range(1, nodes + 1)) if cut_links else Loopback(range(1, nodes + 1))
+        if kind is not None:
+            with kind(nodes, network, **dict(each.partition("=")[::2] for each in setting or ())) as other:
+                other.keep = keep
+                _carry_out(TargetRun(other, *given), minutes, as_json)
         with Cluster(nodes, network=network, engine=engine, secure=secure) as cluster:
             cluster.keep = keep
             login.use(cluster.login)
             package = unpacked(earlier, cluster.directory) if earlier else None
             for node in cluster.nodes:
                 node.package = package
-            run = _Run(cluster, families, seed, clients, rate, history, console, all_keyspaces, transactions)
-            run.treason = Treason(cluster) if byzantine else None
-            judgement = run.go(minutes * 60)
-            cluster.keep = keep or judgement.exit_status != exits.HELD
-            if as_json:
-                typer.echo(json.dumps(run.to_json(judgement), indent=2))
-            else:
-                run.show(judgement)
-    except (CannotCutLinks, NoSuchVersion) as error:
+            treason = Treason(cluster) if byzantine else None
+            _carry_out(_Run(cluster, *given, all_keyspaces, transactions, treason), minutes, as_json)
+    except (CannotCutLinks, NoSuchVersion, Unusable) as error:
         _fail(str(error), exits.UNUSABLE)
     except (ProcessFailed, NotConverged) as error:
         _fail(str(error), exits.CRASHED)
@@ -128,19 +148,28 @@ def chaos(
     finally:
         if network is not None:
             network.close()
+
+
+def _carry_out(run: Run, minutes: float, as_json: bool) -> NoReturn:
+    judgement = run.go(minutes * 60)
+    run.cluster.keep |= judgement.exit_status != exits.HELD
+    if as_json:
+        typer.echo(json.dumps(run.to_json(judgement), indent=2))
+    else:
+        run.show(judgement)
     raise typer.Exit(judgement.exit_status)
 
 
-def _families(faults: str, cut_links: bool, nodes: int) -> list[str]:
+def _families(faults: str, cut_links: bool, nodes: int, known: Families) -> list[str]:
     wanted = [name.strip() for name in faults.split(",") if name.strip()]
     for name in wanted:
-        if name not in FAMILIES:
-            raise typer.BadParameter(f"no faults are called {name!r}: choose from {', '.join(FAMILIES)}")
+        if name not in known:
+            raise typer.BadParameter(f"no faults are called {name!r}: choose from {', '.join(known)}")
     if "cut" in wanted and not cut_links:
         raise typer.BadParameter("the faults 'cut' need --cut-links")
     if cut_links and nodes < 2:
         raise typer.BadParameter("one node has no links to cut")
-    usual = [name for name in FAMILIES if name != "move"]  # A move is no fault, but what has to bear them.
+    usual = [name for name in known if name != "move"]  # A move is no fault, but what has to bear them.
     return wanted or [name for name in usual if cut_links or name != "cut"]
 
 
@@ -153,43 +182,20 @@ def _fail(reason: str, code: int) -> NoReturn:
     raise typer.Exit(code)
 
 
-class _Run:
-    """One run of the command, and how it is shown."""
+@dataclass
+class _Run(Run):
+    """One run on a cluster of comity."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        families: list[str],
-        seed: int,
-        clients: int,
-        rate: float,
-        history_file: Path,
-        console: Console,
-        all_keyspaces: bool = False,
-        transactions: bool = False,
-    ) -> None:
-        self.all_keyspaces = all_keyspaces
-        self.transactions = transactions
-        self.treason: Treason | None = None
-        self.cluster = cluster
-        self.families = families
-        self.seed = seed
-        self.clients = clients
-        self.rate = rate
-        self.history_file = history_file
-        self.console = console
-        self.events: list[FaultEvent] = []
-        self.level_files: dict[str, Path] = {}
-        self.counts: Counter[Outcome] = Counter()
+    cluster: Cluster
+    all_keyspaces: bool = False
+    transactions: bool = False
+    treason: Treason | None = None
 
     def go(self, seconds: float) -> Judgement:
         """Run it all; the verdict."""
-        cluster, console = self.cluster, self.console
+        cluster = self.cluster
         cluster.start()
-        console.print(
-            f"{len(cluster.nodes)} nodes, {self.clients} clients, "
-            f"faults: {', '.join(self.families) or 'none'}, seed {self.seed}"
-        )
+        self.announce()
         addresses = [(node.endpoint.host, node.endpoint.redis_port) for node in cluster.nodes]
         with (
             Trial(
@@ -200,7 +206,7 @@ class _Run:
                 seed=self.seed,
                 history_file=self.history_file,
             ) as trial,
-            self._progress() as progress,
+            self.progress() as progress,
         ):
             levels = Levels(addresses, self.seed)
             keyspaces = Keyspaces(addresses, self.seed) if self.all_keyspaces else None
@@ -230,7 +236,7 @@ class _Run:
             missed = list(nemesis.recoveries_missed)
             if nemesis.error is not None:
                 raise nemesis.error
-            missed += self._settle()
+            missed += self.settle()
             time.sleep(CALM_S)
             trial.finish()
             levels.finish()
@@ -278,10 +284,6 @@ class _Run:
             )
             return judge(evidence)
 
-    def _progress(self) -> Progress:
-        columns = (TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn())
-        return Progress(*columns, TextColumn("{task.fields[status]}"), console=self.console, transient=True)
-
     def _noting(self, trial: Trial) -> Callable[[FaultEvent], None]:
         def note(event: FaultEvent) -> None:
             trial.note("heal" if event.healed_ns else event.kind, event.detail)
@@ -293,13 +295,6 @@ class _Run:
         doing = f"{last.kind} ({last.detail})" if last is not None and not last.healed_ns else "no fault"
         ok, fail, info = (trial.counts[outcome] for outcome in (Outcome.OK, Outcome.FAIL, Outcome.INFO))
         return f"{ok:,} ok, {fail:,} refused, {info:,} unknown; {len(self.events)} faults; {doing}"
-
-    def _settle(self) -> list[str]:
-        try:
-            self.cluster.wait_ready(60)
-        except (NotConverged, ProcessFailed) as late:
-            return [f"the cluster did not become whole after the last fault: {late}"]
-        return []
 
     def _find_out(self, trial: Trial, progress: Progress) -> list[str]:
         task = progress.add_task("reading every key", total=None, status="")
@@ -317,84 +312,3 @@ class _Run:
             return self.cluster.digests(), []
         except NotConverged as apart:
             return {}, [str(apart)]
-
-    # -- what was found
-
-    def to_json(self, judgement: Judgement) -> dict[str, object]:
-        """The result as plain values."""
-        return judgement.to_json() | {
-            "seed": self.seed,
-            "operations": {outcome.value: self.counts[outcome] for outcome in Outcome},
-            "faults": dict(Counter(event.kind for event in self.events)),
-            "history": str(self.history_file),
-            "histories": {level: str(path) for level, path in self.level_files.items()},
-            "kept": str(self.cluster.directory) if self.cluster.keep else None,
-        }
-
-    def show(self, judgement: Judgement) -> None:
-        """The result for people."""
-        console = self.console
-
-        def say(what: str, found: str) -> None:
-            console.print(f"{what:24}{found}", markup=False)
-
-        account, report = judgement.account, judgement.report
-        ok, fail, info = (self.counts[outcome] for outcome in (Outcome.OK, Outcome.FAIL, Outcome.INFO))
-        say("operations", f"{ok:,} acknowledged, {fail:,} refused, {info:,} of unknown outcome")
-        kinds = Counter(event.kind for event in self.events)
-        say("faults", ", ".join(f"{kind} {count}" for kind, count in sorted(kinds.items())) or "none")
-        say(
-            "longest without a write", f"{judgement.silence_ns / 1e9:.2f} s, faults without a quorum included"
-        )
-        say(
-            "slowest recovery",
-            f"{judgement.recovery_ns / 1e9:.2f} s from the end of a fault to the next write",
-        )
-        lost = f"{len(account.problems)} not accounted for" if account.problems else "all accounted for"
-        say("acknowledged writes", f"{account.acknowledged:,}, {lost}")
-        say(
-            "linearizable",
-            f"{report.status.value}: {report.operations:,} operations on {report.keys:,} keys, "
-            f"checked in {report.seconds:.1f} s",
-        )
-        for level, analysis in judgement.levels.items():
-            told = ", ".join(f"{model} {status.value}" for model, status in analysis.models.items())
-            say(f"level {level}", f"{analysis.operations:,} operations: {told}")
-        for name, analysis in judgement.keyspaces.items():
-            told = ", ".join(f"{model} {status.value}" for model, status in analysis.models.items())
-            say(name, f"{analysis.operations:,} operations: {told}")
-        for name, loss in judgement.losses.items():
-            say(name, loss)
-        say("replicas", _digest_line(judgement))
-        say("history", str(self.history_file))
-        if self.cluster.keep:
-            say("data and logs kept", str(self.cluster.directory))
-        for problem in judgement.problems[:SHOWN_PROBLEMS]:
-            console.print(f"\n[red]✗[/red] {_escaped(problem)}")
-        if len(judgement.problems) > SHOWN_PROBLEMS:
-            console.print(
-                f"\n... and {len(judgement.problems) - SHOWN_PROBLEMS:,} more; --json shows them all"
-            )
-        if judgement.status is Status.UNKNOWN:
-            console.print(f"\nunknown: {_escaped(report.explanation)}")
-        words = {
-            exits.HELD: "[green]valid[/green]: every promise was kept",
-            exits.BROKEN: f"[red]violation[/red] (run again with --seed {self.seed})",
-            exits.UNDECIDED: "[yellow]unknown[/yellow]",
-            exits.NOTHING_TESTED: "[yellow]nothing was tested[/yellow]: no write was acknowledged",
-        }
-        console.print(f"\n{words[judgement.exit_status]}")
-
-
-def _digest_line(judgement: Judgement) -> str:
-    if not judgement.digests:
-        return "not compared"
-    digests = {digest for _, digest in judgement.digests.values()}
-    index = next(iter(judgement.digests.values()))[0]
-    if len(digests) == 1:
-        return f"{len(judgement.digests)} equal at index {index:,}, digest {next(iter(digests))[:16]}"
-    return f"they DIFFER at index {index:,}"
-
-
-def _escaped(text: str) -> str:
-    return text.replace("[", "\\[")

@@ -10,16 +10,19 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import redis
 
-from comity.console.chaos.cluster import Cluster, Node, NotConverged
+from comity.console.chaos.cluster import Cluster, NotConverged
 from comity.console.chaos.processes import ProcessFailed
+from comity.console.chaos.servers import Server, Servers
 
 READY_TIMEOUT_S = 30.0
 FLAP_PAUSE_S = 0.25
+CALM_S = 3.0
+"""Clients go on this long after the last fault is healed: the cluster must serve again."""
 
 
 @dataclass(slots=True)
@@ -37,121 +40,122 @@ class Fault:
     """A way to break a cluster."""
 
     kind: str
-    inject: Callable[[Cluster, random.Random], str]
+    inject: Callable[[Servers, random.Random], str]
     """Breaks it and says whom it hit."""
     hold_s: tuple[float, float]
     """The shortest and longest time it lasts."""
     weight: int = 2
-    """How often among its family. Everything is undone by `Cluster.restore`."""
+    """How often among its family. Everything is undone by `Servers.restore`."""
     flaps: bool = False
 
 
-def _names(nodes: Sequence[Node]) -> str:
+def _names(nodes: Sequence[Server]) -> str:
     return ", ".join(node.name for node in nodes)
 
 
-def _leader_or_any(cluster: Cluster, draw: random.Random) -> Node:
+def _leader_or_any(cluster: Servers, draw: random.Random) -> Server:
     return cluster.leader() or draw.choice(cluster.nodes)
 
 
-def _kill(victims: Sequence[Node]) -> str:
+def _kill(victims: Sequence[Server]) -> str:
     for node in victims:
         node.kill()
     return _names(victims)
 
 
-def _kill_one(cluster: Cluster, draw: random.Random) -> str:
+def _kill_one(cluster: Servers, draw: random.Random) -> str:
     return _kill([draw.choice(cluster.nodes)])
 
 
-def _kill_leader(cluster: Cluster, draw: random.Random) -> str:
+def _kill_leader(cluster: Servers, draw: random.Random) -> str:
     return _kill([_leader_or_any(cluster, draw)])
 
 
-def _kill_majority(cluster: Cluster, draw: random.Random) -> str:
+def _kill_majority(cluster: Servers, draw: random.Random) -> str:
     return _kill(draw.sample(cluster.nodes, cluster.quorum))
 
 
-def _kill_all(cluster: Cluster, draw: random.Random) -> str:
+def _kill_all(cluster: Servers, draw: random.Random) -> str:
     return _kill(draw.sample(cluster.nodes, len(cluster.nodes)))
 
 
-def _pause(victims: Sequence[Node]) -> str:
+def _pause(victims: Sequence[Server]) -> str:
     for node in victims:
         node.pause()
     return _names(victims)
 
 
-def _pause_one(cluster: Cluster, draw: random.Random) -> str:
+def _pause_one(cluster: Servers, draw: random.Random) -> str:
     return _pause([draw.choice(cluster.nodes)])
 
 
-def _pause_leader(cluster: Cluster, draw: random.Random) -> str:
+def _pause_leader(cluster: Servers, draw: random.Random) -> str:
     return _pause([_leader_or_any(cluster, draw)])
 
 
-def _pause_majority(cluster: Cluster, draw: random.Random) -> str:
+def _pause_majority(cluster: Servers, draw: random.Random) -> str:
     return _pause(draw.sample(cluster.nodes, cluster.quorum))
 
 
-def _restart_one(cluster: Cluster, draw: random.Random) -> str:
+def _restart_one(cluster: Servers, draw: random.Random) -> str:
     node = draw.choice(cluster.nodes)
     node.stop()
     return node.name
 
 
-def _restart_leader(cluster: Cluster, draw: random.Random) -> str:
+def _restart_leader(cluster: Servers, draw: random.Random) -> str:
     node = _leader_or_any(cluster, draw)
     node.stop()
     return node.name
 
 
-def _separate(cluster: Cluster, one: Sequence[Node], other: Sequence[Node]) -> None:
+def _separate(cluster: Servers, one: Sequence[Server], other: Sequence[Server]) -> None:
     for left in one:
         for right in other:
             cluster.network.cut(left.number, right.number)
             cluster.network.cut(right.number, left.number)
 
 
-def _others(cluster: Cluster, node: Node) -> list[Node]:
+def _others(cluster: Servers, node: Server) -> list[Server]:
     return [other for other in cluster.nodes if other is not node]
 
 
-def _isolate_leader(cluster: Cluster, draw: random.Random) -> str:
+def _isolate_leader(cluster: Servers, draw: random.Random) -> str:
     node = _leader_or_any(cluster, draw)
     _separate(cluster, [node], _others(cluster, node))
     return f"{node.name} alone"
 
 
-def _split(cluster: Cluster, draw: random.Random) -> str:
+def _split(cluster: Servers, draw: random.Random) -> str:
     minority = draw.sample(cluster.nodes, (len(cluster.nodes) - 1) // 2)
     majority = [node for node in cluster.nodes if node not in minority]
     _separate(cluster, minority, majority)
     return f"{_names(minority)} | {_names(majority)}"
 
 
-def _mute(cluster: Cluster, draw: random.Random) -> str:
+def _mute(cluster: Servers, draw: random.Random) -> str:
     node = _leader_or_any(cluster, draw) if draw.random() < 0.5 else draw.choice(cluster.nodes)
     for other in _others(cluster, node):
         cluster.network.cut(node.number, other.number)
     return f"{node.name} hears and is not heard"
 
 
-def _deafen(cluster: Cluster, draw: random.Random) -> str:
+def _deafen(cluster: Servers, draw: random.Random) -> str:
     node = _leader_or_any(cluster, draw) if draw.random() < 0.5 else draw.choice(cluster.nodes)
     for other in _others(cluster, node):
         cluster.network.cut(other.number, node.number)
     return f"{node.name} is heard and hears nothing"
 
 
-def _part_pair(cluster: Cluster, draw: random.Random) -> str:
+def _part_pair(cluster: Servers, draw: random.Random) -> str:
     one, other = draw.sample(cluster.nodes, 2)
     _separate(cluster, [one], [other])
     return f"{one.name} and {other.name} reach only the others"
 
 
-def _move(cluster: Cluster, draw: random.Random) -> str:
+def _move(cluster: Servers, draw: random.Random) -> str:
     """Have the keys of `default` go into other shards, while clients use them."""
+    assert isinstance(cluster, Cluster)
     shards = draw.randint(1, 4)
     with draw.choice(cluster.nodes).client() as client:
         try:
@@ -161,7 +165,8 @@ def _move(cluster: Cluster, draw: random.Random) -> str:
     return f"{shards} shards"
 
 
-FAMILIES: dict[str, tuple[Fault, ...]] = {
+Families = Mapping[str, Sequence[Fault]]
+FAMILIES: Families = {
     "kill": (
         Fault("kill -9 one", _kill_one, (0.0, 4.0), weight=3),
         Fault("kill -9 leader", _kill_leader, (0.0, 4.0), weight=4),
@@ -190,9 +195,9 @@ FAMILIES: dict[str, tuple[Fault, ...]] = {
 """What `--faults` chooses from: family -> its faults."""
 
 
-def draw_fault(families: Sequence[str], draw: random.Random) -> Fault:
+def draw_fault(families: Sequence[str], draw: random.Random, known: Families = FAMILIES) -> Fault:
     """A family at random, then one of its faults by weight."""
-    faults = FAMILIES[draw.choice(list(families))]
+    faults = known[draw.choice(list(families))]
     return draw.choices(faults, [fault.weight for fault in faults])[0]
 
 
@@ -206,14 +211,16 @@ class Nemesis(threading.Thread):
     events: what it did. crashes: nodes that ended although nobody killed them, with their last
     lines; recoveries_missed: times the cluster was not whole in time after a fault was healed.
     on_event is called (in this thread) when a fault begins and when it is healed.
+    known: the faults of each family, if they are not comity's.
     """
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: Servers,
         families: Sequence[str],
         seed: int,
         on_event: Callable[[FaultEvent], None] | None = None,
+        known: Families | None = None,
     ) -> None:
         super().__init__(name="nemesis", daemon=True)
         self.events: list[FaultEvent] = []
@@ -222,6 +229,7 @@ class Nemesis(threading.Thread):
         self.error: Exception | None = None
         self._cluster = cluster
         self._families = list(families)
+        self._known = known or FAMILIES
         self._draw = random.Random(f"nemesis {seed}")
         self._on_event = on_event or _ignore
         self._finish = threading.Event()
@@ -243,10 +251,10 @@ class Nemesis(threading.Thread):
 
     def _one_round(self) -> None:
         self._note_crashes()
-        fault = draw_fault(self._families, self._draw)
+        fault = draw_fault(self._families, self._draw, self._known)
         events = [self._inject(fault)]
         if self._draw.random() < 0.2:
-            events.append(self._inject(draw_fault(self._families, self._draw)))
+            events.append(self._inject(draw_fault(self._families, self._draw, self._known)))
         for _ in self._held(fault):
             self._cluster.network.heal()
             self._finish.wait(FLAP_PAUSE_S)

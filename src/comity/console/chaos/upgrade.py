@@ -65,6 +65,8 @@ class Upgrade(Nemesis):
     The cluster runs the earlier version when this is made, see `Node.package`.
     """
 
+    _cluster: Cluster
+
     def __init__(
         self, cluster: Cluster, families: Sequence[str], seed: int, on_event: Callable[[FaultEvent], None]
     ) -> None:

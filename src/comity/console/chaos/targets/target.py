@@ -3,44 +3,64 @@
 from __future__ import annotations
 
 import abc
+import random
 import shutil
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import ClassVar, Self
+from typing import ClassVar, Protocol, Self
 
 from comity.console.chaos.cluster import NotConverged
+from comity.console.chaos.faults import FAMILIES, Families
 from comity.console.chaos.network import Endpoint, Loopback, Network
-from comity.console.chaos.processes import ServerProcess, wait_until
+from comity.console.chaos.processes import wait_until
+from comity.console.chaos.servers import Server, Servers
 
 START_TIMEOUT_S = 60.0
+ANSWER_TIMEOUT_S = 2
 
 
 class Unusable(ValueError):
     """A target cannot be run here, or not with these settings; the text says what to do."""
 
 
-class Member(ServerProcess):
+class Connection(Protocol):
+    """One client's way to one node. It never sends anything twice, gives up after `ANSWER_TIMEOUT_S`, and
+    raises ConnectionError when it has no answer."""
+
+    def get(self, key: str) -> str | None:
+        """The value, if the key has one."""
+
+    def set(self, key: str, value: str) -> None:
+        """Returns when the write is acknowledged."""
+
+    def swap(self, key: str, old: str, new: str) -> bool:
+        """Write new if the value is old, in one step; whether it was."""
+
+    def close(self) -> None:
+        """Also after an error."""
+
+
+class Member(Server):
     """One server of a target. Clients reach it at `host` and `port`."""
 
     def __init__(self, endpoint: Endpoint, directory: Path) -> None:
-        self.number, self.host, self.port = endpoint.node, endpoint.host, endpoint.redis_port
-        self.peer_address = endpoint.peer_address
-        self.data = directory / f"node-{self.number}"
-        super().__init__(f"node {self.number}", (), self.data.with_suffix(".log"), directory)
+        self.host, self.port = endpoint.host, endpoint.redis_port
+        self.data = directory / f"node-{endpoint.node}"
+        super().__init__(endpoint, (), self.data.with_suffix(".log"), directory)
 
 
-class Target(abc.ABC):
+class Target(Servers):
     """So many servers on free ports, with their data and logs in a temporary folder.
 
-    with Etcd(3) as etcd:   # it serves
-        etcd.url
-                            # nothing runs on, and the folder is gone unless `keep` was set
+    Inside `with Etcd(3) as etcd:` they serve. Afterwards nothing runs on, and the folder is gone unless
+    `keep` was set.
     """
 
     choices: ClassVar[Mapping[str, Sequence[str]]] = {}
     """Each setting and its values, the default first."""
     member: ClassVar[type[Member]] = Member
+    nodes: list[Member]
 
     def __init__(self, nodes: int = 3, network: Network | None = None, /, **settings: str) -> None:
         for name, value in settings.items():
@@ -79,13 +99,14 @@ class Target(abc.ABC):
         """Whether the node takes its part in the cluster."""
 
     @abc.abstractmethod
-    def leader(self) -> Member | None:
-        """The node that orders the writes, if one is known."""
+    def connect(self, draw: random.Random, reader: bool) -> Connection:
+        """Connect to a fitting node, or raise ConnectionError. A reader reads where and how the settings say;
+        any other client writes, and reads in the strongest way there is."""
 
-    @property
-    def quorum(self) -> int:
-        """How many nodes are a majority."""
-        return len(self.nodes) // 2 + 1
+    @classmethod
+    def faults(cls) -> Families:
+        """What `--faults` chooses from. `restore` undoes them."""
+        return {name: FAMILIES[name] for name in ("kill", "pause", "cut")}
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S, nodes: Sequence[Member] = ()) -> None:
         """Wait until the nodes (all by default) serve; NotConverged or ProcessFailed when one does not."""
@@ -103,13 +124,6 @@ class Target(abc.ABC):
             raise NotConverged(
                 f"{late[0].name} does not serve within {timeout_s:g} s\n{late[0].tail()}"
             ) from None
-
-    def restore(self) -> None:
-        """Undo every fault: links whole, paused nodes running, dead nodes started."""
-        self.network.heal()
-        for node in self.nodes:
-            node.resume()
-            node.start()
 
     def close(self) -> None:
         """End every server and, unless it is kept, remove the folder."""
