@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 CLIENTS = 8
+KEYS = 10_000
 ELEMENTS_PER_KEY = 25
 
 
@@ -55,7 +56,25 @@ def list_append(rng: random.Random, count: int) -> Iterator[dict[str, Any]]:
         yield {**event, "type": "ok", "value": steps}
 
 
-KINDS = {"register": register, "list-append": list_append}
+def registers(rng: random.Random, count: int) -> Iterator[dict[str, Any]]:
+    """As `register`, on `KEYS` keys that are all in use from beginning to end. Half of the operations go to
+    the key of the one before, so that clients meet."""
+    keys: dict[int, str] = {}
+    state: dict[str, int] = {}
+    key = "k0"
+    for event in register(rng, count):
+        if event["type"] == "invoke":
+            key = key if rng.random() < 0.5 else f"k{int(rng.random() * KEYS)}"
+            event["key"] = keys[event["process"]] = key
+        else:
+            event["key"] = own = keys[event["process"]]
+            if event["f"] == "write":
+                state[own] = event["value"]
+            event["value"] = state.get(own)
+        yield event
+
+
+KINDS = {"register": register, "registers": registers, "list-append": list_append}
 
 
 def main() -> None:

@@ -225,7 +225,7 @@ class _Analysis:
 
     def _linearizable(self, data_type: DataType) -> Report:
         limits = self.limits
-        if self.jobs == 1 or len(self.history) < PARALLEL_FROM:
+        if self.backend == "loky" and (self.jobs == 1 or len(self.history) < PARALLEL_FROM):
             return linearizability.check(self.history, data_type, limits)
         from comity.checkers.parallel import check_in_parallel
 
@@ -234,32 +234,45 @@ class _Analysis:
     def _report(
         self, name: str, models: dict[str, Status], verdicts: Sequence[Verdict], keys: int
     ) -> Analysis:
-        ordered = sorted(
-            verdicts, key=lambda verdict: (verdict.status is Status.UNKNOWN, len(verdict.witness) > 50)
-        )
-        tested = any(self._says_something(operation) for operation in self.history.operations)
-        holds = strongest(models) if tested else []
-        anomalies = [v.anomaly or f"not {v.model}" for v in ordered if v.status is Status.VIOLATION]
-        return Analysis(
-            data_type=name,
-            models=models,
-            strongest=holds,
-            anomalies=list(dict.fromkeys(anomalies)),
-            verdicts=tuple(ordered),
+        return analysis_of(
+            name,
+            models,
+            verdicts,
+            tested=any(says_something(operation, self.semantics) for operation in self.history.operations),
             operations=len(self.history),
             keys=keys,
             seconds=(self.limits.clock_ns() - self.began_ns) / 1e9,
-            established=_established(models, holds) if tested else NOTHING_TESTED,
             statistics=self.statistics,
             staleness=self.staleness,
-            tested=tested,
         )
 
-    def _says_something(self, operation: Operation) -> bool:
-        """Whether it was answered, be it by a comparison that failed."""
-        if operation.outcome is Outcome.FAIL:
-            return operation.f == "cas" and self.semantics.failed_cas == "compare-failed"
-        return operation.outcome is Outcome.OK
+
+def analysis_of(
+    name: str, models: dict[str, Status], verdicts: Sequence[Verdict], *, tested: bool, **figures: Any
+) -> Analysis:
+    """What these verdicts on a data type come to. figures: the other fields."""
+    ordered = sorted(
+        verdicts, key=lambda verdict: (verdict.status is Status.UNKNOWN, len(verdict.witness) > 50)
+    )
+    holds = strongest(models) if tested else []
+    anomalies = [v.anomaly or f"not {v.model}" for v in ordered if v.status is Status.VIOLATION]
+    return Analysis(
+        data_type=name,
+        models=models,
+        strongest=holds,
+        anomalies=list(dict.fromkeys(anomalies)),
+        verdicts=tuple(ordered),
+        established=_established(models, holds) if tested else NOTHING_TESTED,
+        tested=tested,
+        **figures,
+    )
+
+
+def says_something(operation: Operation, semantics: Semantics) -> bool:
+    """Whether it was answered, be it by a comparison that failed."""
+    if operation.outcome is Outcome.FAIL:
+        return operation.f == "cas" and semantics.failed_cas == "compare-failed"
+    return operation.outcome is Outcome.OK
 
 
 def _established(models: dict[str, Status], holds: list[str]) -> str:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -38,6 +39,9 @@ class Outcome(enum.StrEnum):
     OK = "ok"
     FAIL = "fail"
     INFO = "info"
+
+
+_OUTCOMES = {EventType(outcome.value): outcome for outcome in Outcome}
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
@@ -208,7 +212,8 @@ class HistoryBuilder:
     """
 
     def __init__(self, reuse: bool = False) -> None:
-        self._operations: list[Operation | None] = []
+        self._operations: list[Operation] = []
+        self._invoked = 0
         self._faults: list[tuple[int, Event]] = []
         self._open: dict[Process, _Open] = {}
         self._indeterminate: set[Process] = set()
@@ -230,8 +235,8 @@ class HistoryBuilder:
                     f"process {process} invokes {event.f} after an operation of unknown outcome: "
                     "go on under a new process"
                 )
-            self._open[process] = _Open(len(self._operations), event, self._count)
-            self._operations.append(None)
+            self._open[process] = _Open(self._invoked, event, self._count)
+            self._invoked += 1
         else:
             self._complete(event)
         self._count += 1
@@ -250,10 +255,10 @@ class HistoryBuilder:
                 f"of key {asked.key!r}"
             )
         del self._open[process]
-        outcome = Outcome(event.type.value)
+        outcome = _OUTCOMES[event.type]
         if outcome is Outcome.INFO and not self._reuse:
             self._indeterminate.add(process)
-        self._operations[begun.index] = Operation(
+        operation = Operation(
             begun.index,
             process,
             asked.f,
@@ -266,13 +271,19 @@ class HistoryBuilder:
             asked.time,
             event.time,
         )
+        self._operations.append(operation)
+
+    def take(self) -> list[Operation]:
+        """The operations completed since this was last called; they are forgotten, and so are faults."""
+        taken, self._operations, self._faults = self._operations, [], []
+        return taken
 
     def build(self) -> History:
         """Everything added so far; what is still open is of unknown outcome."""
         operations = list(self._operations)
         for process, begun in self._open.items():
             asked = begun.event
-            operations[begun.index] = Operation(
+            operation = Operation(
                 begun.index,
                 process,
                 asked.f,
@@ -284,4 +295,6 @@ class HistoryBuilder:
                 None,
                 asked.time,
             )
-        return History([o for o in operations if o is not None], list(self._faults), self._count)
+            operations.append(operation)
+        operations.sort(key=attrgetter("index"))
+        return History(operations, list(self._faults), self._count)

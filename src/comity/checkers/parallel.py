@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import msgspec
 
@@ -13,7 +14,7 @@ from comity.checkers.errors import CheckerError
 from comity.checkers.history import History, Operation
 from comity.checkers.linearizability.deciding import Answer, Objects, decide_each
 from comity.checkers.verdict import Limits, Report
-from comity.workers import BackendMissing, Unfinished, spread_over, workers_of
+from comity.workers import BackendMissing, Tell, Unfinished, Workers, silent, spread_over, workers_of
 
 CHUNKS_PER_JOB = 4
 
@@ -28,24 +29,33 @@ def check_in_parallel(
     """As `linearizability.check`, with the keys over `jobs` processes (0: one a core)."""
     jobs = jobs or os.cpu_count() or 1
 
-    try:
-        workers = workers_of(backend, jobs)
-    except (BackendMissing, ValueError) as error:
-        raise BackendError(str(error)) from None
-
     def decide_side_by_side(
         data_type: DataType, objects: Objects, limits: Limits
     ) -> Mapping[Hashable, Answer]:
         share = msgspec.structs.replace(limits, memory_bytes=max(limits.memory_bytes // jobs, 1 << 20))
-        tasks = [(data_type, chunk, share) for chunk in _chunks(objects, jobs * CHUNKS_PER_JOB)]
+        tasks = [
+            (data_type, chunk, share)
+            for chunk in _chunks(objects, max(jobs, workers.room()) * CHUNKS_PER_JOB)
+        ]
         answers: dict[Hashable, Answer] = {}
-        for decided in spread_over(workers, _decide_each, tasks):
+        for decided in spread_over(workers, _decide_each, tasks, largest_batch=1):
             answers.update(decided)
         return answers
 
-    try:
+    with checking_on(backend, jobs) as workers:
         return linearizability.check(history, data_type, limits, decide_side_by_side)
-    except Unfinished as error:
+
+
+@contextmanager
+def checking_on(backend: str, jobs: int, tell: Tell = silent) -> Iterator[Workers]:
+    """Workers for one check; whatever goes wrong with them is a `BackendError`."""
+    try:
+        workers = workers_of(backend, jobs, tell)
+    except (BackendMissing, ValueError) as error:
+        raise BackendError(str(error)) from None
+    try:
+        yield workers
+    except (BackendMissing, Unfinished) as error:
         raise BackendError(f"not all keys were checked: {error}") from error
     finally:
         workers.close()

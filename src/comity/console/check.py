@@ -5,18 +5,24 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 from rich.console import Console
 
 from comity.console import exits
-from comity.console.options import AsJson, Backend, Jobs
+from comity.console.options import Address, AsJson, Backend, Jobs
+from comity.console.progress import progress_of
 
 if TYPE_CHECKING:
-    from comity.checkers import Reading
+    from comity.checkers import Analysis, Limits, Reading
+
+SWELLING = 6
+"""About so many times its size a file takes in memory."""
+COMPRESSION = 10
 
 
 def _models() -> list[str]:
@@ -47,11 +53,22 @@ def check(
     failed_cas: Annotated[
         str | None, typer.Option(help="What a failed cas says: compare-failed or did-not-happen.")
     ] = None,
-    seconds: Annotated[float, typer.Option(help="A file's verdict is unknown after so long.")] = 60.0,
+    seconds: Annotated[
+        float, typer.Option(help="A file's verdict is unknown after so long; by key, that of a part.")
+    ] = 60.0,
     memory: Annotated[int, typer.Option(min=1, help="MiB that a check may take.")] = 1024,
     states: Annotated[int, typer.Option(min=1, help="Configurations that may be remembered.")] = 5_000_000,
     jobs: Jobs = 1,
     backend: Backend = "loky",
+    address: Address = "",
+    by_key: Annotated[
+        bool | None,
+        typer.Option(
+            "--by-key/--whole",
+            help="Sort it by key on disk and judge linearizability alone, or read it whole. By default by "
+            "key where it is too large for --memory.",
+        ),
+    ] = None,
     html: Annotated[
         Path | None, typer.Option(help="Write one self-contained page about the (last) file.")
     ] = None,
@@ -63,7 +80,7 @@ def check(
         ),
     ] = None,
     as_json: AsJson = False,
-    progress: Annotated[bool, typer.Option(help="Show progress on a terminal.")] = True,
+    progress: Annotated[bool, typer.Option(help="Show progress on standard error.")] = True,
 ) -> None:
     """What does a recorded history really guarantee?
 
@@ -72,58 +89,46 @@ def check(
     so the strongest does); 1 a violation; 2 not a history; 3 unknown, a limit was reached; 4 nothing was
     tested, for no operation was answered. Of several files the worst: 2, then 1, 3, 4.
     """
+    from comity.checkers import Limits
+
+    if address or backend != "loky":
+        from comity.workers import backend_at
+
+        try:
+            backend = backend_at(backend, address)
+        except ValueError as error:
+            raise typer.Exit(_refuse(files[0], str(error), as_json)) from None
     options = {"initial": initial, "nil_read": nil_read, "failed_cas": failed_cas}
-    limits = (seconds, memory, states, jobs, backend)
-    codes = [
-        _one(file, data_type, model, format_name, options, limits, (html, svg), as_json, progress)
-        for file in files
-    ]
+    limits = Limits(time_ns=int(seconds * 1e9), memory_bytes=memory << 20, states=states)
+    asked = _Asked(data_type, model, format_name, options, limits, jobs, backend, html, svg, progress)
+    codes = [_one(file, asked, by_key, as_json) for file in files]
     raise typer.Exit(exits.worst(codes))
 
 
-def _one(
-    file: Path,
-    data_type: str | None,
-    models: list[str] | None,
-    format_name: str | None,
-    options: dict[str, str | None],
-    limits: tuple[float, int, int, int, str],
-    pages: tuple[Path | None, Path | None],
-    as_json: bool,
-    progress: bool,
-) -> int:
-    from comity.checkers import CheckerError, Limits, UnsuitableHistory, analyse, open_history
+class _Asked(NamedTuple):
+    """What is wanted of every file."""
 
-    seconds, memory, states, jobs, backend = limits
-    html, svg = pages
+    data_type: str | None
+    models: list[str] | None
+    format_name: str | None
+    options: dict[str, str | None]
+    limits: Limits
+    jobs: int
+    backend: str
+    html: Path | None
+    svg: Path | None
+    progress: bool
+
+
+def _one(file: Path, asked: _Asked, by_key: bool | None, as_json: bool) -> int:
+    from comity.checkers import CheckerError
+
     try:
-        with _reading(file, progress and not as_json) as tell:
-            reading = open_history(str(file), format_name, tell)
-        chosen = data_type or reading.data_type or ("register" if not reading.history.operations else None)
-        if chosen is None:
-            raise UnsuitableHistory(
-                "the operations do not tell what they are about: say --type register, kv, set, queue, stack, "
-                "counter, mutex, bank, kafka, ..."
-            )
-        with _checking(progress and not as_json):
-            semantics = _semantics(reading, options)
-            analysis = analyse(
-                reading.history,
-                chosen,
-                semantics=semantics,
-                models=models,
-                limits=Limits(time_ns=int(seconds * 1e9), memory_bytes=memory << 20, states=states),
-                jobs=jobs,
-                backend=backend,
-            )
-        if html is not None:
-            from comity.checkers.report.html import write_page
-
-            write_page(html, str(file), reading.history, analysis)
-        if svg is not None:
-            from comity.checkers.report.picture import picture
-
-            svg.write_text(picture(reading.history, analysis, semantics=semantics), encoding="utf-8")
+        needed = _size(file) * SWELLING * (COMPRESSION if file.suffix == ".gz" else 1)
+        if by_key is None and needed > asked.limits.memory_bytes:
+            by_key = True
+            _warn(f"{file} would take about {needed >> 20:,} MiB, more than --memory: it is split by key")
+        reading, analysis, outcomes = _by_key(file, asked) if by_key else _whole(file, asked)
     except CheckerError as error:
         return _refuse(file, str(error), as_json)
     except OSError as error:
@@ -133,10 +138,78 @@ def _one(
     else:
         from comity.checkers.report.terminal import show
 
-        show(Console(highlight=False, soft_wrap=True), str(file), reading, analysis, html)
-        if svg is not None:
-            typer.echo(f"the picture: {svg}")
+        show(Console(highlight=False, soft_wrap=True), str(file), reading, analysis, asked.html, outcomes)
+        if asked.svg is not None:
+            typer.echo(f"the picture: {asked.svg}")
     return analysis.exit_status
+
+
+def _whole(file: Path, asked: _Asked) -> tuple[Reading, Analysis, dict[str, int] | None]:
+    from comity.checkers import analyse, open_history
+
+    with _reading(file, asked.progress) as tell:
+        reading = open_history(str(file), asked.format_name, tell)
+    with _checking(asked.progress):
+        semantics = _semantics(reading, asked.options)
+        analysis = analyse(
+            reading.history,
+            _type_of(reading, asked),
+            semantics=semantics,
+            models=asked.models,
+            limits=asked.limits,
+            jobs=asked.jobs,
+            backend=asked.backend,
+        )
+    if asked.html is not None:
+        from comity.checkers.report.html import write_page
+
+        write_page(asked.html, str(file), reading.history, analysis)
+    if asked.svg is not None:
+        from comity.checkers.report.picture import picture
+
+        asked.svg.write_text(picture(reading.history, analysis, semantics=semantics), encoding="utf-8")
+    return reading, analysis, None
+
+
+def _by_key(file: Path, asked: _Asked) -> tuple[Reading, Analysis, dict[str, int] | None]:
+    from comity.checkers import UnsuitableHistory
+    from comity.checkers.by_key import WHOLE, ByKey, unseen
+    from comity.checkers.inputs import stream_history
+
+    if asked.html or asked.svg:
+        raise UnsuitableHistory(f"--html and --svg draw no history that is split by key: {WHOLE}")
+    progress = partial(progress_of, console=Console(stderr=True)) if asked.progress else unseen
+    with ExitStack() as bar:
+        tell = bar.enter_context(_reading(file, asked.progress))
+        with stream_history(file, asked.format_name, tell) as (reading, batches):
+
+            def until_read() -> Iterator[Any]:
+                with bar:
+                    yield from batches
+
+            semantics, jobs = _semantics(reading, asked.options), asked.jobs or os.cpu_count() or 1
+            judge = ByKey(_type_of(reading, asked), semantics, asked.models, asked.limits, jobs)
+            return reading, judge.run(until_read(), asked.backend, _warn, progress), judge.outcomes
+
+
+def _type_of(reading: Reading, asked: _Asked) -> str:
+    from comity.checkers import UnsuitableHistory
+
+    chosen = asked.data_type or reading.data_type or ("register" if not reading.history.operations else None)
+    if chosen is None:
+        raise UnsuitableHistory(
+            "the operations do not tell what they are about: say --type register, kv, set, queue, stack, "
+            "counter, mutex, bank, kafka, ..."
+        )
+    return chosen
+
+
+def _size(file: Path) -> int:
+    return os.path.getsize(file) if str(file) != "-" and file.exists() else 0
+
+
+def _warn(sentence: str) -> None:
+    Console(stderr=True, highlight=False, markup=False, soft_wrap=True).print(sentence)
 
 
 def _semantics(reading: Reading, options: dict[str, str | None]) -> Any:
@@ -167,18 +240,19 @@ def _semantics(reading: Reading, options: dict[str, str | None]) -> Any:
 
 @contextmanager
 def _reading(file: Path, wanted: bool) -> Iterator[Callable[[int], None] | None]:
-    """A progress bar over the bytes of a file, where somebody is looking."""
-    console = Console(stderr=True)
-    size = os.path.getsize(file) if str(file) != "-" and file.exists() else 0
-    if not wanted or not console.is_terminal or size < 1 << 20:
+    """Progress over the bytes of a file."""
+    size, done = _size(file) >> 20, 0
+    if not wanted or not size:
         yield None
         return
-    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
+    with progress_of(size, Console(stderr=True)) as advance:
 
-    columns = (TextColumn("reading"), BarColumn(), DownloadColumn(), TimeRemainingColumn())
-    with Progress(*columns, console=console, transient=True) as bar:
-        task = bar.add_task("reading", total=size)
-        yield lambda read: bar.update(task, completed=read)
+        def tell(read: int) -> None:
+            nonlocal done
+            advance((read >> 20) - done, "MiB read")
+            done = read >> 20
+
+        yield tell
 
 
 @contextmanager

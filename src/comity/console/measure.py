@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
@@ -13,7 +14,9 @@ from rich.table import Table
 
 from comity.console import exits
 from comity.console.options import (
+    Address,
     AsJson,
+    Backend,
     Consistency,
     Jobs,
     KeyspaceName,
@@ -22,6 +25,7 @@ from comity.console.options import (
     Replication,
     Url,
 )
+from comity.console.progress import progress_of
 
 if TYPE_CHECKING:
     from comity.replica.promises import Promise
@@ -65,6 +69,8 @@ def measure(
     ] = "",
     seeds: Annotated[int, typer.Option(min=1, help="Simulations of each kind.")] = 3,
     jobs: Jobs = 0,
+    backend: Backend = "loky",
+    address: Address = "",
     as_json: AsJson = False,
     output: Output = None,
     svg: Annotated[Path | None, typer.Option(help="Draw the chart here.")] = None,
@@ -75,13 +81,15 @@ def measure(
     Exit status 0: they agree; 1: they do not, or an invariant broke; 2: usage; 4: nothing was promised; 70:
     some figures are missing, for a worker died.
     """
-    command = _Command(jobs, as_json, output, svg)
+    command = _Command(jobs, backend, address, as_json, output, svg)
     if balancing:
         if keyspace or replication or every or gap or locality or balance:
             command.refuse("--balancing is about clients: it goes with no keyspace and no other view")
         command.balancing()
     described = bool(keyspace) + bool(replication) + every
     if locality or balance:
+        if backend != "loky":
+            command.refuse("--locality and --balance run in this process: leave out --backend")
         if locality + balance + gap > 1 or keyspace or every or svg:
             command.refuse(
                 "--locality or --balance goes with --replication, not with another view or a chart"
@@ -112,9 +120,16 @@ def measure(
 class _Command:
     """One call of `comity measure`. Every method that ends it raises `typer.Exit`."""
 
-    def __init__(self, jobs: int, as_json: bool, output: Path | None, svg: Path | None) -> None:
+    def __init__(
+        self, jobs: int, backend: str, address: str, as_json: bool, output: Path | None, svg: Path | None
+    ) -> None:
         from comity.simulator import campaign
+        from comity.workers import backend_at
 
+        try:
+            self.backend = backend_at(backend, address)
+        except ValueError as error:
+            self.refuse(str(error))
         self.jobs = jobs or campaign.cores()
         self.as_json = as_json
         self.output = output
@@ -195,11 +210,10 @@ class _Command:
         measured: list[Measured] = []
         lost = ""
         try:
-            with self.bar() as bar:
-                task = bar.add_task("", total=tasks_of(plans, seeds))
-                for each in measure_all(plans, seeds, jobs=self.jobs, tell=self.warn):
+            with self.running_all(tasks_of(plans, seeds)) as advance:
+                for each in measure_all(plans, seeds, jobs=self.jobs, backend=self.backend, tell=self.warn):
                     if each is None:
-                        bar.update(task, advance=1)
+                        advance()
                     else:
                         measured.append(each)
         except Broken as found:
@@ -257,15 +271,22 @@ class _Command:
 
         deadline_ms = 5_000
         gaps: list[Gap] = []
-        running = gaps_all(kinds, topology, seeds, deadline_ms=deadline_ms, jobs=self.jobs, tell=self.warn)
+        running = gaps_all(
+            kinds,
+            topology,
+            seeds,
+            deadline_ms=deadline_ms,
+            jobs=self.jobs,
+            backend=self.backend,
+            tell=self.warn,
+        )
         try:
-            with self.bar() as bar:
-                task = bar.add_task("", total=hits_of(kinds, topology, seeds))
+            with self.running_all(hits_of(kinds, topology, seeds)) as advance:
                 for each in running:
                     if isinstance(each, list):
                         gaps = each
                     else:
-                        bar.update(task, advance=1)
+                        advance()
         except Unfinished as unfinished:
             typer.echo(f"comity measure: the longest gap is not known: {unfinished}", err=True)
             raise typer.Exit(exits.CRASHED) from None
@@ -324,9 +345,8 @@ class _Command:
         from comity.simulator.balancers import SCENES, compare
         from comity.simulator.charts import balancing
 
-        with self.bar() as bar:
-            task = bar.add_task("", total=len(BALANCERS) * len(SCENES))
-            found, moved = compare(lambda: bar.update(task, advance=1), self.jobs)
+        with self.running_all(len(BALANCERS) * len(SCENES)) as advance:
+            found, moved = compare(advance, self.jobs, self.backend)
         self.console.print(balancing_table(found, moved))
         self.write(balancing(found, moved), found, [])
         raise typer.Exit(0)
@@ -353,16 +373,16 @@ class _Command:
             self.svg.write_text(chart)
             self.console.print(f"chart: {self.svg}")
 
-    def bar(self) -> Any:
-        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
+    @contextmanager
+    def running_all(self, total: int) -> Iterator[Callable[[], None]]:
+        """Gives what is called after each of so many simulations."""
+        from comity.workers import BackendMissing
 
-        return Progress(
-            BarColumn(),
-            MofNCompleteColumn(),
-            TimeRemainingColumn(),
-            console=self.progress_console,
-            transient=True,
-        )
+        try:
+            with progress_of(total, self.progress_console) as advance:
+                yield lambda: advance(1, "simulations")
+        except BackendMissing as error:
+            self.refuse(str(error))
 
 
 def _table(each: Measured, promise: Promise | None) -> Table:

@@ -154,12 +154,14 @@ def serve(balancer: str, scene: str, seed: int = 0) -> Served:
     )
 
 
-def compare(tell: Callable[[], None], jobs: int) -> tuple[list[Served], dict[str, float]]:
+def compare(
+    tell: Callable[[], None], jobs: int, backend: str = "loky"
+) -> tuple[list[Served], dict[str, float]]:
     """All of them in all scenes, and which part of the keys moves with each when a node joins. tell: called
     after each run."""
     runs = [(balancer, scene) for balancer in BALANCERS for scene in SCENES]
     found = {}
-    for served in spread(_serve, runs, jobs=jobs):
+    for served in spread(_serve, runs, jobs=jobs, backend=backend):
         found[served.balancer, served.scene] = served
         tell()
     return [found[run] for run in runs], {balancer: moved(balancer) for balancer in BALANCERS}

@@ -36,7 +36,7 @@ def tasks_of(plans: Sequence[Plan], seeds: Sequence[int]) -> int:
 
 
 def measure_all(
-    plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, tell: Tell = silent
+    plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Tell = silent
 ) -> Iterator[Measured | None]:
     """None for each simulation that ended, then the figures of each plan in order.
 
@@ -47,7 +47,7 @@ def measure_all(
     tasks = [(position, plan, seed) for seed in (None, *seeds) for position, plan in enumerate(plans)]
     unfinished: Unfinished | None = None
     try:
-        for position, found in spread(_measured, tasks, jobs=jobs, tell=tell):
+        for position, found in spread(_measured, tasks, jobs=jobs, backend=backend, tell=tell):
             if isinstance(found, str):
                 raise Broken(found)
             if isinstance(found, Ruler):
@@ -81,6 +81,7 @@ def gaps_all(
     *,
     deadline_ms: int,
     jobs: int,
+    backend: str = "loky",
     tell: Tell = silent,
 ) -> Iterator[Hit | list[Gap]]:
     """Each hit as it ends, then all gaps, in the order of the kinds. Raises `Unfinished` (see `spread`)."""
@@ -92,7 +93,7 @@ def gaps_all(
         for victim in range(1, len(topology.nodes) + 1)
     ]
     hits: list[Hit] = []
-    for each in spread(_hit, tasks, jobs=jobs, tell=tell):
+    for each in spread(_hit, tasks, jobs=jobs, backend=backend, tell=tell):
         hits.append(each)
         yield each
     order = [kind.name for kind in kinds]

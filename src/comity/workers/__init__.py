@@ -70,16 +70,18 @@ def spread(
 
 def spread_over(
     workers: Workers,
-    function: Callable[[Task], Found],
+    function: Callable[[Any], Found],
     tasks: Sequence[Task],
     *,
     tell: Tell = silent,
     patience_s: float = PATIENCE_S,
     largest_batch: int = LARGEST_BATCH,
+    load: Callable[[Task], Any] = lambda task: task,
 ) -> Iterator[Found]:
     """What the function returns for every task, as it comes, in no particular order.
 
-    Tasks travel in batches of about `Workers.batch_s`; a task is taken from the sequence only when it leaves.
+    Tasks travel in batches of about `Workers.batch_s`. load: makes what the function is given of a task,
+    only when that leaves, so that large ones are not all in memory.
     tell: is given a sentence when a worker dies and when none is left. Raises `Unfinished` after the last
     result, where a call raised, its worker died `TRIES` times, or there was none for patience_s.
     """
@@ -104,7 +106,7 @@ def spread_over(
             # What was with a worker that died goes alone: it may be the cause.
             while len(batch) < size and not deaths[batch[0]] and not deaths[waiting[0]]:
                 batch.append(waiting.popleft())
-            calls[workers.submit(run, [tasks[place] for place in batch])] = batch
+            calls[workers.submit(run, [load(tasks[place]) for place in batch])] = batch
         if not calls:
             time.sleep(TICK_S)
         for call in wait(calls, timeout=TICK_S, return_when=FIRST_COMPLETED).done:

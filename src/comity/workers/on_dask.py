@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from contextlib import ExitStack
 from functools import cache, partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -73,13 +74,12 @@ class Dask:
 
     def __init__(self, jobs: int, address: str, tell: Tell) -> None:
         try:
-            import dask
-            from dask.distributed import Client, KilledWorker, LocalCluster
+            dask, distributed = import_module("dask"), import_module("dask.distributed")
         except ImportError as error:
             raise BackendMissing(
                 "the dask backend is not installed: pip install 'dask[distributed]'"
             ) from error
-        self.died: tuple[type[BaseException], ...] = (KilledWorker,)
+        self.died: tuple[type[BaseException], ...] = (distributed.KilledWorker,)
         self.tell = tell
         self.code = code_here()
         self.unfit: dict[str, str] = {}
@@ -87,9 +87,11 @@ class Dask:
         self.served = False
         self.cluster: Any = None
         with ExitStack() as stack:
+            # Parts of a history travel within their calls, so that they outlive a worker.
+            stack.enter_context(dask.config.set({"distributed.admin.large-graph-warning-threshold": "1TB"}))
             if not address:
                 stack.enter_context(dask.config.set(OWN_CLUSTER))
-                self.cluster = LocalCluster(
+                self.cluster = distributed.LocalCluster(
                     n_workers=jobs,
                     threads_per_worker=1,
                     memory_limit=0,
@@ -99,7 +101,7 @@ class Dask:
                 )
                 stack.callback(self.cluster.close)
             try:
-                self.client = Client(address or self.cluster, set_as_default=False)
+                self.client = distributed.Client(address or self.cluster, set_as_default=False)
             except (OSError, ValueError, TypeError) as error:
                 raise BackendMissing(
                     f"no Dask scheduler answers at {address} ({error}): `dask scheduler` starts one"
@@ -125,7 +127,10 @@ class Dask:
             change = "is gone" if worker in before else "has joined"
             self.tell(f"worker {worker} {change}; there are {len(self.present)}")
         if self.present and not self._fit() and not self.served:
-            raise BackendMissing(f"no worker has {self.code}: install that on them, and start them again")
+            raise BackendMissing(
+                f"no worker has {self.code}; one has {self.unfit[min(self.present)]}: install the same "
+                "on them, and start them again"
+            )
         if not self.present and self.cluster is not None:
             # However long it takes, one is being started.
             return int(any(nanny.status.name == "running" for nanny in self.cluster.workers.values()))

@@ -9,15 +9,17 @@ import gzip
 import os
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import chain
 from typing import BinaryIO, NamedTuple, cast
 
 from comity.checkers.errors import HistoryError
-from comity.checkers.history import Event, History, HistoryBuilder
+from comity.checkers.history import Event, History, HistoryBuilder, Operation
 from comity.checkers.inputs.edn_events import ELLE_EDN, JEPSEN_EDN, KNOSSOS_EDN, PORCUPINE_KV
 from comity.checkers.inputs.jepsen_log import JEPSEN_LOG
 from comity.checkers.inputs.json_lines import JSON_LINES, JsonLinesWriter, write_history
 from comity.checkers.inputs.lines import LINE_LIMIT_BYTES, Format
-from comity.checkers.inputs.shape import guess_type, split_independent
+from comity.checkers.inputs.shape import guess_type, split_as_begun, split_independent
 from comity.checkers.semantics import Semantics
 
 __all__ = [
@@ -31,6 +33,7 @@ __all__ = [
     "open_history",
     "read_events",
     "read_history",
+    "stream_history",
     "write_history",
 ]
 
@@ -42,6 +45,8 @@ ALIASES = {"maelstrom": "jepsen-edn", "json": "json-lines", "porcupine": "porcup
 ALIASES |= {"knossos": "knossos-edn", "jepsen": "jepsen-edn"}
 
 SNIFF_BYTES = 16384
+BATCH_BYTES = 8 << 20
+"""So much of a file is in memory at a time where it is streamed."""
 PROGRESS_EVERY = 10_000
 STANDARD_INPUT = "-"
 
@@ -89,11 +94,15 @@ class _Peeked:
         self._stream = stream
         self.head = stream.read(SNIFF_BYTES)
         self._left = self.head
+        self.passed = 0
+        """Bytes of the whole lines that were read behind the head."""
 
     def readline(self, limit: int = -1) -> bytes:
         """As of a binary stream."""
         if not self._left:
-            return self._stream.readline(limit)
+            line = self._stream.readline(limit)
+            self.passed += len(line)
+            return line
         end = self._left.find(b"\n") + 1
         if end:
             line, self._left = self._left[:end], self._left[end:]
@@ -172,6 +181,38 @@ def open_history(
                 raise error.at(source, number) from None
     history = split_independent(builder.build())
     return Reading(history, chosen.name, guess_type(history), chosen.semantics)
+
+
+@contextmanager
+def stream_history(
+    path: str | os.PathLike[str],
+    format_name: str | None = None,
+    progress: Callable[[int], None] | None = None,
+) -> Iterator[tuple[Reading, Iterator[list[Operation]]]]:
+    """`open_history` in bounded memory: the beginning of a file with what that tells, and all its operations,
+    in batches as they complete."""
+    source = os.fspath(path)
+    with _open(source) as stream:
+        chosen, peeked = _chosen(stream, source, format_name)
+        builder = HistoryBuilder(reuse=chosen.reuse)
+
+        def completed() -> Iterator[list[Operation]]:
+            for number, event in _located(chosen, peeked, stream, source, progress):
+                try:
+                    builder.add(event)
+                except HistoryError as error:
+                    raise error.at(source, number) from None
+                if peeked.passed > BATCH_BYTES:
+                    peeked.passed = 0
+                    yield builder.take()
+            yield list(builder.build().operations)
+
+        batches = filter(None, completed())
+        first: list[Operation] = next(batches, [])
+        as_written = History(first, (), 0)
+        begun = split_independent(as_written)
+        reading = Reading(begun, chosen.name, guess_type(begun), chosen.semantics)
+        yield reading, split_as_begun(chain([first], batches), begun is not as_written)
 
 
 def read_history(

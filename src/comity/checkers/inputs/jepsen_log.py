@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Any, BinaryIO
+from functools import lru_cache
+from typing import BinaryIO
 
 from comity.checkers.errors import HistoryError
 from comity.checkers.history import NEMESIS, Event, EventType
@@ -20,7 +21,7 @@ _LOG_LINE = re.compile(r".*?(?:INFO|WARN|ERROR|DEBUG)\b|.*\bjepsen\.|\s*at |\s*C
 
 
 def _events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
-    values: dict[str, Any] = {}
+    value_of = lru_cache(maxsize=1024)(read_value)
     for number, line in text_lines(stream):
         found = _EVENT.match(line)
         if found is None:
@@ -36,7 +37,7 @@ def _events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
             yield number, Event(int(process), EventType(kind), f)
             continue
         try:
-            value = values[text] if text in values else values.setdefault(text, read_value(text or "nil"))
+            value = value_of(text or "nil")
         except HistoryError as error:
             raise error.at("", number) from None
         yield number, Event(int(process), EventType(kind), f, None, value)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+
 import msgspec
 
+from comity.checkers.errors import UnsuitableHistory
 from comity.checkers.history import History, Operation, Outcome
 
 SAMPLE = 20_000
@@ -68,17 +71,30 @@ _KEYED = frozenset({"read", "write", "cas"})
 def split_independent(history: History) -> History:
     """Jepsen's independent keys: where every value is a [key value] pair, reads as asked too, the key is
     taken out of it. A history with keys of its own, or with other operations, stays as it is."""
-    keyed = False
-    for o in history.operations:
-        if o.f not in _KEYED or o.key is not None:
-            return history
-        if not isinstance(o.value, tuple) or len(o.value) != 2:
-            return history
-        if o.f == "read":
-            keyed = True
-    if not keyed:
+    if not (all(map(_paired, history.operations)) and any(o.f == "read" for o in history.operations)):
         return history
     return History([_split(o) for o in history.operations], history.faults, history.event_count)
+
+
+def split_as_begun(batches: Iterable[list[Operation]], independent: bool) -> Iterator[list[Operation]]:
+    """`split_independent` of a history that is never whole, by what its beginning is. Raises
+    `UnsuitableHistory` where the whole turns out to be otherwise."""
+    paired, read = True, False
+    for batch in batches:
+        paired = paired and all(map(_paired, batch))
+        read = read or any(o.f == "read" for o in batch)
+        if independent and not paired:
+            break
+        yield [_split(o) for o in batch] if independent else batch
+    if independent != (paired and read):
+        raise UnsuitableHistory(
+            "its beginning and the rest differ in whether values are [key value] pairs: give every event a "
+            "key, or check it with --whole"
+        )
+
+
+def _paired(o: Operation) -> bool:
+    return o.f in _KEYED and o.key is None and isinstance(o.value, tuple) and len(o.value) == 2
 
 
 def _split(o: Operation) -> Operation:

@@ -7,7 +7,7 @@ TOPLAS 1990. Objects are checked apart (locality, section 3.1 there).
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -39,7 +39,16 @@ PROBE_STATES = 10_000
 where the whole was decided by rules."""
 _NOTHING: Mapping[int, Any] = {}
 
-__all__ = ["MODEL", "check", "split_by_object"]
+__all__ = [
+    "DETAILED_VIOLATIONS",
+    "MODEL",
+    "check",
+    "explained_violation",
+    "named_violation",
+    "split_by_object",
+    "statistics_of",
+    "unknown_verdict",
+]
 
 
 def split_by_object(data_type: DataType, history: History) -> dict[Hashable, list[Operation]]:
@@ -66,21 +75,15 @@ def check(
     deadline_ns = None if limits.time_ns is None else began_ns + limits.time_ns
     objects = split_by_object(data_type, history)
     answers = decide_all(data_type, objects, limits, decide_some)
-    statistics = {"nodes": 0, "states": 0, "by_zones": 0, "by_rules": 0, "by_search": 0}
-    for answer in answers.values():
-        statistics[f"by_{answer.method}"] += 1
-        if answer.found is not None:
-            statistics["nodes"] += answer.found.nodes
-            statistics["states"] += answer.found.states
     violated = [key for key, answer in answers.items() if answer.fits is False]
     violations = [
-        _violation(data_type, key, objects[key], answers[key], limits, deadline_ns)
+        explained_violation(data_type, key, objects[key], answers[key], limits, deadline_ns)
         if number < DETAILED_VIOLATIONS
-        else _named(data_type, key, len(objects[key]))
+        else named_violation(data_type, key, len(objects[key]))
         for number, key in enumerate(violated)
     ]
     unknown = [
-        _unknown(data_type, key, objects[key], answer.found, bool(violated))
+        unknown_verdict(data_type, key, objects[key], answer.found, bool(violated))
         for key, answer in answers.items()
         if answer.fits is None and answer.found is not None
     ]
@@ -93,11 +96,22 @@ def check(
         verdicts=(*violations, *unknown),
         established=_established(len(objects), len(violated), len(unknown)),
         seconds=(limits.clock_ns() - began_ns) / 1e9,
-        statistics=statistics,
+        statistics=statistics_of(answers.values()),
     )
 
 
-def _violation(
+def statistics_of(answers: Iterable[Answer]) -> dict[str, int]:
+    """What it took to decide these keys."""
+    statistics = {"nodes": 0, "states": 0, "by_zones": 0, "by_rules": 0, "by_search": 0}
+    for answer in answers:
+        statistics[f"by_{answer.method}"] += 1
+        if answer.found is not None:
+            statistics["nodes"] += answer.found.nodes
+            statistics["states"] += answer.found.states
+    return statistics
+
+
+def explained_violation(
     data_type: DataType,
     key: Any,
     operations: Sequence[Operation],
@@ -262,7 +276,7 @@ def _stuck(witness: Sequence[Operation], order: Sequence[Operation]) -> list[Ope
     return [o for o in open_ones if horizon is None or o.invoked < horizon]
 
 
-def _unknown(
+def unknown_verdict(
     data_type: DataType, key: Any, operations: Sequence[Operation], found: Found, violated: bool
 ) -> Verdict:
     """violated: whether another key has no order, which ended the search."""
@@ -286,7 +300,7 @@ def _unknown(
     )
 
 
-def _named(data_type: DataType, key: Any, operations: int) -> Verdict:
+def named_violation(data_type: DataType, key: Any, operations: int) -> Verdict:
     return Verdict(
         status=Status.VIOLATION,
         model=MODEL,

@@ -112,7 +112,7 @@ def decide_all(
     began_ns = limits.clock_ns()
     answers: dict[Hashable, Answer] = {}
     waiting = sorted(objects, key=lambda key: len(objects[key]))
-    for states in _rounds(limits.states):
+    for states in rounds(limits.states):
         share = msgspec.structs.replace(limits, states=states)
         if limits.time_ns is not None:
             left_ns = limits.time_ns - (limits.clock_ns() - began_ns)
@@ -124,7 +124,7 @@ def decide_all(
     return answers
 
 
-def _rounds(states: int) -> Iterator[int]:
+def rounds(states: int) -> Iterator[int]:
     """How many states a key is worth in each round, up to all it may have."""
     share = FIRST_STATES
     while share < states:

@@ -20,11 +20,18 @@ COLOURS = {Status.VALID: "green", Status.VIOLATION: "red", Status.UNKNOWN: "yell
 MARKS = {Status.VALID: "holds", Status.VIOLATION: "violated", Status.UNKNOWN: "unknown"}
 
 
-def show(console: Console, file: str, reading: Reading, analysis: Analysis, page: Path | None = None) -> None:
-    """Print the report of one file."""
-    outcomes = reading.history.outcomes()
+def show(
+    console: Console,
+    file: str,
+    reading: Reading,
+    analysis: Analysis,
+    page: Path | None = None,
+    outcomes: dict[str, int] | None = None,
+) -> None:
+    """Print the report of one file. outcomes: of all operations, where `reading` has only the first."""
+    outcomes = outcomes or reading.history.outcomes()
     console.print(
-        f"[bold]{escape(file)}[/]: {len(reading.history):,} operations ({outcomes['ok']:,} ok, "
+        f"[bold]{escape(file)}[/]: {analysis.operations:,} operations ({outcomes['ok']:,} ok, "
         f"{outcomes['fail']:,} fail, {outcomes['info']:,} unknown), {escape(reading.format)}, read as "
         f"{escape(analysis.data_type)}, checked in {analysis.seconds:.2f} s"
     )
@@ -89,6 +96,8 @@ def _next_step(analysis: Analysis, page: Path | None) -> str:
         return f"the page with the timeline: {page}"
     if analysis.status is Status.UNKNOWN:
         return "next: raise --seconds, --memory or --states, or ask for one --model"
+    if "parts" in analysis.statistics:
+        return f"{analysis.keys:,} keys were judged apart; other models and pictures need --whole"
     if analysis.status is Status.VIOLATION:
         return "next: --html PAGE draws the witness; --model NAME asks whether what you were promised holds"
     return "every model that applies holds"

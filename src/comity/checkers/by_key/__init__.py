@@ -1,0 +1,192 @@
+"""A history larger than memory: read once, sorted by key on disk, and judged some keys at a time.
+
+Only linearizability is judged so: a history has it exactly where each of its objects has (Herlihy & Wing
+1990, locality). Operations keep their places in the whole, and the code that decides and explains is that of
+a check in memory. See docs/decisions/030-histories-are-split-by-key.md.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from comity.checkers.analysis import Analysis, analysis_of, says_something
+from comity.checkers.by_key.parts import Finding, Part, Tally, decide_part, objects_in
+from comity.checkers.by_key.shelf import Pile, Shelf
+from comity.checkers.datatypes import TRANSACTION_TYPES, data_type_named
+from comity.checkers.errors import UnsuitableHistory
+from comity.checkers.history import Operation, Outcome
+from comity.checkers.linearizability import DETAILED_VIOLATIONS, MODEL, explained_violation, statistics_of
+from comity.checkers.linearizability.deciding import decide, rounds
+from comity.checkers.linearizability.problem import problem_of
+from comity.checkers.parallel import checking_on
+from comity.checkers.semantics import Semantics
+from comity.checkers.verdict import Limits, Status, Verdict
+from comity.workers import Tell, Workers, silent, spread_over
+
+PART_BYTES = 128 << 20
+"""Piles go to a worker together up to so much memory: some megabytes on the wire."""
+WHOLE = "--whole reads all of it into memory"
+
+Progress = Callable[[int], AbstractContextManager[Callable[[int, str], None]]]
+"""Given how much there is to do: what is told how much more is done, and of what."""
+
+
+def unseen(total: int) -> AbstractContextManager[Callable[[int, str], None]]:
+    """Progress that nobody looks at."""
+    return nullcontext(lambda *_: None)
+
+
+class ByKey:
+    """One check. Raises `UnsuitableHistory` for a type or a model that is not local to keys.
+
+    limits: the memory is shared by the jobs; the time is that of each part.
+    """
+
+    def __init__(
+        self,
+        data_type: str,
+        semantics: Semantics,
+        models: Sequence[str] | None,
+        limits: Limits,
+        jobs: int = 1,
+    ) -> None:
+        if data_type in (*TRANSACTION_TYPES, "multi-register"):
+            raise UnsuitableHistory(
+                f"{data_type} is not judged key by key, for its operations join keys: {WHOLE}"
+            )
+        if others := [model for model in models or () if model != MODEL]:
+            raise UnsuitableHistory(f"only {MODEL} is judged key by key, not {', '.join(others)}: {WHOLE}")
+        self.data_type = data_type_named(data_type, semantics)
+        self.semantics = semantics
+        self.limits = replace(limits, memory_bytes=limits.memory_bytes // jobs)
+        self.jobs = jobs
+        self.outcomes = Counter({outcome.value: 0 for outcome in Outcome})
+        self._tested = False
+        self._tally = Tally(statistics=Counter(statistics_of(())))
+        self._parts: list[list[Pile]] = []
+
+    def run(
+        self,
+        batches: Iterable[list[Operation]],
+        backend: str = "loky",
+        tell: Tell = silent,
+        progress: Progress = unseen,
+    ) -> Analysis:
+        """Judge these operations, which may come in any order. Raises `CheckerError`."""
+        # The file has no name, so nothing is left behind however this process ends.
+        with tempfile.TemporaryFile(buffering=0) as file:
+            shelf = Shelf(file, self.data_type.split)
+            with ExitStack() as stack:
+                alone = self.jobs == 1 and backend == "loky"
+                workers = None if alone else stack.enter_context(checking_on(backend, self.jobs, tell))
+                self._divide(shelf, batches)
+                began_ns = self.limits.clock_ns()
+                self._decide(shelf, workers, tell, progress)
+            tally = self._tally
+            verdicts = [self._explained(shelf, each) for each in tally.violated[:DETAILED_VIOLATIONS]]
+        rest = tally.violated[DETAILED_VIOLATIONS:] + tally.unknown
+        verdicts += [each.beside_violation if tally.violated else each.verdict for each in rest]
+        return analysis_of(
+            self.data_type.name,
+            {MODEL: verdicts[0].status if verdicts else Status.VALID},
+            verdicts,
+            tested=self._tested,
+            operations=self.outcomes.total(),
+            keys=tally.keys.total(),
+            seconds=(self.limits.clock_ns() - began_ns) / 1e9,
+            statistics={
+                **tally.statistics,
+                "parts": len(self._parts),
+                "violated_keys": tally.keys[Status.VIOLATION],
+                "unknown_keys": tally.keys[Status.UNKNOWN],
+            },
+        )
+
+    def _counted(self, batches: Iterable[list[Operation]]) -> Iterator[list[Operation]]:
+        for batch in batches:
+            self.outcomes.update(map(attrgetter("outcome"), batch))
+            self._tested = self._tested or any(says_something(each, self.semantics) for each in batch)
+            yield batch
+
+    def _divide(self, shelf: Shelf, batches: Iterable[list[Operation]]) -> None:
+        """Into parts, which leave a quarter of the memory to the search at least."""
+        most = self.limits.memory_bytes * 3 // 4
+        room = 0
+        for pile in shelf.deal(self._counted(batches), most):
+            if pile.memory_bytes > most:
+                self._too_large(pile)
+                continue
+            if pile.memory_bytes > room:
+                self._parts.append([])
+                room = min(PART_BYTES, most)
+            self._parts[-1].append(pile)
+            room -= pile.memory_bytes
+
+    def _too_large(self, pile: Pile) -> None:
+        where = "the history has no keys, and" if pile.key is None else f"key {pile.key!r} alone has"
+        needed = (pile.memory_bytes * self.jobs * 3 // 2 >> 20) + 1
+        verdict = Verdict(
+            status=Status.UNKNOWN,
+            model=MODEL,
+            data_type=self.data_type.name,
+            key=pile.key,
+            operations=pile.operations,
+            explanation=f"{where} {pile.operations:,} operations, which are judged together: that takes "
+            f"--memory {needed}.",
+        )
+        finding = Finding((pile.operations, 0), -1, verdict, verdict)
+        self._tally.add(Tally(keys=Counter([Status.UNKNOWN]), unknown=[finding]))
+
+    def _limits_of(self, number: int) -> Limits:
+        taken = sum(pile.memory_bytes for pile in self._parts[number])
+        return replace(self.limits, memory_bytes=self.limits.memory_bytes - taken)
+
+    def _decide(self, shelf: Shelf, workers: Workers | None, tell: Tell, progress: Progress) -> None:
+        """In the rounds of `decide_all`: no hard key delays the violation of an easy one in another part."""
+        sizes = [sum(pile.operations for pile in part) for part in self._parts]
+        waiting = list(range(len(sizes)))
+        hard: dict[int, Tally] = {}
+        spent_ns: Counter[int] = Counter()
+
+        def load(number: int) -> Part:
+            limits = replace(self._limits_of(number), states=states)
+            if limits.time_ns is not None:
+                limits = replace(limits, time_ns=max(0, limits.time_ns - spent_ns[number]))
+            only = {each.verdict.key for each in hard[number].unknown} if number in hard else None
+            return Part(number, list(shelf.chunks(self._parts[number])), self.data_type, limits, only)
+
+        for states in rounds(self.limits.states):
+            words = f"operations judged again, with {states:,} states" if hard else "operations judged"
+            with progress(sum(sizes[number] for number in waiting)) as advance:
+                for decided in (
+                    map(decide_part, map(load, waiting))
+                    if workers is None
+                    else spread_over(workers, decide_part, waiting, tell=tell, load=load, largest_batch=1)
+                ):
+                    if isinstance(decided, UnsuitableHistory):
+                        raise decided
+                    self._tally.add(decided.settled)
+                    hard[decided.number] = decided.hard
+                    spent_ns[decided.number] += decided.took_ns
+                    advance(sizes[decided.number], words)
+            waiting = [number for number in waiting if hard[number].unknown]
+            if self._tally.violated or not waiting:
+                break
+        for number in waiting:
+            self._tally.add(hard[number])
+
+    def _explained(self, shelf: Shelf, finding: Finding) -> Verdict:
+        """Here, for a witness may be as large as its key."""
+        chunks = shelf.chunks(self._parts[finding.part])
+        [(_, key, operations)] = objects_in(chunks, self.data_type, {finding.verdict.key})
+        limits = self._limits_of(finding.part)
+        # It has ended once, so it needs no deadline.
+        answer = decide(problem_of(self.data_type, operations), replace(limits, states=finding.states), None)
+        deadline_ns = None if limits.time_ns is None else limits.clock_ns() + limits.time_ns
+        return explained_violation(self.data_type, key, operations, answer, limits, deadline_ns)

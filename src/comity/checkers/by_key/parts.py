@@ -1,0 +1,118 @@
+"""Some keys of a history, decided wherever they are sent; and the little that comes back."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterable
+from operator import attrgetter
+from typing import NamedTuple
+
+import msgspec
+
+from comity.checkers.by_key.shelf import unpacked
+from comity.checkers.datatypes import DataType
+from comity.checkers.errors import UnsuitableHistory
+from comity.checkers.history import History, Operation
+from comity.checkers.linearizability import named_violation, split_by_object, statistics_of, unknown_verdict
+from comity.checkers.linearizability.deciding import decide
+from comity.checkers.linearizability.problem import problem_of
+from comity.checkers.verdict import Limits, Status, Verdict
+
+NAMED = 1_000
+"""So many violated keys are named, and so many undecided ones; all are counted."""
+
+
+class Part(NamedTuple):
+    """All that a worker needs: it reads no file."""
+
+    number: int
+    chunks: list[bytes]
+    data_type: DataType
+    limits: Limits
+    only: Collection[Hashable] | None
+    """The keys to decide; None for all."""
+
+
+class Finding(NamedTuple):
+    """A key that was not found valid."""
+
+    rank: tuple[int, int]
+    """Its operations and the first of them: the order in which a check in memory comes to keys."""
+    part: int
+    verdict: Verdict
+    beside_violation: Verdict
+    """What is said of it where another key has no order."""
+    states: int = 0
+    """How many it was worth when it was found violated."""
+
+
+class Tally(msgspec.Struct):
+    """What some keys came to."""
+
+    keys: Counter[Status] = msgspec.field(default_factory=Counter)
+    statistics: Counter[str] = msgspec.field(default_factory=Counter)
+    violated: list[Finding] = []
+    unknown: list[Finding] = []
+
+    def add(self, other: Tally) -> None:
+        """Those too."""
+        self.keys.update(other.keys)
+        self.statistics.update(other.statistics)
+        self.violated = sorted(self.violated + other.violated, key=attrgetter("rank"))[:NAMED]
+        self.unknown = sorted(self.unknown + other.unknown, key=attrgetter("rank"))[:NAMED]
+
+
+class Decided(NamedTuple):
+    """Of a part. hard: the keys that more states might decide; settled: the others."""
+
+    number: int
+    settled: Tally
+    hard: Tally
+    took_ns: int
+
+
+def objects_in(
+    chunks: Iterable[bytes], data_type: DataType, only: Collection[Hashable] | None
+) -> list[tuple[tuple[int, int], Hashable, list[Operation]]]:
+    """(rank, key, the operations that say something) of each, by rank."""
+    split = data_type.split
+    operations = [o for chunk in chunks for o in unpacked(chunk) if only is None or split(o) in only]
+    operations.sort(key=attrgetter("index"))
+    first = {split(operation): operation.index for operation in reversed(operations)}
+    objects = split_by_object(data_type, History(operations, (), 0))
+    return sorted(((len(some), first[key]), key, some) for key, some in objects.items())
+
+
+def decide_part(part: Part) -> Decided | UnsuitableHistory:
+    """An operation that the type has not is an answer, and no failure of the worker."""
+    try:
+        return _decide(part)
+    except UnsuitableHistory as error:
+        return error
+
+
+def _decide(part: Part) -> Decided:
+    number, chunks, data_type, limits, only = part
+    objects = objects_in(chunks, data_type, only)
+    began_ns = limits.clock_ns()
+    deadline_ns = None if limits.time_ns is None else began_ns + limits.time_ns
+    settled, hard = Tally(), Tally()
+    for rank, key, operations in objects:
+        answer = decide(problem_of(data_type, operations), limits, deadline_ns)
+        tally = hard if answer.wants_more else settled
+        tally.statistics.update(statistics_of([answer]))
+        if answer.fits:
+            tally.keys[Status.VALID] += 1
+        elif answer.fits is False:
+            tally.keys[Status.VIOLATION] += 1
+            verdict = named_violation(data_type, key, len(operations))
+            tally.violated.append(Finding(rank, number, verdict, verdict, limits.states))
+        else:
+            assert answer.found is not None
+            tally.keys[Status.UNKNOWN] += 1
+            alone, beside = (
+                unknown_verdict(data_type, key, operations, answer.found, each) for each in (False, True)
+            )
+            tally.unknown.append(Finding(rank, number, alone, beside))
+    del settled.violated[NAMED:], settled.unknown[NAMED:]
+    return Decided(number, settled, hard, limits.clock_ns() - began_ns)
