@@ -207,7 +207,7 @@ class Abd(RegisterCore):
         """All that has to survive is in the cells."""
 
     def view(self, now_ns: int, view: View) -> None:
-        """There is only the first, for the protocol says `members=False`."""
+        """Every view has the same nodes, for the protocol says `members=False`."""
 
     @property
     def current(self) -> View:
@@ -233,7 +233,6 @@ PROTOCOL = KeyedProtocol(
     build=Abd,
     atomic=False,  # INCR, SETNX and their like need consensus, and are refused.
     members=False,
-    majority_settles=True,
     promise=lambda options, replicas: of_majorities(replicas, round_trips=(2, 2)),
 )
 

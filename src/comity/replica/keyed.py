@@ -213,7 +213,8 @@ class KeyedProtocol(msgspec.Struct, frozen=True, kw_only=True):
 
     semantics: "register" or "lattice", the kind that `build` wants. atomic: whether several commands on one
     key may be one operation. majority_settles: whether a move is over once a majority of the nodes left
-    behind have settled, and not only once all have. build: (context, options, cells, semantics) -> core.
+    behind have settled, and not only once all have; the core must then refuse every message of an earlier
+    epoch. build: (context, options, cells, semantics) -> core.
     promise: (options, replicas) -> what it promises.
     """
 
@@ -229,5 +230,5 @@ class KeyedProtocol(msgspec.Struct, frozen=True, kw_only=True):
     join_tokens: Callable[[bytes, bytes], bytes] | None = None
     """`KeyedCore.join_tokens` for nodes that have no core; without it they refuse a second token."""
     members: bool = True
-    """Whether the core hands its state on when a view names other nodes. Else it gets no view but the first,
+    """Whether the core hands its state on when a view names other nodes. Else no view does,
     and `KEYSPACE ALTER` moves the keys to a new group."""

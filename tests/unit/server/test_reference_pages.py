@@ -27,7 +27,7 @@ def shown(name: str, value: object) -> str:
         for ending, factors in units.items():
             if name.endswith(ending):
                 return next(f"{value // factor}{unit}" for factor, unit in factors if value % factor == 0)
-    return "(empty)" if value in ("", {}) else str(value)
+    return "(empty)" if value in ("", {}, ()) else str(value)
 
 
 @pytest.mark.parametrize(("struct", "prefix"), [(Settings, ""), (Bounds, "bounds."), (RaftOptions, "raft.")])

@@ -146,7 +146,7 @@ class Replica(RegisterCore):
         """All that has to survive is in the cells."""
 
     def view(self, now_ns: int, view: View) -> None:
-        """There is only the first, for the protocol says `members=False`."""
+        """Every view has the same nodes, for the protocol says `members=False`."""
 
     @property
     def current(self) -> View:
