@@ -20,6 +20,7 @@ from comity.console.progress import account_of, progress_of
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
+    from comity.simulator.outside import Included
     from comity.simulator.recording import Recording
     from comity.simulator.settings import Case
     from comity.simulator.simulation import Result
@@ -62,6 +63,8 @@ class Simulations:
         from comity.simulator import campaign
 
         self.protocol = protocol
+        self.source = ""
+        """See `Case.source`."""
         self.start_seed = start_seed
         self.jobs = jobs or campaign.cores()
         self.backend = backend
@@ -89,13 +92,26 @@ class Simulations:
         except ValueError as error:
             self.refuse(str(error))
 
+    def included(self, advice: str = "") -> Included:
+        """What the source brings."""
+        from comity.protocols.outside import UnusableProtocol
+        from comity.simulator.outside import include
+
+        try:
+            return include(self.source)
+        except UnusableProtocol as error:
+            self.refuse(f"{error}{advice}")
+
     def validate(self, mutant: str) -> None:
         from comity.protocols import load
         from comity.simulator import commitment
         from comity.simulator.mutants import mutant_named
         from comity.simulator.trials import TRIALS, VARIANTS
 
-        known = {*load(), *TRIALS, *VARIANTS, *commitment.KINDS}
+        own = self.included()
+        if self.source and mutant and mutant not in own.mutants:
+            self.refuse(f"{self.source} has no mutant {mutant!r}; it has {', '.join(own.mutants) or 'none'}")
+        known = own.trials or {*load(), *TRIALS, *VARIANTS, *commitment.KINDS}
         if self.protocol not in known:
             self.refuse(f"there is no protocol {self.protocol!r}; there are {', '.join(sorted(known))}")
         if mutant:
@@ -109,6 +125,7 @@ class Simulations:
 
         return Plan(
             protocol=self.protocol,
+            source=self.source,
             nodes=nodes,
             duration_ms=duration_ms,
             per_second=rate,
@@ -152,8 +169,10 @@ class Simulations:
         except msgspec.DecodeError as error:
             self.refuse(f"{path} is no saved case: {error}")
         self.protocol = case.protocol
+        self.source = self.source or case.source
+        self.included("; --protocol says where the protocol of this case is now")
         self.validate(case.mutant)
-        return case
+        return msgspec.structs.replace(case, source=self.source)
 
     # -- one simulation
 
@@ -426,8 +445,10 @@ def _size(case: Case) -> str:
 
 
 def _options(plan: Plan, seed: int) -> str:
-    words = ["--protocol", plan.protocol, "--nodes", str(plan.nodes), "--seed", str(seed)]
+    words = ["--replication", plan.protocol, "--nodes", str(plan.nodes), "--seed", str(seed)]
     words += ["--seconds", f"{plan.duration_ms / 1000:g}", "--rate", str(plan.per_second)]
+    if plan.source:
+        words += ["--protocol", shlex.quote(plan.source)]
     if plan.mixed:
         words.append("--mixed")
     if plan.liars:
