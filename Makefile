@@ -97,6 +97,7 @@ soak: setup
 	$(BIN)/python examples/postgres_isolation.py
 	$(BIN)/comity simulate --replication raft --seeds 2000 --nodes 5
 	$(BIN)/comity simulate --replication raft-quiet --seeds 1000 --rate 12
+	$(BIN)/comity simulate --replication engine --seeds 1000
 	$(BIN)/comity simulate --mutants
 	$(BIN)/comity simulate --all --seeds 1000
 	$(BIN)/comity simulate --replication byzantine --nodes 4 --byzantine 1 --seeds 2000

@@ -24,6 +24,7 @@ from benchmarks import (
     contention,
     dashboard,
     dial,
+    engines,
     failover,
     growth,
     idle,
@@ -59,6 +60,7 @@ PARTS = (
     "contention",
     "seeing",
     "backup",
+    "engines",
     "dashboard",
     "byzantine",
 )
@@ -168,6 +170,9 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
     if "contention" in wanted:
         say(f"transactions over the same keys, and coordinators killed {chosen.failovers} times")
         document["contention"] = contention.run(chosen.failovers, say)
+    if "engines" in wanted:
+        say("a keyspace in etcd, beside etcd itself")
+        document["engines"] = engines.run(chosen.rounds, chosen.seconds, say)
     if "backup" in wanted:
         say("what a back-up costs, of the commands a second")
         document["backup"] = backup.run(max(1, round(chosen.rounds * chosen.seconds)), say)

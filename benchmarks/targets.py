@@ -294,6 +294,15 @@ TARGETS = (
     Target("age of its newest moment", "under 5 s", figure("backup", "age_s"), partial(operator.gt, 5)),
     *(
         Target(
+            f"{mode} of 64 clients in etcd through comity, of etcd's own",
+            "0.7 or more",
+            figure("engines", mode, "ratio"),
+            partial(operator.le, 0.7),
+        )
+        for mode in ("put", "get")
+    ),
+    *(
+        Target(
             f"the longest of 64 clients without a success when the leader is killed: {name}",
             "under 500 ms",
             figure("clients", name, "longest_s"),

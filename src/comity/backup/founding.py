@@ -50,7 +50,8 @@ def successor(image: Image, node: int, version: int) -> Catalogue:
     many replicas they want, and get them as members are added. Protocols from outside the tree give way
     to Raft: their files need not be here, and they need not be able to grow."""
     old, alone, known = image.catalogue, (node,), load()
-    used = {number for shards in old.placed().values() for number in shards.groups}
+    placed = {name: each for name, each in old.placed().items() if image.engines or name not in image.foreign}
+    used = {number for shards in placed.values() for number in shards.groups}
     shift = (
         old.numbers
         + SKIPPED_GROUPS
@@ -81,7 +82,7 @@ def successor(image: Image, node: int, version: int) -> Catalogue:
         guarded=bool(old.users),
         shards={
             name: replace(shards, groups=tuple(number and number + shift for number in shards.groups))
-            for name, shards in old.placed().items()
+            for name, shards in placed.items()
         },
         kept=old.kept,
         asked=old.asked,

@@ -56,6 +56,8 @@ class Image:
     machines: dict[int, StateMachine] = field(default_factory=dict)
     undecided: int = 0
     samples: int = 0
+    engines: bool = False
+    """Whether a cluster that is made of it takes over what the old one has in other engines."""
 
     @cached_property
     def catalogue(self) -> Catalogue:
@@ -70,13 +72,20 @@ class Image:
             for number, group in self.groups.items()
             if number and group.fixed
         }
-        return {DEFAULT: CONTROL, **self.catalogue.placed(), **fixed}
+        held = {name: shards for name, shards in self.catalogue.placed().items() if name not in self.foreign}
+        return {DEFAULT: CONTROL, **held, **fixed}
+
+    @cached_property
+    def foreign(self) -> dict[str, str]:
+        """The keyspaces of which it has no keys, each with the URL of the engine that has."""
+        groups = (group for name in self.catalogue.placed() for group in self.catalogue.groups_of(name))
+        return {group.keyspace: group.options["url"] for group in groups if group.space}
 
     def keyspace_of(self, key: bytes) -> str:
         """To which a key belonged."""
         prefix, colon, _ = key.partition(b":")
         name = prefix.decode("utf-8", "surrogateescape")
-        return name if colon and name in self.placed else DEFAULT
+        return name if colon and (name in self.placed or name in self.foreign) else DEFAULT
 
     def decide(self) -> None:
         """End open transactions as the nodes would have: done where all have voted yes, else undone."""

@@ -90,7 +90,7 @@ def has_others(host: Host) -> bool:
 def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Remains]]:
     """What these nodes have. engine: an empty one, for registers."""
     first = foremost(hosts)
-    image = Image(first.backup.groups(), {0: first.default.machine})
+    image = Image(first.backup.groups(), {0: first.default.machine}, engines=True)
     floors = {group.number: max(group.floor, default=b"") for group in image.catalogue.keyspaces.values()}
     remains = []
     for number in dict.fromkeys([0, *(each for shards in image.placed.values() for each in shards.groups)]):

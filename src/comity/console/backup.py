@@ -291,4 +291,9 @@ def verify(
             "cluster"
             + (f", {image.samples:,} samples of live replicas agree" if image.samples else "")
             + (f", all {len(listing):,} packs are intact" if everything else "")
+            + (
+                f"; NOT in it, for other engines hold them: {', '.join(image.foreign)}"
+                if image.foreign
+                else ""
+            )
         )

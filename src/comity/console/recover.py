@@ -76,6 +76,7 @@ def recover(
         notes = [ACROSS] * (sum(bool(each.last_index) for each in remains) > 1)
         notes += [OTHERS] * any(map(has_others, hosts.values()))
         notes += ["Keyspaces of a --protocol go on as raft."] * bool(protocol)
+        notes += [f"{name} stays as {url} has it." for name, url in image.foreign.items()]
         gone = f"nodes {', '.join(map(str, lost))}"
         typer.echo("\n".join([f"Without {gone}:", "", *_table(remains), "", *notes]), err=as_json)
         question = f"Are {gone} lost for good, with their disks, and do you accept that?"

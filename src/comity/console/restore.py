@@ -61,6 +61,10 @@ def restore(
     partial: Annotated[
         bool, typer.Option("--partial", help="Also a moment in which some keyspace is behind the others.")
     ] = False,
+    engines: Annotated[
+        bool,
+        typer.Option("--engines", help="Take over the keyspaces in other engines: the old cluster is gone."),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Restore the last moment of a back-up that is not after --at. Nothing that exists is overwritten."""
@@ -81,6 +85,11 @@ def restore(
         with scratch(data, sealed=bool(sealing)) as (path, engine):
             with bar("replaying") as advance:
                 image = replay(archive, listing, pack, engine, advance, str(path))
+            image.engines = engines
+            if keyspace in image.foreign:
+                raise BackupError(
+                    f"{keyspace} was in {image.foreign[keyspace]} then: use that engine's back-up"
+                )
             if keyspace and keyspace not in image.placed:
                 raise BackupError(
                     f"there was no keyspace {keyspace!r} then; there were {', '.join(image.placed)}"
@@ -88,6 +97,8 @@ def restore(
             notes = _notes(
                 image, moment, with_kept(image, keyspace) if keyspace else image.placed, listing, partial
             )
+            fate = "it is as that has it now" if engines else "it is left out; see --engines"
+            notes += [f"{each} is in {place}: {fate}" for each, place in image.foreign.items() if data]
             if data is not None and image.catalogue.users:
                 notes.append("users have the passwords that they had then")
             if data is not None and encryption_key and not sealing:

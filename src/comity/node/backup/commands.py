@@ -144,12 +144,15 @@ class BackupCommands(Commands):
         return Greeting(context.node, context.incarnation, self._run, version, addresses, groups)
 
     def groups(self) -> dict[int, Group]:
-        """All that this node knows of, wherever they are."""
+        """All that this node knows of, on whatever nodes. Other engines have their own back-ups."""
         found = {
             number: Group(served.name, served.protocol.name, served.level, fixed=True)
             for number, served in self.directory.replicas.items()
         }
         for each in self.control.catalogue.keyspaces.values():
+            if each.space:
+                found.pop(each.number, None)
+                continue
             served = self.directory.serving(each.number)
             nodes = each.view.nodes if served.viewed else ()
             holders = 0 if served.logged else served.most_holders

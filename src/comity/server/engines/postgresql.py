@@ -214,7 +214,7 @@ def findings(settings: dict[str, str]) -> Findings:
         "acknowledged writes, when a standby is promoted that was not waited for": waits
         and standbys.count("sync") < len(standbys)
         and standbys not in (["quorum"], ["hidden"]),
-        "acknowledged writes, when a standby is promoted that had lost power: synchronous_commit is remote_write": waits
+        "acknowledged writes, when a standby is promoted after it lost power (remote_write)": waits
         and commit == "remote_write",
     }
     lost = [risk for risk, given in risks.items() if given]

@@ -8,6 +8,7 @@ that go from one group to another in `moving`, those of transactions over severa
 from comity.simulator.mutants import (
     byzantine,
     chain,
+    engine,
     gossip,
     moving,
     node,
@@ -36,6 +37,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *primary_backup.MUTANTS,
     *gossip.MUTANTS,
     *byzantine.MUTANTS,
+    *engine.MUTANTS,
 )
 INCLUDED: dict[str, Mutant] = {}
 """Those of protocols from outside, see `outside.include`."""

@@ -1,0 +1,55 @@
+"""A keyspace in etcd through one node of comity, beside the same etcd asked by its own Go client."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from statistics import median
+from typing import Any
+
+from benchmarks.load import (
+    KEYS,
+    VALUE_BYTES,
+    NotInstalled,
+    etcdload,
+    etcdload_program,
+    redis_benchmark_command,
+)
+from comity.console.chaos.cluster import Cluster
+from comity.console.chaos.targets.etcd import Etcd
+
+ROWS = {"put": ["SET", "far:__rand_int__", "x" * VALUE_BYTES], "get": ["GET", "far:__rand_int__"]}
+
+
+def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, Any]:
+    """Operations a second of 64 clients, in turns. Asked directly, etcd gets the better of two ways: all its
+    members, or its leader."""
+    try:
+        etcdload_program()
+        if Etcd.missing():
+            raise NotInstalled(Etcd.missing())
+    except NotInstalled as error:
+        say(f"  not measured: {error}")
+        return {}
+    found: dict[str, Any] = {}
+    with Etcd(3) as etcd, Cluster(3) as cluster:
+        cluster.start()
+        node = cluster.wait_leader()
+        node.client().execute_command("KEYSPACE", "CREATE", "far", "REPLICATION", "engine", "URL", etcd.url)  # type: ignore[no-untyped-call]
+        port = node.endpoint.host, node.endpoint.redis_port
+        members = [f"http://{member.host}:{member.port}" for member in etcd.nodes]
+        leader = [members[etcd.nodes.index(etcd.leader() or etcd.nodes[0])]]
+        redis_benchmark_command(port, ROWS["put"], 2 * KEYS)
+        count = int(seconds * etcdload(members, "put", 2 * KEYS).per_second)
+        for mode, words in ROWS.items():
+            pairs = [
+                (
+                    redis_benchmark_command(port, words, count).per_second,
+                    max(etcdload(each, mode, count).per_second for each in (members, leader)),
+                )
+                for _ in range(rounds)
+            ]
+            through, direct = (median(rates) for rates in zip(*pairs, strict=True))
+            ratio = median(ours / theirs for ours, theirs in pairs)
+            found[mode] = {"through": through, "direct": direct, "ratio": ratio}
+            say(f"  {words[0]}: {through:,.0f} a second through comity, {direct:,.0f} directly: {ratio:.2f}")
+    return found

@@ -1,0 +1,90 @@
+"""Wrong ways to keep keys in another engine, and to take them out of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from comity.protocols.engine.contract import ANY, ERASED, MARKS, EngineError, Row, Space, Unavailable
+from comity.protocols.engine.core import EngineCore
+from comity.replica import Stream
+from comity.simulator.engine import SimulatedEngine
+from comity.simulator.faults import fault_of
+from comity.simulator.mutants.mutation import Mutant, Replacement
+from comity.simulator.mutants.plans import Course, world
+from comity.simulator.settings import Fault, Settings
+
+_read, _write, _failed = SimulatedEngine.read, SimulatedEngine.write, vars(EngineCore)["_failed"]
+
+
+def write_unfenced(self: SimulatedEngine, space: Space, rows: Sequence[Row]) -> list[bool]:
+    """In whatever epoch."""
+    return _write(self, Space(space.name, ERASED - 1), rows)
+
+
+def read_unfenced(self: SimulatedEngine, space: Space, places: Sequence[bytes]) -> list[Row]:
+    """In whatever epoch."""
+    return _read(self, Space(space.name, ERASED - 1), places)
+
+
+def write_blindly(self: SimulatedEngine, space: Space, rows: Sequence[Row]) -> list[bool]:
+    """Whatever has happened since the read."""
+    return _write(self, space, [row._replace(version=ANY) if row.value else row for row in rows])
+
+
+def write_unmarked(self: SimulatedEngine, space: Space, rows: Sequence[Row]) -> list[bool]:
+    """Only the values."""
+    return _write(self, space, [row for row in rows if not row.place.startswith(MARKS)])
+
+
+def failed_for_certain(self: EngineCore, keys: list[bytes], error: EngineError) -> None:
+    """What has no answer is taken not to have happened."""
+    _failed(self, keys, Unavailable(str(error)) if type(error) is EngineError else error)
+
+
+def _unaware(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+    yield Fault(at_ms=at_ms, kind="isolate", nodes=(1 + stream.below(nodes),), duration_ms=2000)
+    yield fault_of(stream, "reshape", nodes, at_ms + stream.between(1, 400))
+
+
+absences = world(Settings(replicas=3, fsync_us=(1_000, 8_000)), Course(2200, 2600, _unaware))
+"""Keys move while a node is cut off from the others, and not from the engine."""
+
+
+def _mutant(name: str, wrong: str, rule: str, replacement: Replacement) -> Mutant:
+    usual: dict[str, Any] = {"protocol": "engine", "plan": absences, "duration_ms": 3000, "per_second": 150}
+    return Mutant(name=f"engine-{name}", wrong=wrong, rule=rule, replacements=(replacement,), **usual)
+
+
+MUTANTS = (
+    _mutant(
+        "writes-unfenced",
+        "a write does not look at the fence",
+        "a node that has missed a move can change nothing",
+        (SimulatedEngine, "write", write_unfenced),
+    ),
+    _mutant(
+        "reads-unfenced",
+        "a read does not look at the fence",
+        "a node that has missed a move sees nothing",
+        (SimulatedEngine, "read", read_unfenced),
+    ),
+    _mutant(
+        "sets-without-comparing",
+        "a value is written though another node has changed the key since it was read",
+        "a command is one step",
+        (SimulatedEngine, "write", write_blindly),
+    ),
+    _mutant(
+        "leaves-no-marks",
+        "keys that change while they leave are not marked",
+        "what has changed is brought again",
+        (SimulatedEngine, "write", write_unmarked),
+    ),
+    _mutant(
+        "repeats-the-unknown",
+        "a write whose answer was lost is made again",
+        "an indeterminate outcome is reported as such",
+        (EngineCore, "_failed", failed_for_certain),
+    ),
+)

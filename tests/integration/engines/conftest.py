@@ -1,0 +1,26 @@
+"""Real engines, and a cluster with a keyspace in each."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from comity.console.chaos.cluster import Cluster
+from comity.console.chaos.targets.etcd import Etcd
+from comity.console.chaos.targets.postgresql import PostgreSQL
+
+
+@pytest.fixture(scope="module")
+def urls() -> Iterator[dict[str, str]]:
+    if missing := Etcd.missing() or PostgreSQL.missing():
+        pytest.skip(missing)
+    with Etcd(1) as etcd, PostgreSQL(1) as postgresql:
+        yield {"etcd": etcd.url, "postgresql": postgresql.url}
+
+
+@pytest.fixture(scope="module")
+def cluster(urls: dict[str, str]) -> Iterator[Cluster]:
+    with Cluster(3) as made:
+        made.start()
+        yield made

@@ -1,0 +1,259 @@
+"""Keyspaces in a real etcd and a real PostgreSQL."""
+
+from __future__ import annotations
+
+import json
+import random
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from comity.checkers import Recorder, Status, check_history
+from comity.console.chaos.cluster import Cluster, Node
+from comity.console.chaos.processes import wait_until
+from comity.console.chaos.targets.postgresql import PostgreSQL
+
+pytestmark = pytest.mark.slow
+
+STORIES = {
+    "strings": """GET @ > None; SET @ 5 > OK; SET @ 6 NX > None; SETNX @ 7 > 0; INCR @ > 6; INCRBY @ 4 > 10;
+        DECR @ > 9; DECRBY @ 2 > 7; INCRBYFLOAT @ 0.5 > 7.5; APPEND @ x > 4; STRLEN @ > 4; SETRANGE @ 1 - > 4;
+        GETRANGE @ 0 2 > 7-5; GETSET @ b > 7-5x; INCR @ > error; TYPE @ > string; GETDEL @ > b; EXISTS @ >
+        0""",
+    "hashes": """HSET @ a 1 b 2 > 2; HSETNX @ a 9 > 0; HGET @ a > 1; HMGET @ b c > 2 None; HINCRBY @
+        a 9 > 10; HEXISTS @ b > 1; HLEN @ > 2; HSTRLEN @ a > 2; HDEL @ b c > 1; HKEYS @ > a; HVALS @ > 10;
+        HGETALL @ > a 10; GET @ > error; DEL @ > 1; HLEN @ > 0""",
+    "sets": """SADD @ a b c > 3; SADD @ a > 0; SCARD @ > 3; SISMEMBER @ b > 1; SMISMEMBER @ a z > 1 0;
+        SREM @ b c > 2; SMEMBERS @ > a; SRANDMEMBER @ > a; SSCAN @ 0 > 0 a; SPOP @ > a; EXISTS @ > 0""",
+    "lists": """RPUSH @ b c d > 3; LPUSH @ a > 4; LLEN @ > 4; LINDEX @ 1 > b; LSET @ 1 B > OK;
+        LINSERT @ BEFORE c x > 5; LPOS @ c > 3; LREM @ 0 x > 1; LRANGE @ 0 -1 > a B c d; LTRIM @ 0 2 > OK;
+        LPOP @ > a; RPOP @ > c; BLPOP @ 1 > @ B; EXISTS @ > 0""",
+    "sorted sets": """ZADD @ 1 a 2 b 3 c 4 d > 4; ZSCORE @ b > 2; ZINCRBY @ 4 a > 5; ZCARD @ > 4;
+        ZCOUNT @ 2 4 > 3; ZRANK @ a > 3; ZREVRANK @ a > 0; ZRANGE @ 0 -1 > b c d a; ZRANGEBYSCORE @ 3 4 > c d;
+        ZREM @ c > 1; ZPOPMIN @ > b 2; ZPOPMAX @ > a 5; ZREMRANGEBYSCORE @ 0 9 > 1; EXISTS @ > 0""",
+    "expiry": """SETEX @ 100 v > OK; EXPIRE @ 50 GT > 0; PEXPIRE @ 500000 GT > 1; PERSIST @ > 1; TTL @ > -1;
+        EXPIREAT @ 9000000000 > 1; EXPIRETIME @ > 9000000000; GETEX @ PXAT 9000000000001 > v;
+        PEXPIRETIME @ > 9000000000001; PEXPIREAT @ 1 > 1; PTTL @ > -2; GET @ > None""",
+}
+"""Commands on the key @, each with its reply."""
+
+
+def ask(node: Node, *commands: str) -> list[str]:
+    """Pipelined; the replies as words."""
+
+    def words(reply: Any) -> str:
+        return " ".join(map(words, reply)) if isinstance(reply, list) else str(reply)
+
+    place = node.endpoint
+    line: Any = redis.Connection(
+        place.host, place.redis_port, protocol=2, decode_responses=True, socket_timeout=60
+    )
+    line.send_packed_command(line.pack_commands([command.split() for command in commands]))
+    replies = []
+    for _ in commands:
+        try:
+            replies.append(words(line.read_response()))
+        except redis.ResponseError as error:
+            replies.append(f"error: {error}")
+    line.disconnect()
+    return replies
+
+
+def info(node: Node, name: str) -> dict[str, Any]:
+    (reply,) = ask(node, f"KEYSPACE INFO {name}")
+    return {"state": reply} if reply.startswith("error") else json.loads(reply)
+
+
+def settled(cluster: Cluster, name: str) -> None:
+    def over() -> bool:
+        return all(
+            told["state"] == "active" and "move" not in told
+            for told in (info(node, name) for node in cluster.nodes)
+        )
+
+    wait_until(over, 120, f"the keys of {name} to be where they belong")
+
+
+@pytest.fixture(scope="module", params=["etcd", "postgresql"])
+def name(request: pytest.FixtureRequest, cluster: Cluster, urls: dict[str, str]) -> str:
+    ask(cluster.node(1), f"KEYSPACE CREATE {request.param} REPLICATION engine URL {urls[request.param]}")
+    settled(cluster, request.param)
+    return str(request.param)
+
+
+def test_the_guide_names_the_commands_that_are_tried_and_they_are_more_than_sixty() -> None:
+    tried = {step.split()[0] for story in STORIES.values() for step in story.split(";")}
+    guide = (Path(__file__).parents[3] / "docs/how-to/use-another-engine.md").read_text()
+    assert len(tried) > 60
+    assert tried <= set(guide.split())
+
+
+@pytest.mark.parametrize("kind", STORIES)
+def test_commands_mean_the_same_from_node_to_node_and_in_one_pipeline(
+    cluster: Cluster, name: str, kind: str
+) -> None:
+    story = STORIES[kind].replace("@", f"{name}:{kind[:3]}")
+    commands, wanted = zip(*(step.strip().split(" > ") for step in story.split(";")), strict=True)
+    apart = [ask(cluster.nodes[at % 3], command)[0] for at, command in enumerate(commands)]
+    for replies in (apart, ask(cluster.node(1), *commands)):
+        assert tuple("error" if reply.startswith("error") else reply for reply in replies) == wanted
+
+
+def test_keys_are_listed_and_expire(cluster: Cluster, name: str) -> None:
+    node, keys = cluster.node(2), {f"{name}:listed:{number}" for number in range(300)}
+    ask(node, *(f"SADD {key} 1" for key in keys), f"SET {name}:listed:brief 1 PX 50")
+    wait_until(lambda: set(ask(node, f"KEYS {name}:listed:*")[0].split()) == keys, 10, "a key to expire")
+    assert {key.decode() for key in node.client().scan_iter(f"*{name}:listed*", 40, "set")} == keys
+    assert ask(node, f"GET {name}:listed:brief") == ["None"]
+
+
+def test_what_an_engine_cannot_honour_is_refused_by_name(cluster: Cluster, name: str) -> None:
+    renamed, large, absent = ask(
+        cluster.node(1), f"RENAME {name}:a {name}:b", f"SETRANGE {name}:a 9000000 x", f"EXISTS {name}:a"
+    )
+    assert "RENAME is not possible" in renamed
+    assert "is too large: it takes keys of" in large
+    assert absent == "0"
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("", "say where the engine is"),
+        ("URL tikv://host", "no driver for tikv://; there are: etcd, postgresql"),
+        ("URL etcd://127.0.0.1:1", "nothing was done"),
+        ("URL postgresql://127.0.0.1:1/x", "nothing was done"),
+        ("URL postgresql://me:secret@host/x", "has a password"),
+    ],
+)
+def test_no_keyspace_is_made_in_an_engine_that_cannot_be_used(
+    cluster: Cluster, words: str, said: str
+) -> None:
+    refusal, listed = ask(
+        cluster.node(1), f"KEYSPACE CREATE never REPLICATION engine {words}", "KEYSPACE LIST"
+    )
+    assert said in refusal
+    assert "never" not in listed
+
+
+def test_a_cache_hears_of_a_write_at_another_node(cluster: Cluster, name: str) -> None:
+    place, key, heard = cluster.node(1).endpoint, f"{name}:cached", list[Any]()
+    line: Any = redis.Connection(place.host, place.redis_port, protocol=3)
+    line.connect()
+    line._parser.set_invalidation_push_handler(heard.append)
+
+    def void_after(*command: str) -> bool:
+        heard.clear()
+        for words in (command, ("PING",)):
+            line.send_command(*words)
+            line.read_response()
+        return bool(heard)
+
+    void_after("CLIENT", "TRACKING", "ON")
+    assert void_after("GET", key)
+    if name == "etcd":
+        wait_until(lambda: not void_after("GET", key), 10, "the watch to begin")
+        ask(cluster.node(2), f"SET {key} new")
+        wait_until(lambda: void_after("PING"), 10, "the news")
+        assert heard == [[b"invalidate", [key.encode()]]]
+    line.disconnect()
+
+
+def test_explain_finds_the_asynchronous_standby(urls: dict[str, str]) -> None:
+    with PostgreSQL(2, replication="asynchronous") as target:
+        words = ["explain", "--replication", "engine", "--option", f"url={target.url}", "--json"]
+        loss = json.loads(subprocess.check_output([sys.executable, "-m", "comity", *words]))["loss"]
+    assert loss["possible"]
+    assert "when an asynchronous standby is promoted" in loss["text"]
+
+
+def test_explain_of_a_keyspace_asks_its_engine(cluster: Cluster, name: str) -> None:
+    text, data = ask(cluster.node(3), f"KEYSPACE EXPLAIN {name}", f"KEYSPACE EXPLAIN {name} JSON")
+    version = json.loads(data)["engine"]["version"]
+    assert version.lower().startswith(name)
+    assert version in text
+
+
+def load(node: Node, number: int, recorder: Recorder, ended: threading.Event) -> Counter[str]:
+    draw, client, outcomes = random.Random(number), node.client(60), Counter[str]()
+    while not ended.wait(0.02):
+        word, kind = draw.choice([("GET", "s"), ("SET", "s"), ("GET", "n"), ("INCR", "n")])
+        key, value = (
+            f"carts:{kind}{draw.randrange(8)}",
+            f"{number}.{outcomes.total()}" if word == "SET" else None,
+        )
+        process = recorder.process_of(number)
+        recorder.invoke(process, word, key, value, time_ns=time.monotonic_ns())
+        try:
+            reply = client.execute_command(word, key, *filter(None, [value]))  # type: ignore[no-untyped-call]
+        except redis.RedisError as error:
+            outcomes[str(error)] += 1
+            (recorder.fail if "nothing was done" in str(error) else recorder.info)(
+                process, time_ns=time.monotonic_ns()
+            )
+        else:
+            outcomes["ok"] += 1
+            reply = "OK" if value else reply.decode() if isinstance(reply, bytes) else reply
+            recorder.ok(process, reply, time_ns=time.monotonic_ns())
+    return outcomes
+
+
+@pytest.mark.parametrize(("keys", "clients"), [(300, 6), pytest.param(20_000, 24, marks=pytest.mark.soak)])
+def test_a_keyspace_goes_through_both_engines_under_load_with_a_node_paused_over_each_switch(
+    cluster: Cluster, urls: dict[str, str], keys: int, clients: int
+) -> None:
+    first, recorder, ended = cluster.node(1), Recorder(), threading.Event()
+    ask(first, "KEYSPACE CREATE carts")
+    settled(cluster, "carts")
+    kinds = ["SET @ # EXAT 9000000000", "HSET @ f #", "SADD @ #", "RPUSH @ # x", "ZADD @ # m", "XADD @ 1 f #"]
+    fill = [kinds[at % 6].replace("@", f"carts:{at}").replace("#", str(at)) for at in range(keys)]
+    fill += [f"SETRANGE carts:large{at} 900000 x" for at in range(3)]
+    fill.append("SADD carts:wide " + " ".join(map(str, range(10_000))))
+    ask(first, *fill)
+
+    def kept() -> list[Any]:
+        with first.client(60).pipeline(transaction=False) as pipe:
+            for command in fill:
+                pipe.dump(command.split()[1])
+                pipe.pexpiretime(command.split()[1])
+            return pipe.execute()
+
+    before = kept()
+    assert None not in before
+    with ThreadPoolExecutor(clients) as pool:
+        loads = [pool.submit(load, cluster.nodes[at % 3], at, recorder, ended) for at in range(clients)]
+        try:
+            for at, url in enumerate([urls["postgresql"], urls["etcd"], ""]):
+                switch(cluster.nodes[at], cluster.nodes[at - 1], url)
+                settled(cluster, "carts")
+        finally:
+            ended.set()
+            cluster.restore_paused()
+    outcomes = sum((each.result() for each in loads), Counter[str]())
+    print(dict(outcomes))
+    assert outcomes["ok"] > 0.9 * outcomes.total()
+    assert check_history(recorder.history()).status is Status.VALID
+    assert kept() == before
+    ask(first, "KEYSPACE DROP carts DELETE")
+    wait_until(lambda: "no keyspace" in info(first, "carts")["state"], 30, "the keyspace to go")
+
+
+def switch(paused: Node, other: Node, url: str) -> None:
+    """The node sleeps with its clients' commands under way, and hears of nothing until the keys have left."""
+    paused.pause()
+    began_s, command = (
+        time.monotonic(),
+        f"KEYSPACE ALTER carts REPLICATION {f'engine URL {url}' if url else 'raft'}",
+    )
+    wait_until(lambda: ask(other, command) == ["OK"], 30, "the move to begin")
+    wait_until(lambda: info(other, "carts")["options"].get("url", "") == url, 300, "the switch")
+    print(f"to {url or 'raft'} in {time.monotonic() - began_s:.1f} s")
+    paused.resume()

@@ -1,0 +1,171 @@
+"""Keyspaces in an engine whose every call a test can hold back, or spoil."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+from tests.unit.node.small_cluster import Cluster
+
+from comity.backup.founding import successor
+from comity.backup.survivors import salvage
+from comity.formats.versions import Formats
+from comity.node.turn import Errand
+from comity.protocols.engine.contract import ERASED, EngineError, Row, Space, Unavailable, place_of
+from comity.store.engines.memory import MemoryEngine
+
+ENGINE = "REPLICATION engine URL simulated://engine"
+OK = b"+OK\r\n"
+
+
+class Far(Cluster):
+    held: list[Errand] | None = None
+    """The calls of node 3, while they are held back."""
+
+    def errand(self, node: int, errand: Errand) -> None:
+        if node == 3 and self.held is not None:
+            self.held.append(errand)
+        else:
+            super().errand(node, errand)
+
+    def let_go(self) -> None:
+        held, self.held = self.held or [], None
+        for errand in held:
+            self.errand(3, errand)
+        self.turn(3)
+        self.run(200)
+
+    def ask(self, words: str, node: int = 1) -> bytes:
+        return self.call(node, tuple(words.split()), within_ms=6000)
+
+    def change(self, words: str) -> dict[str, Any]:
+        self.ask(f"KEYSPACE {words}")
+        self.run(1500)
+        found: dict[str, Any] = json.loads(self.ask("KEYSPACE INFO far").partition(b"\r\n")[2])
+        return found
+
+    @property
+    def rows(self) -> dict[bytes, Row]:
+        return self.foreign.rows[self.hosts[1].control.catalogue.groups_of("far")[0].space]
+
+
+@pytest.fixture
+def far() -> Far:
+    cluster = Far()
+    cluster.elect()
+    assert cluster.ask("SET far:a 1") == OK
+    cluster.change(f"CREATE far {ENGINE}")
+    assert cluster.ask("GET far:a", 3) == b"$1\r\n1\r\n"
+    return cluster
+
+
+def test_a_write_that_reaches_the_engine_after_the_switch_is_done_where_the_key_is_now(far: Far) -> None:
+    connection, far.held = far.connect(3), []
+    far.send(3, connection, ("SET", "far:a", "late"))
+    assert far.change("ALTER far REPLICATION raft")["replication"] == "raft"
+    assert far.ask("GET far:a") == b"$1\r\n1\r\n"
+    far.let_go()
+    assert far.received(3, connection) == OK
+    assert far.ask("GET far:a") == b"$4\r\nlate\r\n"
+
+
+def test_a_read_does_not_get_what_was_read_before_it_came(far: Far) -> None:
+    first, second, far.held = far.connect(3), far.connect(3), []
+    far.send(3, first, ("GET", "far:a"))
+    early = far.held.pop()
+    rows = early.call(far.foreign)
+    assert far.ask("SET far:a 2") == OK
+    far.send(3, second, ("GET", "far:a"))
+    early.done(rows)
+    far.let_go()
+    assert (far.received(3, first), far.received(3, second)) == (b"$1\r\n1\r\n", b"$1\r\n2\r\n")
+
+
+@pytest.mark.parametrize(
+    ("error", "told"),
+    [(EngineError, b"-INDETERMINATE"), (Unavailable, b"-CLUSTERDOWN the engine of 'far': broken")],
+)
+def test_a_failed_write_is_told_as_what_is_known(
+    far: Far, monkeypatch: pytest.MonkeyPatch, error: type[EngineError], told: bytes
+) -> None:
+    def write(*_: object) -> None:
+        raise error("broken")
+
+    monkeypatch.setattr(far.foreign, "write", write)
+    assert far.ask("INCR far:a").startswith(told)
+
+
+@pytest.mark.parametrize("kind", ["raft", "chain", "paxos", "quorum", "gossip", "primary-backup"])
+def test_keys_come_from_every_kind_and_go_there_compared_and_leave_nothing_behind(
+    far: Far, kind: str
+) -> None:
+    for number in range(9):
+        far.ask(f"SET far:{number} {number}")
+    for words in (f"REPLICATION {kind} REPLICAS 2", f"{ENGINE} SHARDS 2"):
+        assert far.change(f"ALTER far {words}")["replication"] == words.split()[1]
+        compared = [fields["compared"] for _, event, fields in far.notes if event == "move switched"]
+        assert compared[-1] == 10
+        assert far.ask("DBSIZE", 2) == b":10\r\n"
+    assert far.ask("KEYSPACE DROP far DELETE") == OK
+    far.run(1500)
+    assert (far.foreign.rows, set(far.foreign.fences.values())) == ({}, {ERASED})
+    assert not far.hosts[1].control.catalogue.leftovers
+
+
+def test_there_is_no_switch_to_an_engine_that_drops_a_key(far: Far, monkeypatch: pytest.MonkeyPatch) -> None:
+    def write(space: Space, rows: Sequence[Row]) -> list[bool]:
+        return [True] * len(rows)
+
+    far.change("ALTER far REPLICATION raft")
+    monkeypatch.setattr(far.foreign, "write", write)
+    assert far.change(f"ALTER far {ENGINE}")["replication"] == "raft"
+    assert any("reads otherwise there" in str(fields.get("reason")) for _, _, fields in far.notes)
+    assert far.ask("GET far:a") == b"$1\r\n1\r\n"
+
+
+def test_a_move_is_given_up_by_the_name_of_a_key_that_the_engine_cannot_hold(far: Far) -> None:
+    far.change("ALTER far REPLICATION raft")
+    far.ask("SETRANGE far:large 100000 x")
+    told = far.change(f"ALTER far {ENGINE}")
+    assert (told["replication"], told["state"]) == ("raft", "active")
+    assert "far:large' is too large" in told["trouble"]
+
+
+def test_an_engine_that_was_emptied_does_not_pass_for_an_empty_keyspace(far: Far) -> None:
+    far.foreign.fences.clear()
+    assert b"was it emptied" in far.ask("GET far:a")
+    assert far.change("ALTER far REPLICATION raft")["replication"] == "engine"
+
+
+@pytest.mark.parametrize("value", [b"", b"junk", b"\x01" + bytes(16) + b"junk", b"\xee" * 40])
+def test_a_row_that_somebody_has_spoiled_stops_nothing_and_can_be_overwritten(far: Far, value: bytes) -> None:
+    place = place_of(b"far:a")
+    far.rows[place] = Row(place, value, 99)
+    assert far.ask("HGETALL far:a")[:1] == b"-"
+    assert b"far:a" in far.ask("KEYS far:*")
+    assert far.ask("SET far:a 2") == OK
+
+
+def test_keys_that_have_expired_leave_the_engine_unasked(far: Far) -> None:
+    for number in range(10):
+        far.ask(f"SET far:{number} v PX 100")
+    assert len(far.rows) == 11
+    far.run(6000)
+    assert len(far.rows) == 1
+
+
+def test_only_a_cluster_that_takes_the_place_of_the_old_one_gets_its_space(far: Far) -> None:
+    image, _ = salvage([far.hosts[1]], MemoryEngine())
+    assert (list(image.placed), list(image.foreign)) == (["default"], ["far"])
+    assert successor(image, 1, 1000).groups_of("far")[0].space in far.foreign.rows
+    image.engines = False
+    assert not successor(image, 1, 1000).keyspaces
+
+
+def test_engines_wait_until_no_node_can_go_back_to_a_version_without_them() -> None:
+    cluster = Far(formats=Formats(1, 6))
+    cluster.elect()
+    cluster.run(500)
+    assert b"comity upgrade finalize" in cluster.ask(f"KEYSPACE CREATE far {ENGINE}")
