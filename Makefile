@@ -91,7 +91,7 @@ bench: setup
 	$(BIN)/python -m benchmarks
 
 soak: setup
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check "psycopg[binary]>=3.1" \
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
 		rq celery huey dramatiq flask-limiter django-redis kubernetes-validate "moto[s3]" flask-cors
 	$(BIN)/python -m pytest -m soak
 	$(BIN)/python examples/locked_dict.py
@@ -100,6 +100,7 @@ soak: setup
 	$(BIN)/python examples/postgres_isolation.py
 	$(BIN)/comity simulate --replication raft --seeds 2000 --nodes 5
 	$(BIN)/comity simulate --replication raft-quiet --seeds 1000 --rate 12
+	$(BIN)/comity simulate --replication engine --seeds 1000
 	$(BIN)/comity simulate --mutants
 	$(BIN)/comity simulate --all --seeds 1000
 	$(BIN)/comity simulate --replication byzantine --nodes 4 --byzantine 1 --seeds 2000

@@ -86,6 +86,14 @@ class Simulations:
             typer.echo(f"comity simulate: {reason}", err=True)
         raise typer.Exit(exits.UNUSABLE)
 
+    def run_at(self, address: str) -> None:
+        from comity.workers import backend_at
+
+        try:
+            self.backend = backend_at(self.backend, address)
+        except ValueError as error:
+            self.refuse(str(error))
+
     def included(self, advice: str = "") -> Included:
         """What the source brings."""
         from comity.protocols.outside import UnusableProtocol
@@ -95,14 +103,6 @@ class Simulations:
             return include(self.source)
         except UnusableProtocol as error:
             self.refuse(f"{error}{advice}")
-
-    def run_at(self, address: str) -> None:
-        from comity.workers import backend_at
-
-        try:
-            self.backend = backend_at(self.backend, address)
-        except ValueError as error:
-            self.refuse(str(error))
 
     def validate(self, mutant: str) -> None:
         from comity.protocols import load

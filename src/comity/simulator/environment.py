@@ -14,6 +14,7 @@ from comity.node.served.served import Served
 from comity.protocols import load
 from comity.protocols.outside import read
 from comity.replica import Codec, KeyedProtocol, Member, Protocol
+from comity.simulator.engine import Way
 from comity.simulator.errors import ViolationFound
 from comity.simulator.network import Network
 from comity.simulator.oracle import Oracle
@@ -63,6 +64,8 @@ class Environment(ABC):
         """Stock clients ask no others."""
         self.world = World()
         self.oracle = Oracle()
+        self.way = Way(self.world, case.seed)
+        """To the engine, where a keyspace is in one."""
         self.network = Network(self.world, case.settings, case.seed)
         self.network.sample = _survives_coding
         self.events: list[tuple[int, int, str]] = []
