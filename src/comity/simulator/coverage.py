@@ -16,6 +16,7 @@ from zlib import crc32
 import msgspec
 
 from comity.node.served.served import Served
+from comity.simulator.messages import status_of
 from comity.simulator.simulation import Result, Simulation
 
 LOOK_EVERY_NS = 200_000_000
@@ -81,7 +82,7 @@ class Coverage:
     def _look(self, number: int) -> None:
         processes = self._cluster.processes
         told = {
-            node: group.core.status()
+            node: status_of(group.core)
             for node, process in processes.items()
             if process.host and (group := process.host.directory.replicas.get(number))
         }
@@ -143,8 +144,8 @@ class Covered(msgspec.Struct):
     def add(self, result: Result) -> None:
         """One more seed."""
         self.seeds.add(result.seed)
-        seen: dict[Any, tuple[int, int]]
-        for seen, found in ((self.states, result.states), (self.behaviours, result.behaviours)):
+        both: list[tuple[Any, Any]] = [(self.states, result.states), (self.behaviours, result.behaviours)]
+        for seen, found in both:
             for each in found:
                 first, count = seen.get(each, (result.seed, 0))
                 if count or len(seen) < MOST_SEEN:

@@ -43,7 +43,7 @@ def window_of(recording: Recording, length_ms: int = 1_000) -> Window:
 
     asked = [each for each in recording.asked if each.client != LAST_READER]
     starts = [each.start_ns for each in asked]
-    starts += [recording.began_ns + fault.at_ms * MILLISECOND_NS for fault in case.faults]
+    starts += [recording.began_ns + round(fault.at_ms * MILLISECOND_NS) for fault in case.faults]
     small, length_ns = 0 < len(starts) <= FEW, length_ms * MILLISECOND_NS
     if violation is not None:
         guilt, found_ns = violation.guilt, (violation.time_ms + 1) * MILLISECOND_NS

@@ -60,6 +60,8 @@ class Listener:
 
     def _tick(self) -> None:
         """Say something, and read the next key that it does not have."""
+        if self.cluster.healed and self.cluster.case.settings.zones:
+            return  # Replicas that are further apart than a tick would never be seen to agree.
         self.cluster.world.after(TICK_NS, self._tick)
         if not self.connection:
             self._connect()

@@ -1,4 +1,4 @@
-"""What a frame carries of the keyspace under trial, in the words of its protocol."""
+"""What the replicas under trial say, in frames and in their status, in the words of their protocol."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from comity.node import Envelope, messages
+from comity.protocols.paxos.core import PaxosCore
 from comity.replica import Codec
 
 OF_HOSTS: dict[int, Any] = {
@@ -36,6 +37,16 @@ def opened(codecs: Mapping[int, Codec], envelopes: Sequence[Envelope]) -> list[A
     return found
 
 
+def status_of(core: Any) -> Mapping[str, Any]:
+    """Without a trace in the run: Paxos would keep the round trip that it works out for this."""
+    if type(core) is not PaxosCore:
+        return dict(core.status())
+    pace = core.common.pace
+    known, status = pace.known, core.status()
+    pace.known = known
+    return status
+
+
 def names_of(message: Any) -> list[str]:
     """Its name, and then those of what it has lists of: some protocols send all of a turn as one message."""
     lists = [value for value in _fields(message).values() if isinstance(value, list)]
@@ -45,7 +56,7 @@ def names_of(message: Any) -> list[str]:
 
 def plain(value: Any, depth: int = DEPTH) -> Any:
     """A message or a status as JSON for people: fields by name, and what is long cut short."""
-    if value is None or isinstance(value, int):
+    if value is None or (isinstance(value, int) and abs(value) < 1 << 53):  # A browser rounds larger ones.
         return value
     if depth and (fields := _fields(value)):
         return {str(name): plain(each, depth - 1) for name, each in list(fields.items())[: 3 * ITEMS]}
@@ -65,5 +76,5 @@ def shortened(words: str, most: int) -> str:
 def _fields(value: Any) -> Mapping[Any, Any]:
     if isinstance(value, Mapping):
         return value
-    names = getattr(value, "__struct_fields__", None) or getattr(value, "__dataclass_fields__", ())
+    names = getattr(value, "__struct_fields__", ()) or getattr(value, "__dataclass_fields__", ())
     return {name: getattr(value, name) for name in names}

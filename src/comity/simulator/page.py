@@ -10,6 +10,7 @@ from typing import Any
 
 from comity.simulator.diagram import OUTCOME_WORDS, Drawing, client_name
 from comity.simulator.layout import Window
+from comity.simulator.messages import plain
 from comity.simulator.recording import Recording
 
 
@@ -65,7 +66,7 @@ def _steps(drawing: Drawing) -> list[dict[str, Any]]:
             statuses = {}
             while coming and coming[-1][0] <= time_ns:
                 _, of, status = coming.pop()
-                statuses[of] = status
+                statuses[of] = plain(status)
             when = {"ms": drawing.ms(time_ns), "x": round(drawing.x(time_ns), 1)}
             steps.append({**when, "node": node, "part": part, "words": words, "statuses": statuses})
     return steps

@@ -14,7 +14,7 @@ from comity.replica.trials import Drawn
 from comity.simulator.clients import Request, SimulatedClient
 from comity.simulator.cluster import Cluster
 from comity.simulator.generate import run_case
-from comity.simulator.messages import names_of, opened, plain, shortened
+from comity.simulator.messages import names_of, opened, plain, shortened, status_of
 from comity.simulator.settings import Case, Client
 from comity.simulator.simulation import Result, Simulation
 from comity.simulator.story import command_of
@@ -248,7 +248,7 @@ class _Watch:
         def taken(now_ns: int) -> Any:
             nonlocal last
             effects = take(now_ns)
-            status = {name: value for name, value in core.status().items() if isinstance(value, int | str)}
+            status = {name: value for name, value in status_of(core).items() if isinstance(value, int | str)}
             if status != last and len(self.statuses) < FRAMES:
                 last = status
                 self.statuses.append((self.cluster.world.now_ns, node, status))

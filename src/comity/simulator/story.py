@@ -179,7 +179,7 @@ def _add(story: Story, kind: Any, gaps: dict[str, str], commands: dict[str, str]
     if kind in FAULTS:
         if duration % 1:
             raise StoryError("such a fault lasts whole milliseconds")
-        amount = int(gaps.get("factor") or gaps.get("amount", 0))
+        amount = int(gaps.get("factor") or gaps.get("amount") or 0)
         fault = Fault(at_ms=at, kind=kind, nodes=nodes or (1,), duration_ms=int(duration), amount=amount)
         story.faults.append(fault)
     elif kind in DELAYS:

@@ -12,7 +12,7 @@ from tests.simulation.slides import ABD, CASES, ROOT, kept
 from comity.console.main import main
 from comity.console.worlds import WorldOptions
 from comity.simulator import story
-from comity.simulator.campaign import Plan
+from comity.simulator.campaign import Plan, run_seed
 from comity.simulator.choice import FAMILIES, NAMED
 from comity.simulator.generate import run_case
 from comity.simulator.recording import record
@@ -120,3 +120,11 @@ def test_a_world_that_cannot_be_is_refused(words: str, said: str, capsys: pytest
     with pytest.raises(SystemExit, match="2"):
         main(["simulate", *words.split()])
     assert said in capsys.readouterr().err
+
+
+def test_far_replicas_come_to_rest_and_are_not_disturbed_by_who_watches() -> None:
+    plan = Plan(protocol="paxos", nodes=0, duration_ms=2000, per_second=15)
+    plan = WorldOptions(topology="five-regions", faults="crash").applied(plan)
+    alone = run_case(plan.case(2))
+    assert (alone.violation, alone.simulated_ms < 20_000) == (None, True)
+    assert alone.trace_hash == run_seed(plan, 2)[0].trace_hash == record(plan.case(2)).result.trace_hash
