@@ -12,11 +12,12 @@ ARGS   ?=
 FOR_USERS      := $(VENV)/.user
 FOR_DEVELOPERS := $(VENV)/.developer
 
-.PHONY: help up demo setup test lint format docs proof bench soak dist release lock clean again
+.PHONY: help up demo tour setup test lint format docs proof bench soak dist release lock clean again
 
 help:
 	@echo "make up      three nodes on this machine, Redis ports 7001 to 7003, data in comity-data, until Ctrl-C"
 	@echo "make demo    three nodes, the leader killed, every acknowledged write checked (half a minute)"
+	@echo "make tour    twelve ideas in fifteen minutes, on three nodes that you may break"
 	@echo "make test    what must hold on every commit (up to a quarter of an hour on two cores)"
 	@echo
 	@echo "make setup   what developers need, into $(VENV)"
@@ -33,6 +34,9 @@ up: $(FOR_USERS)
 
 demo: $(FOR_USERS)
 	@$(BIN)/comity demo $(ARGS)
+
+tour: $(FOR_USERS)
+	@exec $(BIN)/comity tour $(ARGS)
 
 setup: $(FOR_DEVELOPERS)
 

@@ -19,10 +19,10 @@ from rich.progress import Progress
 from comity.console import exits
 from comity.console.options import AsJson, among
 from comity.console.port import fail
-from comity.lab import clocks, flp, generals, pictures, split_brain
+from comity.lab import clocks, flp, generals, hashing, pictures, split_brain
 from comity.lab.adversary import Bivalent
 from comity.lab.system import Event, Refuted, System
-from comity.simulator import commitment
+from comity.simulator import commitment, detection
 
 app = typer.Typer(add_completion=False)
 
@@ -164,6 +164,28 @@ def two_holders(
     _draw(diagram, "A worker outlives its lease", [split_brain.Play(seed, each).panel for each in both])
     rows = [split_brain.count(range(seed, seed + seeds), fencing) for fencing in both]
     _report(rows, as_json, "Lost: increments that were acknowledged and are not in the counter.")
+
+
+@app.command()
+def detectors(seed: Seed = 1, as_json: AsJson = False) -> None:
+    """See that a failure detector is either late or wrong."""
+    rows = [
+        {"detector": row.detector, "knows_after_ms": round(row.first.median_ms)}
+        | {f"wrong_if_{name}": round(wrong.deaths) for name, wrong in row.wrong.items()}
+        for row in detection.measure([3], seed=seed)
+    ]
+    note = "Wrong: how often in an hour one of three nodes takes a living one for dead,\n"
+    _report(rows, as_json, note + "if every tenth message is lost, if nodes pause, or if one is slow.")
+
+
+@app.command("hashing")
+def one_more_node(
+    nodes: Annotated[int, typer.Option(min=1, max=100, help="How many there are before.")] = 9,
+    as_json: AsJson = False,
+) -> None:
+    """Add a node, and count the keys that have to move."""
+    rows = [hashing.grow(rule, nodes) for rule in hashing.RULES]
+    _report(rows, as_json, f"The new node's fair share is {hashing.KEYS // (nodes + 1):,}.")
 
 
 def _named(name: str, names: list[str]) -> flp.Experiment:

@@ -16,6 +16,7 @@ from comity.console.earlier_names import rewritten
 from comity.console.exits import CRASHED, INTERRUPTED, UNUSABLE
 
 COMMANDS: dict[str, tuple[str, str]] = {
+    "tour": ("comity.console.tour.command", "New here? Twelve ideas in fifteen minutes, on a live cluster."),
     "up": ("comity.console.up", "Start a local cluster of real processes."),
     "down": ("comity.console.down", "Stop the cluster of `comity up`."),
     "serve": ("comity.console.serve", "Run one node."),
@@ -28,6 +29,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "status": ("comity.console.status", "Show what the nodes of a cluster say of themselves."),
     "top": ("comity.console.top", "Watch what nodes and keyspaces have to do, live."),
     "logs": ("comity.console.logs", "Show what has happened at all nodes, in causal order."),
+    "trace": ("comity.console.trace", "Follow one Redis command through all nodes."),
     "alerts": ("comity.console.alerts", "Show what somebody should see to, and what to do."),
     "doctor": ("comity.console.doctor.command", "Check this machine and the cluster; say what to do."),
     "watch": ("comity.console.watch", "Find out whether a running cluster keeps its promises."),

@@ -1,0 +1,23 @@
+"""How many keys change their node when a node is added: by a remainder, and as quorum keyspaces do it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from xxhash import xxh3_64_intdigest
+
+from comity.protocols.quorum.placement import preference
+
+KEYS = 10_000
+RULES: dict[str, Callable[[bytes, int], int]] = {
+    "remainder": lambda key, nodes: 1 + xxh3_64_intdigest(key) % nodes,
+    "rendezvous": lambda key, nodes: preference(key, range(1, nodes + 1))[0],
+}
+
+
+def grow(rule: str, nodes: int) -> dict[str, str | int]:
+    """Add one node to so many, and count."""
+    place, keys = RULES[rule], (b"%d" % number for number in range(KEYS))
+    targets = [now for key in keys if (now := place(key, nodes + 1)) != place(key, nodes)]
+    needless = len(targets) - targets.count(nodes + 1)
+    return {"rule": rule, "keys": KEYS, "moved": len(targets), "between_old_nodes": needless}

@@ -1,0 +1,111 @@
+"""`comity tour` tells the truth, lets its visitor play, and leaves nothing behind."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import pytest
+from rich.console import Console
+
+from comity.console.chaos.processes import wait_until
+from comity.console.main import main
+from comity.console.tour.command import Guide
+from comity.console.tour.stops import STOPS, Step
+from comity.console.vacancy import taken
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+
+def begin(folder: Path, *words: str) -> subprocess.Popen[str]:
+    return subprocess.Popen(
+        [sys.executable, "-m", "comity.console.main", "tour", *words],
+        env=os.environ | {"TMPDIR": str(folder), "COMITY_CONFIG": "of-another-cluster.toml"},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+
+
+def test_the_stops_are_those_of_the_page_and_no_others(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="0"):
+        main(["tour", "--list"])
+    assert f"--list\n{capsys.readouterr().out}```" in (DOCS / "tutorial/tour.md").read_text()
+    assert all((DOCS / stop.page).is_file() for stop in STOPS.values())
+    with pytest.raises(SystemExit, match="2"):
+        main(["tour", "13"])
+    assert "there is no stop '13'; say 1 to 12" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("typed", "status", "says"),
+    [
+        ("\n", 1, "not as it should be"),
+        ("FLUSHALL\n\n", 0, "your own commands"),
+        ("\nFLUSHALL\n\n", 1, "not as it should be"),
+        ("skip\nquit\n", 4, "from here: comity tour 3\n"),
+    ],
+)
+def test_a_wrong_answer_fails_the_tour_unless_the_visitor_may_have_caused_it(
+    monkeypatch: pytest.MonkeyPatch, typed: str, status: int, says: str
+) -> None:
+    monkeypatch.setattr(sys, "stdin", io.StringIO(typed))
+    screen = io.StringIO()
+    guide = Guide(MagicMock(run=lambda *_, **__: "NOT OK"), Console(file=screen), attended=True)
+    guide.lead(["replication", "raft"])
+    guide.take_leave()
+    assert guide.exit_status == status
+    assert says in screen.getvalue()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "ending",
+    [
+        signal.SIGINT,
+        *(pytest.param(each, marks=pytest.mark.soak) for each in (signal.SIGHUP, signal.SIGKILL)),
+    ],
+)
+def test_a_visitor_may_type_anything_and_no_node_outlives_the_tour(tmp_path: Path, ending: int) -> None:
+    talk = {
+        "": "OK",
+        "@2 GET city": "Lisbon",
+        "GET 'city": "No closing quotation",
+        "@4 PING": "there is no node '4'",
+        "cut": "say kill NODE",
+        "comity up -d": "another terminal",
+        "comity trace GET city": "took ms\nGET ",
+        "kill 3": "killed",
+        "@3 PING": "node 3 is dead",
+        "ECHO enough": "enough",
+    }
+    with begin(tmp_path, "1") as tour:
+        assert tour.stdout
+        print(*talk, sep="\n", file=tour.stdin, flush=True)
+        said = ""
+        while not re.search("enough.*Enter", said, re.DOTALL) and (line := tour.stdout.readline()):
+            said += line
+        port = int(re.findall(r"-p\s(\d+)", said)[0])
+        assert taken("127.0.0.1", port)
+        tour.send_signal(ending)
+        status = tour.wait(60)
+    assert re.search(".*".join(talk.values()), said, re.DOTALL), said
+    wait_until(lambda: not taken("127.0.0.1", port), 60, "the nodes to end")
+    if ending != signal.SIGKILL:
+        assert (status, list(tmp_path.iterdir())) == (128 + ending, [])
+
+
+@pytest.mark.soak
+def test_every_answer_of_the_whole_tour_is_as_told(tmp_path: Path) -> None:
+    with begin(tmp_path, "--json") as tour:
+        steps = json.loads(tour.communicate()[0])
+    lines = [part.line for stop in STOPS.values() for part in stop.parts if isinstance(part, Step)]
+    assert [step["line"] for step in steps if step["as_told"]] == lines
+    assert (tour.returncode, list(tmp_path.iterdir())) == (0, [])

@@ -1,0 +1,133 @@
+"""docs/explanation/the-brief.md is true: its commands are run by bash as they stand, but for the ports."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from comity.console.local_data import LOCK, runner_of
+from comity.console.vacancy import taken
+
+ROOT = Path(__file__).parents[2]
+PAGE = ROOT / "docs/explanation/the-brief.md"
+TEXT = PAGE.read_text(encoding="utf-8")
+OPENING, *_parts = re.split(r"^### (\S+) .*", TEXT, flags=re.MULTILINE)
+SECTIONS = dict(zip(_parts[::2], _parts[1::2], strict=True))
+SECTIONS_BY_CHAPTER = (2, 3, 2, 3, 2, 2, 2, 1, 2, 2, 2, 3)
+SKETCHES = ["2.1", "3.1", "3.2", "4.1", "4.2", "5.2", "6.1", "7.2", "8.1", "9.2", "10.2", "11.2"]
+CHEAP = ("1.2", "3.1", "5.1", "9.2", "11.1")
+PORT = re.compile(r"\b7[012][012][123]\b")
+SOON_S = 60
+PRELUDE = f"""
+python() {{ "{sys.executable}" "$@"; }}
+comity() {{ python -m comity.console.main "$@"; }}
+redis-cli() {{ command redis-cli --no-raw "$@"; }}
+"""
+
+
+def commands(text: str) -> Iterator[list[str]]:
+    """Each command, followed by the lines that it is said to show."""
+    for block in re.findall(r"```console(.*?)```", text, re.DOTALL):
+        yield from (each.splitlines() for each in block.split("\n$ ")[1:])
+
+
+def shows(output: str, wanted: list[str]) -> bool:
+    lines = (" ".join(line.split()) for line in output.splitlines())
+    patterns = (".*".join(map(re.escape, " ".join(line.split()).split("..."))) for line in wanted)
+    return all(any(re.fullmatch(pattern, line) for line in lines) for pattern in patterns)
+
+
+class Reader:
+    """Types what the page says, in a folder and on ports of its own."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        for name in ("docs", "examples"):
+            (folder / name).symlink_to(ROOT / name)
+        ports = [port for port in range(7000, 7300) if PORT.match(str(port))]
+        shifts = range(4000 + os.getpid() * 307 % 15_000, 25_000, 300)
+        self.shift = next(by for by in shifts if not any(taken("127.0.0.1", port + by) for port in ports))
+
+    def moved(self, text: str) -> str:
+        return PORT.sub(lambda port: str(int(port[0]) + self.shift), text)
+
+    def run(self, command: str) -> subprocess.CompletedProcess[str]:
+        url = self.moved("redis://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
+        return subprocess.run(
+            ["bash", "-c", PRELUDE + self.moved(command)],
+            cwd=self.folder,
+            env=os.environ | {"COMITY_URL": url, "COLUMNS": "160", "no_proxy": "127.0.0.1"},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=300,
+            check=False,
+        )
+
+    def check(self, command: str, *wanted: str) -> None:
+        remark = command.partition("  # ")[2]
+        status = int(remark.partition("exits with ")[2] or 0)
+        deadline_s = time.monotonic() + SOON_S * ("soon" in remark)
+        while True:
+            done = self.run(command)
+            if done.returncode == status and shows(done.stdout, list(map(self.moved, wanted))):
+                return
+            if time.monotonic() > deadline_s:
+                pytest.fail(f"$ {command}\n{done.stdout}exit status {done.returncode}; wanted: {wanted}")
+            time.sleep(1)
+
+
+@pytest.fixture(scope="module")
+def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
+    if not (shutil.which("redis-cli") and shutil.which("curl")):
+        pytest.skip("needs redis-cli and curl")
+    reader = Reader(tmp_path_factory.mktemp("brief"))
+    try:
+        reader.check(*next(commands(OPENING)))
+        yield reader
+    finally:
+        for lock in reader.folder.glob(f"*/{LOCK}"):
+            if runner_of(lock.parent):
+                reader.run(f"comity down --data {lock.parent.name}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "number", [pytest.param(each, marks=() if each in CHEAP else pytest.mark.soak) for each in SECTIONS]
+)
+def test_the_commands_of_a_section_show_what_the_page_says(reader: Reader, number: str) -> None:
+    for port in (7201, 7202, 7203):
+        reader.check(f"curl -s http://127.0.0.1:{port}/health  # soon", "ready")
+    for command in commands(SECTIONS[number]):
+        reader.check(*command)
+
+
+def test_every_section_is_there_in_order_with_its_place_its_command_and_its_sketch() -> None:
+    chapters = enumerate(SECTIONS_BY_CHAPTER, 1)
+    assert list(SECTIONS) == [f"{chapter}.{at + 1}" for chapter, count in chapters for at in range(count)]
+    assert [number for number, text in SECTIONS.items() if "**The sketch**" in text] == SKETCHES
+    for number, text in SECTIONS.items():
+        assert "](../../src/comity/" in text, number
+        assert any(wanted for _, *wanted in commands(text)), number
+    assert TEXT.count("\n$ ") == 1 + sum(len(list(commands(text))) for text in SECTIONS.values())
+
+
+def test_every_path_that_is_named_exists() -> None:
+    for label, path in re.findall(r"\[([^]]+)]\(([^)]+)\)", TEXT):
+        assert (PAGE.parent / path).exists(), path
+        assert not label.startswith("`") or path.endswith(label.strip("`")), label
+
+
+def test_lines_count_only_whole_in_order_and_once() -> None:
+    assert shows("a  1\nb\nc 15", ["a ...", "c 15"])
+    for wanted in (["c 1"], ["b", "a 1"], ["b", "b"], ["."]):
+        assert not shows("a  1\nb\nc 15", wanted)
