@@ -19,6 +19,7 @@ from comity.console.chaos.processes import ProcessFailed, wait_until
 from comity.console.child import Child
 from comity.console.http import ask
 from comity.console.tour.cables import CHUNK_BYTES, Cables
+from comity.formats import resp
 
 NODES = (1, 2, 3)
 READY_TIMEOUT_S = 60.0
@@ -152,7 +153,7 @@ class Playground:
         try:
             if node not in self.connections:
                 self.connections[node] = socket.create_connection((host, port), ANSWER_TIMEOUT_S)
-            self.connections[node].sendall(hiredis.pack_command(tuple(words)))
+            self.connections[node].sendall(resp.array([resp.bulk(word.encode()) for word in words]))
             while (reply := reader.gets()) is False:
                 if not (data := self.connections[node].recv(CHUNK_BYTES)):
                     raise ConnectionError("it closed the connection")
