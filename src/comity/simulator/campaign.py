@@ -14,6 +14,7 @@ import msgspec
 from comity.simulator.errors import Violation
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
 from comity.simulator.mutants import mutant_named
+from comity.simulator.outside import include
 from comity.simulator.settings import Case
 from comity.simulator.simulation import Result
 from comity.workers import Tell, silent, spread
@@ -26,6 +27,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Which case a seed becomes."""
 
     protocol: str = "raft"
+    source: str = ""
+    """See `Case.source`."""
     nodes: int = 5
     duration_ms: int = 8_000
     per_second: int = 50
@@ -41,6 +44,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     def case(self, seed: int) -> Case:
         """The case of a seed; the same for ever. Raises `KeyError` for an unknown mutant."""
+        include(self.source)
         if not self.mutant:
             case = case_of(
                 seed,
@@ -65,9 +69,11 @@ class Summary(msgspec.Struct, kw_only=True):
     """The violation of each seed that had one."""
     lost: dict[int, str] = {}
     """Why each of the others has no result."""
+    account: dict[str, list[list[int]]] = {}
+    """Every seed that was asked for, in ranges [first, last]: passed, failed, lost or not_run."""
     simulated_ms: int = 0
     wall_ns: int = 0
-    """From the first seed to the last."""
+    """From the first seed to the last; of plans that ran side by side, the share of this one."""
     cpu_ns: int = 0
     """The processor time of the simulations, over all cores."""
     events: int = 0
@@ -93,6 +99,19 @@ class Summary(msgspec.Struct, kw_only=True):
         self.unknown_keys += result.unknown_keys
         self.operations = _sum(self.operations, result.operations)
         self.faults = _sum(self.faults, result.faults)
+
+    def settle(self, asked: range, done: set[int]) -> None:
+        """Draw up the account. done: the seeds that results named."""
+        self.account = {"passed": [], "failed": [], "lost": [], "not_run": []}
+        for seed in asked:
+            if seed in done:
+                ranges = self.account["failed" if seed in self.failures else "passed"]
+            else:
+                ranges = self.account["lost" if seed in self.lost else "not_run"]
+            if ranges and ranges[-1][1] == seed - 1:
+                ranges[-1][1] = seed
+            else:
+                ranges.append([seed, seed])
 
     @property
     def passed(self) -> int:
@@ -147,6 +166,19 @@ def campaign(
     return spread(partial(run_seed, plan), seeds, jobs=jobs, backend=backend, tell=tell)
 
 
+def campaigns(
+    plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Tell = silent
+) -> Iterator[tuple[int, Result, int]]:
+    """`campaign` for several plans, with the place of its plan before each result. They take turns, so that
+    the pace so far tells the end, and all have got equally far when it is interrupted."""
+    tasks = [(place, seed) for seed in seeds for place in range(len(plans))]
+    return spread(partial(_run_among, plans), tasks, jobs=jobs, backend=backend, tell=tell)
+
+
+def _run_among(plans: Sequence[Plan], task: tuple[int, int]) -> tuple[int, Result, int]:
+    return task[0], *run_seed(plans[task[0]], task[1])
+
+
 class Hunt(msgspec.Struct, frozen=True, kw_only=True):
     """What became of one mutant."""
 
@@ -161,17 +193,17 @@ class Hunt(msgspec.Struct, frozen=True, kw_only=True):
     simulated_ms: int = 0
 
 
-def hunt(mutant: str, *, first: int = 0, seeds: int = 300, healthy: int = 3) -> Hunt:
+def hunt(mutant: str, *, first: int = 0, seeds: int = 300, healthy: int = 3, source: str = "") -> Hunt:
     """Run a mutant seed by seed until it is caught, and its world without the bug for a few seeds."""
     simulated_ms = 0
     wrong: dict[int, Violation] = {}
-    sound = Plan(mutant=mutant, bug=False)
+    sound = Plan(mutant=mutant, bug=False, source=source)
     for seed in range(first, first + healthy):
         result = run_case(sound.case(seed))
         simulated_ms += result.simulated_ms
         if result.violation is not None:
             wrong[seed] = result.violation
-    plan = Plan(mutant=mutant)
+    plan = Plan(mutant=mutant, source=source)
     for seed in range(first, first + seeds):
         result = run_case(plan.case(seed))
         simulated_ms += result.simulated_ms
@@ -196,7 +228,9 @@ def hunts(
     backend: str = "loky",
     first: int = 0,
     seeds: int = 300,
+    source: str = "",
     tell: Tell = silent,
 ) -> Iterator[Hunt]:
     """`hunt` for each of several mutants, in parallel, as they end: see `spread`."""
-    return spread(partial(hunt, first=first, seeds=seeds), mutants, jobs=jobs, backend=backend, tell=tell)
+    task = partial(hunt, first=first, seeds=seeds, source=source)
+    return spread(task, mutants, jobs=jobs, backend=backend, tell=tell)

@@ -9,7 +9,9 @@ from comity.formats.frames import FrameParser, encode_frame
 from comity.formats.versions import Formats
 from comity.node import Envelope, Host
 from comity.protocols import load
+from comity.protocols.outside import read
 from comity.replica import KeyedProtocol, Member, Protocol
+from comity.simulator.engine import Way
 from comity.simulator.errors import ViolationFound
 from comity.simulator.network import Network
 from comity.simulator.oracle import Oracle
@@ -47,6 +49,8 @@ class Environment(ABC):
         self.case = case
         self.protocols = protocols or load()
         self.trial = trial_of(case.protocol, self.protocols)
+        if self.trial.source:
+            self.protocols = {self.trial.replication: read(self.trial.source).protocol, **self.protocols}
         remembered = case.settings.remembered or ReplicatedLimits().clients
         self.limits = StoreLimits(replicated=ReplicatedLimits(clients=remembered, node_entries=NODE_ENTRIES))
         self.members = tuple(
@@ -57,6 +61,8 @@ class Environment(ABC):
         """Stock clients ask no others."""
         self.world = World()
         self.oracle = Oracle()
+        self.way = Way(self.world, case.seed)
+        """To the engine, where a keyspace is in one."""
         self.network = Network(self.world, case.settings, case.seed)
         self.network.sample = _survives_coding
         self.events: list[tuple[int, int, str]] = []

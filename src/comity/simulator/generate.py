@@ -6,12 +6,14 @@ from collections.abc import Callable
 
 import msgspec
 
+from comity.keyspaces.definition import ENGINE
 from comity.replica import Stream
 from comity.simulator.charters import IDEAL
 from comity.simulator.faults import fault_of, plan
 from comity.simulator.liars import LIES
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.mutation import replaced
+from comity.simulator.outside import include
 from comity.simulator.settings import Case, Fault
 from comity.simulator.siege import Siege, besieged
 from comity.simulator.simulation import Result, Simulation
@@ -43,7 +45,7 @@ def case_of(
         replicas = Stream(seed, "replicas").pick((0, 0, 3)) if nodes > 3 else 0
         settings = msgspec.structs.replace(settings, groups=1, replicas=replicas)
     versions = Stream(seed, "versions")
-    if versions.chance(0.2) or mixed:
+    if (versions.chance(0.2) or mixed) and trial.replication != ENGINE:  # No earlier version has engines.
         settings, faults = upgraded(versions, settings, faults, nodes, duration_ms)
     remembered = Stream(seed, "remembered").pick((0, 0, 1, 2))
     settings = msgspec.structs.replace(settings, remembered=remembered)
@@ -59,6 +61,7 @@ def case_of(
     return Case(
         seed=seed,
         protocol=protocol,
+        source=trial.source,
         nodes=nodes,
         duration_ms=duration_ms,
         settings=settings,
@@ -108,6 +111,7 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
 
 def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> Result:
     """Run a case, with its mutant if it names one. attach: given the simulation before it starts."""
+    include(case.source)
     with inserted(mutant_named(case.mutant) if case.mutant else None), replaced(IDEAL):
         simulation = Siege(case) if trial_of(case.protocol).chartered else Simulation(case)
         if attach is not None:

@@ -140,16 +140,19 @@ class BackupCommands(Commands):
             for number in context.tails.of:
                 context.tails.trim(number, request.fetched.get(number, 0))
         addresses = {member.node: member.redis for member in self.directory.default.known()}
-        groups = self.groups() if version >= request.version else None
+        groups = self.groups() if version >= request.version and not self.directory.lacking else None
         return Greeting(context.node, context.incarnation, self._run, version, addresses, groups)
 
     def groups(self) -> dict[int, Group]:
-        """All that this node knows of, wherever they are."""
+        """All that this node knows of, on whatever nodes. Other engines have their own back-ups."""
         found = {
             number: Group(served.name, served.protocol.name, served.level, fixed=True)
             for number, served in self.directory.replicas.items()
         }
         for each in self.control.catalogue.keyspaces.values():
+            if each.space:
+                found.pop(each.number, None)
+                continue
             served = self.directory.serving(each.number)
             nodes = each.view.nodes if served.viewed else ()
             holders = 0 if served.logged else served.most_holders

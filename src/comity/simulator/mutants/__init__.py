@@ -8,6 +8,7 @@ that go from one group to another in `moving`, those of transactions over severa
 from comity.simulator.mutants import (
     byzantine,
     chain,
+    engine,
     gossip,
     moving,
     node,
@@ -36,12 +37,15 @@ MUTANTS: tuple[Mutant, ...] = (
     *primary_backup.MUTANTS,
     *gossip.MUTANTS,
     *byzantine.MUTANTS,
+    *engine.MUTANTS,
 )
+INCLUDED: dict[str, Mutant] = {}
+"""Those of protocols from outside, see `outside.include`."""
 
 
 def mutant_named(name: str) -> Mutant:
     """The mutant; raises `KeyError` with the names there are."""
-    for mutant in MUTANTS:
+    for mutant in (*MUTANTS, *INCLUDED.values()):
         if mutant.name == name:
             return mutant
     raise KeyError(f"there is no mutant {name!r}; there are {', '.join(mutant.name for mutant in MUTANTS)}")
