@@ -22,12 +22,13 @@ from comity.console.chaos.processes import wait_until
 from comity.console.chaos.targets.postgresql import PostgreSQL
 
 pytestmark = pytest.mark.slow
+Connection: Any = redis.Connection
 
 STORIES = {
     "strings": """GET @ > None; SET @ 5 > OK; SET @ 6 NX > None; SETNX @ 7 > 0; INCR @ > 6; INCRBY @ 4 > 10;
         DECR @ > 9; DECRBY @ 2 > 7; INCRBYFLOAT @ 0.5 > 7.5; APPEND @ x > 4; STRLEN @ > 4; SETRANGE @ 1 - > 4;
-        GETRANGE @ 0 2 > 7-5; GETSET @ b > 7-5x; INCR @ > error; TYPE @ > string; GETDEL @ > b; EXISTS @ >
-        0""",
+        GETRANGE @ 0 2 > 7-5; GETSET @ b > 7-5x; INCR @ > error; TYPE @ > string; GETDEL @ > b;
+        EXISTS @ > 0""",
     "hashes": """HSET @ a 1 b 2 > 2; HSETNX @ a 9 > 0; HGET @ a > 1; HMGET @ b c > 2 None; HINCRBY @
         a 9 > 10; HEXISTS @ b > 1; HLEN @ > 2; HSTRLEN @ a > 2; HDEL @ b c > 1; HKEYS @ > a; HVALS @ > 10;
         HGETALL @ > a 10; GET @ > error; DEL @ > 1; HLEN @ > 0""",
@@ -53,9 +54,7 @@ def ask(node: Node, *commands: str) -> list[str]:
         return " ".join(map(words, reply)) if isinstance(reply, list) else str(reply)
 
     place = node.endpoint
-    line: Any = redis.Connection(
-        place.host, place.redis_port, protocol=2, decode_responses=True, socket_timeout=60
-    )
+    line = Connection(place.host, place.redis_port, protocol=2, decode_responses=True, socket_timeout=60)
     line.send_packed_command(line.pack_commands([command.split() for command in commands]))
     replies = []
     for _ in commands:
@@ -146,7 +145,7 @@ def test_no_keyspace_is_made_in_an_engine_that_cannot_be_used(
 
 def test_a_cache_hears_of_a_write_at_another_node(cluster: Cluster, name: str) -> None:
     place, key, heard = cluster.node(1).endpoint, f"{name}:cached", list[Any]()
-    line: Any = redis.Connection(place.host, place.redis_port, protocol=3)
+    line = Connection(place.host, place.redis_port, protocol=3)
     line.connect()
     line._parser.set_invalidation_push_handler(heard.append)
 
@@ -170,7 +169,9 @@ def test_a_cache_hears_of_a_write_at_another_node(cluster: Cluster, name: str) -
 def test_explain_finds_the_asynchronous_standby(urls: dict[str, str]) -> None:
     with PostgreSQL(2, replication="asynchronous") as target:
         words = ["explain", "--replication", "engine", "--option", f"url={target.url}", "--json"]
-        loss = json.loads(subprocess.check_output([sys.executable, "-m", "comity", *words]))["loss"]
+        loss = json.loads(subprocess.check_output([sys.executable, "-m", "comity.console.main", *words]))[
+            "loss"
+        ]
     assert loss["possible"]
     assert "when an asynchronous standby is promoted" in loss["text"]
 

@@ -32,7 +32,7 @@ PROMISING = [name for name, protocol in load().items() if protocol.promise is no
 
 
 def test_every_promise_has_a_row(build: ModuleType) -> None:
-    assert {name for name, _ in build.KINDS.values()} == set(PROMISING)
+    assert {name for name, _ in build.KINDS.values()} == set(PROMISING) - {"engine"}  # It depends on which.
 
 
 @pytest.mark.parametrize("page", ["how-to/choose-a-guarantee.md", "explanation/the-dial.md"])

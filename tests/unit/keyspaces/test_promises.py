@@ -62,6 +62,7 @@ def every_promise(check: Callable[[Promise, int], None]) -> Callable[[str, dict[
 
 def test_every_promise_is_checked_below() -> None:
     stated = {name for name, protocol in PROTOCOLS.items() if protocol.promise is not None}
+    stated.remove("engine")  # It has no quorum of nodes: see tests/integration/engines.
     assert {name for name, _ in VARIANTS} == stated >= {"raft", "paxos", "primary-backup", "chain", "quorum"}
 
 

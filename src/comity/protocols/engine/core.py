@@ -261,7 +261,7 @@ class EngineCore(KeyedCore):
                 self.context.note("engine failed", reason=str(error))
             self.trouble, self._rests = str(error), not isinstance(error, Rejected)
         for key in keys:
-            waiting = self._waiting.get(key, {})
+            waiting = list(self._waiting.get(key, ()))
             sent = [request for request in waiting if request in self._sent]
             self._sent.difference_update(sent)
             match error:

@@ -204,18 +204,16 @@ def findings(settings: dict[str, str]) -> Findings:
     version, commit = settings.pop("server_version"), settings["synchronous_commit"]
     standbys = settings["standbys"].split()
     waits = bool(settings["synchronous_standby_names"]) and commit not in ("off", "local")
+    all_waited = set(standbys) <= {"sync"} or standbys in (["quorum"], ["hidden"])
+    unflushed = commit == "remote_write"
     risks = {
         "anything, when power fails: fsync is off": settings["fsync"] == "off",
-        "pages that are torn when power fails: full_page_writes is off": settings["full_page_writes"]
-        == "off",
+        "torn pages, when power fails: full_page_writes is off": settings["full_page_writes"] == "off",
         "everything, in a crash: a table is unlogged": "unlogged" in settings,
         "the last acknowledged writes, in a crash: synchronous_commit is off": commit == "off",
         "acknowledged writes, when an asynchronous standby is promoted": bool(standbys) and not waits,
-        "acknowledged writes, when a standby is promoted that was not waited for": waits
-        and standbys.count("sync") < len(standbys)
-        and standbys not in (["quorum"], ["hidden"]),
-        "acknowledged writes, when a standby is promoted after it lost power (remote_write)": waits
-        and commit == "remote_write",
+        "acknowledged writes, when a standby is promoted that was not waited for": waits and not all_waited,
+        "acknowledged writes, when a standby is promoted after it lost power": waits and unflushed,
     }
     lost = [risk for risk, given in risks.items() if given]
     kept = (
