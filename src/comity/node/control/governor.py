@@ -185,7 +185,8 @@ class Governor:
             self.gray.forget(node)
         detector.view(now_ns, members)
         detector.wake(now_ns)
-        for transition in detector.take(now_ns).transitions:
+        transitions = detector.take(now_ns).transitions
+        for transition in transitions if self.control.governed else ():  # Else nobody has to report.
             status = transition.status.name.lower()
             self.context.note("member " + status, node=transition.node, incarnation=transition.incarnation)
         avoided = tuple(node for node in self.gray.avoid(now_ns) if node in members)

@@ -140,16 +140,16 @@ class EngineCore(KeyedCore):
         """Begin as many calls as may be under way."""
         if self._rests:
             self._rests, self.deadline_ns = False, now_ns + AGAIN_NS
+        most = self.abilities.keys_at_once // 2 if self.abilities else 1  # The other half is for marks.
         for _ in range(self.options.in_flight - self._flying):
-            if self._ready and self.deadline_ns == NEVER:
-                self._begin()
+            # Beside another call only a full one is worth its cost.
+            if len(self._ready) >= (most if self._flying else 1) and self.deadline_ns == NEVER:
+                self._begin(list(islice(self._ready, most)))
         if self._ready and not self._flying:
             self.deadline_ns = now_ns if self.deadline_ns == NEVER else self.deadline_ns
         return super().take(now_ns)
 
-    def _begin(self) -> None:
-        most = self.abilities.keys_at_once // 2 if self.abilities else len(self._ready)  # The rest: marks.
-        keys = list(islice(self._ready, most))
+    def _begin(self, keys: list[bytes]) -> None:
         for key in keys:
             del self._ready[key]
             self._taken[key] = next(reversed(self._waiting[key]))
