@@ -12,11 +12,12 @@ ARGS   ?=
 FOR_USERS      := $(VENV)/.user
 FOR_DEVELOPERS := $(VENV)/.developer
 
-.PHONY: help up demo setup test lint format docs proof bench soak dist release lock clean again
+.PHONY: help up demo tour setup test lint format docs proof bench soak dist release lock clean again
 
 help:
 	@echo "make up      three nodes on this machine, Redis ports 7001 to 7003, data in comity-data, until Ctrl-C"
 	@echo "make demo    three nodes, the leader killed, every acknowledged write checked (half a minute)"
+	@echo "make tour    twelve ideas in fifteen minutes, on three nodes that you may break"
 	@echo "make test    what must hold on every commit (up to a quarter of an hour on two cores)"
 	@echo
 	@echo "make setup   what developers need, into $(VENV)"
@@ -33,6 +34,9 @@ up: $(FOR_USERS)
 
 demo: $(FOR_USERS)
 	@$(BIN)/comity demo $(ARGS)
+
+tour: $(FOR_USERS)
+	@exec $(BIN)/comity tour $(ARGS)
 
 setup: $(FOR_DEVELOPERS)
 
@@ -76,6 +80,9 @@ docs: setup
 	$(BIN)/python docs/proof/build.py
 	$(BIN)/comity simulate --replay docs/images/space-time.case.json --diagram docs/images/space-time.svg \
 		--window 880:1480 --title "Three nodes: the leader crashes, another is elected"
+	for bug in abd-no-write-back viewstamped-keeps-own-log; do \
+		$(BIN)/comity simulate --replay examples/protocols/cases/$$bug.json --diagram docs/images/$$bug.svg; \
+		test $$? = 1 || exit 1; done
 	$(BIN)/comity simulate --replication two-phase-classic --seed 29 --diagram docs/images/two-phase-classic.svg
 	$(BIN)/comity simulate --replication two-phase --seed 29 --diagram docs/images/two-phase.svg
 
@@ -88,7 +95,7 @@ bench: setup
 	$(BIN)/python -m benchmarks
 
 soak: setup
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check "psycopg[binary]>=3.1" \
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
 		rq celery huey dramatiq flask-limiter django-redis kubernetes-validate "moto[s3]" flask-cors
 	$(BIN)/python -m pytest -m soak
 	$(BIN)/python examples/locked_dict.py
@@ -97,6 +104,7 @@ soak: setup
 	$(BIN)/python examples/postgres_isolation.py
 	$(BIN)/comity simulate --replication raft --seeds 2000 --nodes 5
 	$(BIN)/comity simulate --replication raft-quiet --seeds 1000 --rate 12
+	$(BIN)/comity simulate --replication engine --seeds 1000
 	$(BIN)/comity simulate --mutants
 	$(BIN)/comity simulate --all --seeds 1000
 	$(BIN)/comity simulate --replication byzantine --nodes 4 --byzantine 1 --seeds 2000

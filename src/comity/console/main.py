@@ -16,6 +16,7 @@ from comity.console.earlier_names import rewritten
 from comity.console.exits import CRASHED, INTERRUPTED, UNUSABLE
 
 COMMANDS: dict[str, tuple[str, str]] = {
+    "tour": ("comity.console.tour.command", "New here? Twelve ideas in fifteen minutes, on a live cluster."),
     "up": ("comity.console.up", "Start a local cluster of real processes."),
     "down": ("comity.console.down", "Stop the cluster of `comity up`."),
     "serve": ("comity.console.serve", "Run one node."),
@@ -28,6 +29,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "status": ("comity.console.status", "Show what the nodes of a cluster say of themselves."),
     "top": ("comity.console.top", "Watch what nodes and keyspaces have to do, live."),
     "logs": ("comity.console.logs", "Show what has happened at all nodes, in causal order."),
+    "trace": ("comity.console.trace", "Follow one Redis command through all nodes."),
     "alerts": ("comity.console.alerts", "Show what somebody should see to, and what to do."),
     "doctor": ("comity.console.doctor.command", "Check this machine and the cluster; say what to do."),
     "watch": ("comity.console.watch", "Find out whether a running cluster keeps its promises."),
@@ -54,6 +56,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     ),
     "check": ("comity.console.check", "Say what a recorded history of any store guarantees."),
     "explore": ("comity.console.explore", "Try every order of events in a small world."),
+    "new": ("comity.console.new", "Write a protocol of your own to begin with."),
     "lab": ("comity.console.lab", "See what cannot be done, and the ways around it."),
     "import": ("comity.console.importing", "Copy what a Redis holds into a cluster."),
     "backup": ("comity.console.backup", "Back a cluster up continuously; see how that does, or verify it."),
@@ -74,6 +77,7 @@ GROUPS = (
     "user",
     "token",
     "debug",
+    "new",
     "lab",
     "backup",
     "config",

@@ -10,8 +10,9 @@ import abc
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from hashlib import blake2b
 from typing import Any
+
+from xxhash import xxh3_64_intdigest
 
 from comity.explorer.fingerprint import Fingerprints
 from comity.explorer.judge import REFUSED, WRITE, Call, Operation, Violation
@@ -95,7 +96,7 @@ class Memory:
 
     def walk(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
         """Everything from a hash on."""
-        rows = [(int.from_bytes(blake2b(key, digest_size=8).digest()), key) for key in self.cells]
+        rows = [(xxh3_64_intdigest(key), key) for key in self.cells]
         return ((place, key, self.cells[key]) for place, key in sorted(rows) if place >= position)
 
     def __len__(self) -> int:

@@ -11,12 +11,15 @@ from typing import Any
 
 import msgspec
 
+from comity.simulator.choice import Choice
+from comity.simulator.coverage import Confidence, Coverage, Covered
 from comity.simulator.errors import Violation
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
 from comity.simulator.mutants import mutant_named
 from comity.simulator.outside import include
 from comity.simulator.settings import Case
 from comity.simulator.simulation import Result
+from comity.simulator.trials import Trial, trial_of
 from comity.workers import Tell, silent, spread
 
 COLLECT_EVERY = 50_000
@@ -41,6 +44,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """See `with_liars`."""
     mixed: bool = False
     """Whether every case has nodes of two versions, see `versions`."""
+    choice: Choice = Choice()
+
+    @property
+    def trial(self) -> Trial:
+        """The keyspace that is tried."""
+        include(self.source)
+        mutant = mutant_named(self.mutant) if self.mutant else None
+        return trial_of((mutant.trial or mutant.protocol) if mutant else self.protocol)
 
     def case(self, seed: int) -> Case:
         """The case of a seed; the same for ever. Raises `KeyError` for an unknown mutant."""
@@ -54,8 +65,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
                 protocol=self.protocol,
                 mixed=self.mixed,
             )
-            return with_liars(case, self.liars, self.lies)
-        case = mutant_case(mutant_named(self.mutant), seed)
+            return self.choice.applied(with_liars(case, self.liars, self.lies))
+        case = self.choice.applied(mutant_case(mutant_named(self.mutant), seed))
         return case if self.bug else msgspec.structs.replace(case, mutant="")
 
 
@@ -69,9 +80,11 @@ class Summary(msgspec.Struct, kw_only=True):
     """The violation of each seed that had one."""
     lost: dict[int, str] = {}
     """Why each of the others has no result."""
+    account: dict[str, list[list[int]]] = {}
+    """Every seed that was asked for, in ranges [first, last]: passed, failed, lost or not_run."""
     simulated_ms: int = 0
     wall_ns: int = 0
-    """From the first seed to the last."""
+    """From the first seed to the last; of plans that ran side by side, the share of this one."""
     cpu_ns: int = 0
     """The processor time of the simulations, over all cores."""
     events: int = 0
@@ -84,6 +97,9 @@ class Summary(msgspec.Struct, kw_only=True):
     """How many keys the checker gave up on."""
     operations: dict[str, int] = {}
     faults: dict[str, int] = {}
+    covered: Covered = msgspec.field(default_factory=Covered)
+    protocol: str = ""
+    """Whose mutants are the yardstick."""
 
     def add(self, result: Result, cpu_ns: int) -> None:
         """One more seed. The order in which seeds arrive makes no difference."""
@@ -97,6 +113,20 @@ class Summary(msgspec.Struct, kw_only=True):
         self.unknown_keys += result.unknown_keys
         self.operations = _sum(self.operations, result.operations)
         self.faults = _sum(self.faults, result.faults)
+        self.covered.add(result)
+
+    def settle(self, asked: range, done: set[int]) -> None:
+        """Draw up the account. done: the seeds that results named."""
+        self.account = {"passed": [], "failed": [], "lost": [], "not_run": []}
+        for seed in asked:
+            if seed in done:
+                ranges = self.account["failed" if seed in self.failures else "passed"]
+            else:
+                ranges = self.account["lost" if seed in self.lost else "not_run"]
+            if ranges and ranges[-1][1] == seed - 1:
+                ranges[-1][1] = seed
+            else:
+                ranges.append([seed, seed])
 
     @property
     def passed(self) -> int:
@@ -108,12 +138,20 @@ class Summary(msgspec.Struct, kw_only=True):
         """Simulated seconds per wall second and core."""
         return self.simulated_ms * 1e6 / (self.wall_ns * self.cores) if self.wall_ns else 0.0
 
+    @property
+    def confidence(self) -> Confidence:
+        """How sure these seeds make one. A seed that has no verdict may have failed."""
+        doubtful = self.failures or self.lost or self.unknown_keys or not self.operations.get("ok")
+        return self.covered.confidence(self.protocol, bool(doubtful))
+
     def to_json(self) -> dict[str, Any]:
         """For programs."""
         words: dict[str, Any] = msgspec.to_builtins(self)
         words["failures"] = [
             {"seed": seed, **msgspec.to_builtins(violation)} for seed, violation in self.failures.items()
         ]
+        del words["covered"]
+        words["confidence"] = msgspec.to_builtins(self.confidence)
         words["passed"] = self.passed
         words["simulated_seconds_per_wall_second_and_core"] = round(self.speed, 2)
         return words
@@ -140,7 +178,8 @@ def run_seed(plan: Plan, seed: int) -> tuple[Result, int]:
     """One task: (result, CPU nanoseconds)."""
     _collect_seldom()
     before = time.process_time_ns()
-    result = run_case(plan.case(seed))
+    coverage = Coverage()
+    result = coverage.added_to(run_case(plan.case(seed), coverage.attach))
     return result, time.process_time_ns() - before
 
 
@@ -149,6 +188,19 @@ def campaign(
 ) -> Iterator[tuple[Result, int]]:
     """(result, CPU nanoseconds) of every seed, as they come, in no particular order: see `spread`."""
     return spread(partial(run_seed, plan), seeds, jobs=jobs, backend=backend, tell=tell)
+
+
+def campaigns(
+    plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Tell = silent
+) -> Iterator[tuple[int, Result, int]]:
+    """`campaign` for several plans, with the place of its plan before each result. They take turns, so that
+    the pace so far tells the end, and all have got equally far when it is interrupted."""
+    tasks = [(place, seed) for seed in seeds for place in range(len(plans))]
+    return spread(partial(_run_among, plans), tasks, jobs=jobs, backend=backend, tell=tell)
+
+
+def _run_among(plans: Sequence[Plan], task: tuple[int, int]) -> tuple[int, Result, int]:
+    return task[0], *run_seed(plans[task[0]], task[1])
 
 
 class Hunt(msgspec.Struct, frozen=True, kw_only=True):

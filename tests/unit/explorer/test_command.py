@@ -162,3 +162,8 @@ def test_gated_messages_wait_for_the_disk(run: Run, tmp_path: Path) -> None:
     (tmp_path / "hasty.py").write_text(ABD.read_text().replace("effects.send_durable", "effects.send"))
     codes = [run(f"--protocol {file} --crashes 1 --depth 13")[0] for file in (ABD, tmp_path / "hasty.py")]
     assert codes == [3, 1]
+
+
+@pytest.mark.parametrize("name", ["paxos", "quorum", "chain", "primary-backup"])
+def test_the_other_cores_come_back_from_a_crash(run: Run, name: str) -> None:
+    assert run(f"--replication {name} --nodes 1 --crashes 1")[0] == 0

@@ -119,3 +119,43 @@ def test_reductions_lose_nothing_and_lengthen_no_counterexample(seed: int) -> No
 def test_nor_do_they_in_many_more_protocols() -> None:
     for seed in range(12, 200):
         compare(seed, DEPTH + seed % 7 // 6)
+
+
+class Table(Model[str]):
+    """Rules are "state stimulus next to-itself to-the-other"; a stimulus of one letter is a time-out."""
+
+    bounds = Bounds(nodes=2, operations=0, timeouts=2)
+
+    def __init__(self, rules: str) -> None:
+        self.rules = {(state, cause): rest for state, cause, *rest in map(str.split, rules.split(","))}
+
+    def start(self, turn: Turn) -> str:
+        return "idle"
+
+    def timers(self, state: str) -> list[str]:
+        return ["a", "b", "c"]
+
+    def timeout(self, turn: Turn, state: str, timer: str) -> str:
+        return self.receive(turn, state, turn.node, timer)
+
+    def receive(self, turn: Turn, state: str, sender: Node, message: Any) -> str:
+        assert (state, message) != ("open", "boom")
+        after, own, other = self.rules.get((state, message), (state, "-", "-"))
+        if own != "-":
+            turn.send(turn.node, own)
+        if other != "-":
+            turn.broadcast(other)
+        return after
+
+
+@pytest.mark.parametrize(
+    ("rules", "steps"),
+    [
+        ("idle a open - -, idle b open boom -", 2),
+        ("idle a shut - -, idle b slow go -, slow go shut boom -, shut c open - -", 4),
+        ("idle a shut - go, idle go gone - -, idle b gone - stay, idle stay shut boom -, shut c open - -", 4),
+    ],
+    ids=["that is heeded", "that is heeded later", "that is heeded later, and with names swapped"],
+)
+def test_a_known_state_is_searched_again_with_one_more_message(rules: str, steps: int) -> None:
+    assert len(explore(Table(rules)).counterexample) == steps

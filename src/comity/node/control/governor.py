@@ -28,6 +28,7 @@ from comity.keyspaces.definition import ACTIVE, Catalogue, Keyspace, KeyspaceErr
 from comity.node.config import MILLISECOND_NS
 from comity.node.context import Context
 from comity.node.control.balancing import Balancing
+from comity.node.control.engine_sources import Eraser
 from comity.node.control.group import ControlGroup
 from comity.node.control.moving import Moving
 from comity.node.control.parting import Parting
@@ -92,8 +93,15 @@ class Governor:
 
     def __post_init__(self) -> None:
         self.balancing = Balancing(self.context, Parting(self.context, self.nodes))
+        self.eraser = Eraser(self.context)
         self.moving = Moving(
-            self.context, self.reports, self._present, self.nodes, self.unconfirmed, self._protocol
+            self.context,
+            self.reports,
+            self._present,
+            self.nodes,
+            self.unconfirmed,
+            self._protocol,
+            self.directory.lacking,
         )
 
     def catalogue_changed(self) -> None:
@@ -177,7 +185,8 @@ class Governor:
             self.gray.forget(node)
         detector.view(now_ns, members)
         detector.wake(now_ns)
-        for transition in detector.take(now_ns).transitions:
+        transitions = detector.take(now_ns).transitions
+        for transition in transitions if self.control.governed else ():  # Else nobody has to report.
             status = transition.status.name.lower()
             self.context.note("member " + status, node=transition.node, incarnation=transition.incarnation)
         avoided = tuple(node for node in self.gray.avoid(now_ns) if node in members)
@@ -201,11 +210,15 @@ class Governor:
         if catalogue.users_changed and self._users_known(catalogue):
             return definition.with_users_known(catalogue)
         change = self.moving.next(catalogue) or self._learn_of_machines(catalogue)
+        if change is None and catalogue.leftovers:
+            change = self.eraser.next(catalogue)
         if change is not None:
             return change
         members = self.control.members
         known = members == self._members
         for name, keyspace in (self.control.unsettled if known else catalogue.keyspaces).items():
+            if keyspace.number in self.directory.lacking:
+                continue
             if keyspace.state == ACTIVE:
                 nodes = self._still_members(keyspace)
                 if nodes != keyspace.nodes:
