@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -36,6 +37,8 @@ from comity.console.restoring import (
 )
 from comity.keyspaces.definition import KeyspaceError, check_name
 from comity.protocols import load
+from comity.protocols.engine.contract import ERASED, VALUES, EngineError, Fenced, Space
+from comity.server import engines as drivers
 from comity.server.settings import Settings
 from comity.server.successor import sync_directory
 
@@ -86,6 +89,8 @@ def restore(
             with bar("replaying") as advance:
                 image = replay(archive, listing, pack, engine, advance, str(path))
             image.engines = engines
+            for each in image.foreign if engines else ():
+                _check_spaces(image, each)
             if keyspace in image.foreign:
                 raise BackupError(
                     f"{keyspace} was in {image.foreign[keyspace]} then: use that engine's back-up"
@@ -163,6 +168,18 @@ def _notes(
         if name in image.catalogue.wishes:
             notes.append(f"{name} was being changed: it is as it was before that")
     return notes
+
+
+def _check_spaces(image: Image, name: str) -> None:
+    try:
+        with closing(drivers.connect(image.foreign[name])) as engine:
+            for group in image.catalogue.groups_of(name):
+                engine.read(Space(group.space, ERASED - 1), [VALUES])
+    except EngineError as error:
+        why = "its keys have left since" if isinstance(error, Fenced) else error
+        raise BackupError(
+            f"--engines: {name} cannot be taken over from {image.foreign[name]}: {why}"
+        ) from None
 
 
 def _check_name(name: str, url: str) -> None:

@@ -10,6 +10,7 @@ A payload never leaves the node that was asked: what travels are the values. So 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from struct import Struct
 
 import msgspec
@@ -23,9 +24,10 @@ from comity.store.forgotten import Forgotten
 from comity.store.keyspace import Context
 from comity.store.layout import ABSENT, Cell
 from comity.store.limits import ReplicatedLimits
+from comity.store.values.deadlines import all_due, next_due
 from comity.store.values.records import KIND_STRING
 from comity.store.values.rows import Rows
-from comity.store.values.value import KINDS, Value, value_of
+from comity.store.values.value import HASH, KINDS, Value, value_of
 from comity.store.working_set import Created
 
 _HEADER = Struct(">BQQ")
@@ -140,7 +142,15 @@ class Registers:
             return value, TOO_LARGE
         return _HEADER.pack(kind, context.now_ms, expires_ms) + data, reply
 
-    expires_ms = staticmethod(expires_ms)
+    def expiry(self, value: bytes | None) -> tuple[int, int]:
+        """When the first of a value expires, and when all of it has; 0 for never."""
+        first = last = expires_ms(value)
+        if value and value[0] == HASH.number:
+            with suppress(ValueError, TypeError, IndexError):
+                held = _cell_of(value, self._context.rows)[1][0]
+                first = min(filter(None, (first, next_due(held))), default=0)
+                last = min(filter(None, (last, all_due(held))), default=0)
+        return first, last
 
     def overwrites(self, payload: Payload) -> bool:
         """Whether it is a SET without options."""

@@ -19,6 +19,7 @@ import redis
 from comity.checkers import Recorder, Status, check_history
 from comity.console.chaos.cluster import Cluster, Node
 from comity.console.chaos.processes import wait_until
+from comity.console.chaos.targets.etcd import Etcd
 from comity.console.chaos.targets.postgresql import PostgreSQL
 
 pytestmark = pytest.mark.slow
@@ -131,6 +132,8 @@ def test_what_an_engine_cannot_honour_is_refused_by_name(cluster: Cluster, name:
         ("URL etcd://127.0.0.1:1", "nothing was done"),
         ("URL postgresql://127.0.0.1:1/x", "nothing was done"),
         ("URL postgresql://me:secret@host/x", "has a password"),
+        ("URL postgresql://me%40there:secret@host/x", "has a password"),
+        ("URL postgresql://host/x?sslkeylogfile=/tmp/any", "sslkeylogfile"),
     ],
 )
 def test_no_keyspace_is_made_in_an_engine_that_cannot_be_used(
@@ -163,7 +166,27 @@ def test_a_cache_hears_of_a_write_at_another_node(cluster: Cluster, name: str) -
         ask(cluster.node(2), f"SET {key} new")
         wait_until(lambda: void_after("PING"), 10, "the news")
         assert heard == [[b"invalidate", [key.encode()]]]
+        ask(cluster.node(2), f"EXPIRE {key} 1000")
+        for _ in range(3):  # Nobody would tell when it expires.
+            if not void_after("GET", key):
+                wait_until(lambda: void_after("PING"), 10, "what can expire to be void")
     line.disconnect()
+
+
+@pytest.mark.soak
+def test_an_etcd_that_is_full_takes_nothing_more_and_can_be_left(cluster: Cluster) -> None:
+    with Etcd(1) as etcd:
+        (member,), node = etcd.nodes, cluster.node(1)
+        member.kill()
+        member.command += ["--quota-backend-bytes", "3000000"]
+        member.start()
+        etcd.wait_ready()
+        ask(node, f"KEYSPACE CREATE full REPLICATION engine URL {etcd.url}", "SETRANGE full:a 900000 x")
+        settled(cluster, "full")
+        wait_until(lambda: "error" in ask(node, "APPEND full:a x")[0], 20, "the quota")
+        ask(node, "KEYSPACE ALTER full REPLICATION raft")
+        settled(cluster, "full")
+    assert int(ask(node, "STRLEN full:a")[0]) > 900_000
 
 
 def test_explain_finds_the_asynchronous_standby(urls: dict[str, str]) -> None:

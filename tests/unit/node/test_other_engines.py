@@ -136,7 +136,8 @@ def test_a_move_is_given_up_by_the_name_of_a_key_that_the_engine_cannot_hold(far
 def test_an_engine_that_was_emptied_does_not_pass_for_an_empty_keyspace(far: Far) -> None:
     far.foreign.fences.clear()
     assert b"was it emptied" in far.ask("GET far:a")
-    assert far.change("ALTER far REPLICATION raft")["replication"] == "engine"
+    told = far.change("ALTER far REPLICATION raft")
+    assert (told["replication"], told["state"]) == ("engine", "active")
 
 
 @pytest.mark.parametrize("value", [b"", b"junk", b"\x01" + bytes(16) + b"junk", b"\xee" * 40])
@@ -151,7 +152,9 @@ def test_a_row_that_somebody_has_spoiled_stops_nothing_and_can_be_overwritten(fa
 def test_keys_that_have_expired_leave_the_engine_unasked(far: Far) -> None:
     for number in range(10):
         far.ask(f"SET far:{number} v PX 100")
-    assert len(far.rows) == 11
+    far.ask("HSET far:hash f v")
+    far.ask("HPEXPIRE far:hash 100 FIELDS 1 f")
+    assert len(far.rows) == 12
     far.run(6000)
     assert len(far.rows) == 1
 
@@ -169,3 +172,11 @@ def test_engines_wait_until_no_node_can_go_back_to_a_version_without_them() -> N
     cluster.elect()
     cluster.run(500)
     assert b"comity upgrade finalize" in cluster.ask(f"KEYSPACE CREATE far {ENGINE}")
+
+
+def test_a_password_in_a_url_is_shown_to_nobody(far: Far) -> None:
+    far.ask("CONFIG SET slowlog-log-slower-than 0")
+    refusal = far.ask("KEYSPACE CREATE other REPLICATION engine URL etcd://me:hunter2@host")
+    shown = far.ask("SLOWLOG GET")
+    assert b"KEYSPACE" in shown
+    assert b"hunter2" not in refusal + shown

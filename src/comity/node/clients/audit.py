@@ -16,6 +16,7 @@ from comity.node.clients.connection import NOBODY, Connection, Run
 from comity.node.clients.routes import Route
 from comity.node.config import SECOND_NS
 from comity.node.context import Context
+from comity.protocols.engine.options import has_password
 from comity.replica import NEVER
 from comity.security.chain import Line
 from comity.security.names import name_of, named_by
@@ -204,6 +205,8 @@ def _open(name: str, args: list[bytes]) -> list[str]:
     rest = args[2:] if "|" in name else args[1:]
     if name == "acl|setuser":
         rest = rest[:1] + [open_part(rule) for rule in rest[1:]]
+    elif name.startswith("keyspace"):
+        rest = [word for word in rest[:100] if not has_password(word.decode("latin-1"))]
     elif name == "acl|dryrun":
         rest = rest[:2]
     elif name in ("config|set", "config|seton"):

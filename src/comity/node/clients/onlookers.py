@@ -9,6 +9,7 @@ from typing import NamedTuple
 from comity.node.clients.connection import Connection, Run
 from comity.node.context import Context
 from comity.node.latency import COMMAND, NEVER_NS
+from comity.protocols.engine.options import has_password
 
 MOST_WORDS = 32
 MOST_BYTES = 128
@@ -96,6 +97,7 @@ def _open(words: list[bytes]) -> list[bytes]:
     """What may be shown of a command: never a password."""
     name = words[0].upper()
     hidden = name in SECRET or (name == b"CONFIG" and b"requirepass" in [word.lower() for word in words[2:]])
+    hidden |= name == b"KEYSPACE" and any(has_password(word.decode("latin-1")) for word in words[:100])
     return [words[0], *(b"(redacted)" for _ in words[1:])] if hidden else words
 
 

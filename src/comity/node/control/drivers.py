@@ -143,6 +143,7 @@ class Driver:
             del self.refused[number]
             self._greet(number)
         served, stage = self.source.served, self.move.stage
+        self.impossible = self.impossible or self.source.impossible
         if self.trouble or self.impossible or self.source.trouble or served.installing:
             return
         if self.done and stage == SEALED:

@@ -90,13 +90,16 @@ class EngineSource(Source):
 
     def _call(self, call: Callable[[Engine], Any], then: Callable[[Any], None]) -> None:
         def done(result: Any) -> None:
-            self._free_ns = 0
+            self._free_ns, self.served.core.trouble = 0, ""
             then(result)
             self.stirred(0)
 
         def failed(error: EngineError) -> None:
             self._free_ns = self.context.now_ns + AGAIN_NS
-            if isinstance(error, Rejected | Fenced):
+            self.served.core.trouble = str(error)
+            if isinstance(error, Rejected):
+                self.impossible = f"the engine: {error}"
+            elif isinstance(error, Fenced):
                 self.trouble = f"the engine: {error}"
 
         self._free_ns = NEVER
@@ -131,7 +134,7 @@ class EngineSource(Source):
                 reply = semantics.read(semantics.payload(2, [[GIVE, key]], key), row.value)
                 self._read.append((key, given(reply)))
             except (ValueError, msgspec.MsgspecError):
-                self.trouble = f"the row of {key[:64]!r} is not comity's: SET that key"
+                self.impossible = f"the row of {key[:64]!r} is not comity's: SET that key"
 
     def again(self, keys: list[bytes]) -> None:
         """These have to be handed out once more."""

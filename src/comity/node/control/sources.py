@@ -35,8 +35,8 @@ class Source(abc.ABC):
         """Of all keys that leave."""
         self.sealed = False
         """Whether nothing changes any more."""
-        self.trouble = ""
-        """Why it cannot go on."""
+        self.trouble = self.impossible = ""
+        """Why it cannot go on; why it would not help to begin anew."""
         self.brought = 0
         """How many keys were handed out."""
         self.stirred: Callable[[int], None] = lambda _: None

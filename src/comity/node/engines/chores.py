@@ -9,9 +9,8 @@ from comity.node.served.registers import Registers
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Row, end_of
 from comity.protocols.engine.core import EngineCore
 from comity.replica import NEVER
-from comity.store.registers import expires_ms
 
-PAGE = 200
+PAGE, PAGE_BYTES = 200, 128 << 10
 SWEEP_NS, HURRY_NS = 2 * SECOND_NS, 20 * MILLISECOND_NS
 WATCH_NS = 10 * MILLISECOND_NS
 
@@ -40,13 +39,14 @@ class Sweeper:
         self.due_ns = self.context.now_ns + SWEEP_NS
 
     def _page(self, rows: list[Row]) -> None:
-        expired = [row for row in rows if 0 < expires_ms(row.value) <= self.context.wall_ms]
+        expired = list(filter(self.core.expired, rows))
+        rest_ns = SWEEP_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
         hurries = 10 * len(expired) >= len(rows) and bool(rows or self._start != VALUES)
         self._start = rows[-1].place + b"\0" if rows else VALUES
 
         def go_on(_: object = None) -> None:
             if not self.served.others:
-                self.due_ns = self.context.now_ns + (HURRY_NS if hurries else SWEEP_NS)
+                self.due_ns = self.context.now_ns + (HURRY_NS if hurries else rest_ns)
 
         for row in expired:
             self.served.give(row.place[PLACE_BYTES:], go_on)  # Whoever looks at such a key deletes it.
@@ -93,7 +93,8 @@ class Watcher:
             self._lose()
         else:
             keys = [place[PLACE_BYTES:] for place in places if place.startswith(VALUES)]
-            self._news.append((self.context.now_ns, keys))
+            self._news.append((self.context.now_ns, keys + self.core.fading))
+            self.core.fading = []
 
     def _failed(self, error: EngineError) -> None:
         self._asking, self.due_ns = False, self.context.now_ns + SECOND_NS
@@ -101,6 +102,7 @@ class Watcher:
 
     def _lose(self) -> None:
         self._news.clear()
+        self.core.fading.clear()
         if self.sure:
             self.sure = False
             self.context.changes.lose()

@@ -15,7 +15,7 @@ from comity.store.commands.keys import scan_options
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.listing import COUNTED_EXACTLY, SPREAD
-from comity.store.registers import expires_ms, type_of
+from comity.store.registers import type_of
 
 PAGE = 1000
 MOST_BYTES = 16 << 20
@@ -73,7 +73,7 @@ class Listing:
                 self.done(self, self._answer(place))
                 return
             self.most, self.last = self.most - 1, place
-            lives = not 0 < expires_ms(row.value) <= self.context.wall_ms
+            lives = not self.core.expired(row)
             if lives and self.type_name in (b"", type_of(row.value or b"")) and self.matches(key):
                 self.count += 1
                 if self.name != "dbsize":

@@ -126,7 +126,7 @@ class Engine(Protocol):
         """Make the space if it is new, and raise its fence to the epoch; never lower it."""
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
-        """A row for each place; for the first ones only, where they are more than `ANSWER_BYTES`."""
+        """A row for each place; or for the first ones, two at least unless one has `ANSWER_BYTES`."""
 
     def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
         """The first rows from one place up to another; none only where there are none."""

@@ -62,8 +62,8 @@ class Semantics(RegisterSemantics, Protocol):
     def overwrites(self, payload: Any) -> bool:
         """Whether it is blind, and certain to leave a value."""
 
-    def expires_ms(self, value: bytes | None) -> int:
-        """When a value expires; 0 for never."""
+    def expiry(self, value: bytes | None) -> tuple[int, int]:
+        """When the first of a value expires, and when all of it has; 0 for never."""
 
 
 class EngineCore(KeyedCore):
@@ -84,6 +84,8 @@ class EngineCore(KeyedCore):
         self.trouble = ""
         """What the last call failed with."""
         self.sizes: OrderedDict[bytes, int] = OrderedDict()
+        self.fading: list[bytes] = []
+        """Keys that were read and will change by themselves; the host takes them."""
         self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
         self._view = context.view
         self._keys: dict[RequestId, bytes] = {}
@@ -163,6 +165,10 @@ class EngineCore(KeyedCore):
         else:
             self._change(keys, [], [])
 
+    def expired(self, row: Row) -> bool:
+        """Whether nothing is left of it."""
+        return 0 < self.semantics.expiry(row.value)[1] <= self.context.wall_ms()
+
     def _overwritten(self, key: bytes) -> bool:
         """Whether what the key holds is of no interest to any that waits for it."""
         return all(self.semantics.overwrites(each.payload) for each in self._waiting[key].values())
@@ -204,7 +210,7 @@ class EngineCore(KeyedCore):
                 self._settle(key, {})
             else:
                 room -= size
-                rows.append(Row(before.place, value, before.version, self.semantics.expires_ms(value)))
+                rows.append(Row(before.place, value, before.version, self.semantics.expiry(value)[1]))
                 pending[key] = outcomes
                 self._sent.update(outcomes)
         if rows:
@@ -214,10 +220,12 @@ class EngineCore(KeyedCore):
         """The next value, the answers that go with it, and how many more bytes may be looked at."""
         assert self.abilities is not None
         now_ms, last, most = self.context.wall_ms(), self._taken[key], self.abilities
-        if 0 < self.semantics.expires_ms(value) <= now_ms:
-            value = (
-                None  # Deleted before anybody is told, or a node whose clock is behind would show it again.
-            )
+        first_ms, last_ms = self.semantics.expiry(value)
+        if first_ms:
+            self.fading.append(key)
+        if 0 < last_ms <= now_ms:
+            # Deleted before anybody is told, or a node whose clock is behind would show it again.
+            value = None
         outcomes: Outcomes = {}
         for request, operation in self._waiting[key].items():
             if request > last or work <= 0:

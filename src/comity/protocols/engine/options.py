@@ -8,8 +8,13 @@ from urllib.parse import unquote
 import msgspec
 
 URL = re.compile(r"[a-z][a-z0-9]*://[!-~]{1,1000}")
-PASSWORD = re.compile(r"://[^/@]*:[^@]*@|password\s*=", re.IGNORECASE)
+PASSWORD = re.compile(r"://[^/:]*:.*@|(password|secret)\s*=", re.IGNORECASE)
 EXAMPLES = "etcd://host:2379 or postgresql://user@host/database"
+
+
+def has_password(url: str) -> bool:
+    """Whether it looks so."""
+    return any(PASSWORD.search(text) for text in (url[:1100], unquote(url[:1100])))
 
 
 class EngineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -20,7 +25,7 @@ class EngineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     in_flight: int = 2
 
     def __post_init__(self) -> None:
-        if PASSWORD.search(unquote(self.url)):
+        if has_password(self.url):
             raise ValueError(
                 "the URL has a password, which whoever may list keyspaces would see: give it to the nodes in "
                 "~/.pgpass or ETCDCTL_PASSWORD"

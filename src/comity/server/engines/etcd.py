@@ -44,9 +44,11 @@ OPTIONS = [
     ("grpc.http2.ping_timeout_ms", 3000),
     ("grpc.http2.max_pings_without_data", 0),
 ]
-NOT_BEGUN = ("failed to connect", "etcdserver: no leader", "too many requests", "DNS resolution", "resolving")
+NOT_BEGUN = ("failed to connect", "DNS resolution", "errors resolving", "no leader", "too many requests")
 STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
-REJECTED = ("permission denied", "user name is empty", "authentication", "too large", "too many operations")
+REJECTED = ("permission denied", "user name is", "authentication", "request is too", "too many operations")
+"""How errors begin after which it is certain that nothing was done."""
+FEW, MANY, REMEMBERED = 3, 256, 10_000
 MOST_CHANGES = 10_000
 
 
@@ -112,6 +114,7 @@ class Etcd:
         self.members = [Member(address, bool(secure)) for address in addresses.split(",")]
         self._member = self.members[0]
         self._token = ""
+        self._rows: dict[str, int] = {}
         self._watches: dict[str, Watch] = {}
 
     def _metadata(self) -> list[tuple[str, str]]:
@@ -126,16 +129,19 @@ class Etcd:
                 self._token = rpc.AuthStub(member.channel).Authenticate(login, timeout=PATIENCE_S).token
             return method(member)(request, timeout=PATIENCE_S, metadata=self._metadata())
         except grpc.RpcError as error:
-            said = f"{member.address}: {error.details()}"[:300]
+            details = str(error.details()).removeprefix("etcdserver: ")
+        said = f"{member.address}: {details}"[:300]
         if "message larger than max" in said:
             raise TooMuch(said)
-        if any(words in said for words in REJECTED):
+        if details.startswith(REJECTED):
             raise Rejected(said)
-        if any(words in said for words in STALE_TOKEN):
+        if details.startswith(STALE_TOKEN):
             self._token = ""
         else:
             self._member = self.members[(self.members.index(member) + 1) % len(self.members)]
-            if not any(words in said for words in NOT_BEGUN):
+            for watch in list(self._watches.values()):
+                watch.stream.cancel()
+            if not details.startswith(NOT_BEGUN):
                 raise EngineError(said)  # "database space exceeded" too: such a write may have been applied.
         if tries == len(self.members):
             raise Unavailable(said)
@@ -157,41 +163,55 @@ class Etcd:
         return answer.responses
 
     def fence(self, space: Space) -> None:
-        """Put it, unless it is higher."""
+        """Put it, unless it is higher. Nested, it is taken by an etcd that is full, which can so be left."""
         fence, value, request = self._fence(space.name), b"%020d" % space.epoch, rpc.TxnRequest()
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.GREATER, value=value)
-        request.failure.add(request_put=rpc.PutRequest(key=fence, value=value))
+        request.failure.add().request_txn.success.add(request_put=rpc.PutRequest(key=fence, value=value))
         self._call(lambda member: member.keys.Txn, request)
+
+    def _bounded(self, what: str, ask: Callable[[int], list[Row]]) -> list[Row]:
+        """Etcd bounds an answer by rows only, and makes all of one that is too long. So it is asked for few
+        at first, and for more while they are short."""
+        most = self._rows.pop(what, FEW)
+        try:
+            rows = ask(most)
+        except TooMuch:
+            rows = ask(most := FEW)
+        size = sum([len(row.place) + len(row.value or b"") for row in rows])
+        if len(self._rows) > REMEMBERED:
+            self._rows.clear()
+        fitting = len(rows) * ANSWER_BYTES // (2 * size) if size else most
+        self._rows[what] = max(FEW, min(MANY, fitting, max(most, 4 * len(rows))))
+        return rows
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
         """One transaction of reads, which is not written to etcd's log."""
-        prefix, request = self._fence(space.name) + b"/", rpc.TxnRequest()
-        for place in places:
-            request.success.add().request_range.key = prefix + place
-        try:
+        prefix = self._fence(space.name) + b"/"
+
+        def ask(most: int) -> list[Row]:
+            request = rpc.TxnRequest()
+            for place in places[:most]:
+                request.success.add().request_range.key = prefix + place
             found = [answer.response_range.kvs for answer in self._fenced(space, request)]
-        except TooMuch:
-            if len(places) == 1:
-                raise
-            return self.read(space, places[: max(1, len(places) // 8)])
-        return [
-            Row(place, rows[0].value, rows[0].mod_revision) if rows else Row(place, None, ABSENT)
-            for place, rows in zip(places, found, strict=True)
-        ]
+            return [
+                Row(place, rows[0].value, rows[0].mod_revision) if rows else Row(place, None, ABSENT)
+                for place, rows in zip(places[:most], found, strict=True)
+            ]
+
+        return self._bounded(f"read {space.name}", ask)
 
     def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
-        """Etcd bounds an answer by rows only: where it is too long, fewer are asked for."""
-        prefix, request, most = self._fence(space.name) + b"/", rpc.TxnRequest(), min(most, 256)
-        request.success.add(
-            request_range=rpc.RangeRequest(key=prefix + start, range_end=prefix + end, limit=most)
-        )
-        try:
+        """One range."""
+        prefix = self._fence(space.name) + b"/"
+
+        def ask(fitting: int) -> list[Row]:
+            request = rpc.TxnRequest()
+            wanted = rpc.RangeRequest(key=prefix + start, range_end=prefix + end, limit=min(most, fitting))
+            request.success.add(request_range=wanted)
             found = self._fenced(space, request)[0].response_range.kvs
-        except TooMuch:
-            if most == 1:
-                raise
-            return self.scan(space, start, end, max(1, most // 8))
-        return [Row(row.key[len(prefix) :], row.value, row.mod_revision) for row in found]
+            return [Row(row.key[len(prefix) :], row.value, row.mod_revision) for row in found]
+
+        return self._bounded(f"scan {space.name} {end!r}", ask)
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
         """One transaction, with one inside for each row that has a condition."""
@@ -206,7 +226,9 @@ class Etcd:
             else:
                 put = operation.request_put
                 put.key, put.value = key, row.value
-        answers = zip(rows, self._fenced(space, request), strict=True)
+        if any(row.value and row.version != ANY for row in rows):
+            request.success.add().request_put.key = prefix + b"quota"  # That does not see what is nested.
+        answers = zip(rows, self._fenced(space, request), strict=False)
         return [row.version == ANY or answer.response_txn.succeeded for row, answer in answers]
 
     def changes(self, space: Space) -> list[bytes] | None:

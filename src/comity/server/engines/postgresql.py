@@ -1,4 +1,4 @@
-"""PostgreSQL 12 and later, through psycopg: any URL of libpq. The password comes from ~/.pgpass.
+"""PostgreSQL 12 and later, through psycopg: a URL of libpq. The password comes from ~/.pgpass.
 
 Every call is one statement outside a transaction, so that a node that is paused holds no lock.
 """
@@ -83,6 +83,8 @@ INSPECT = """SELECT name, setting FROM pg_settings WHERE name IN
         WHERE oid IN (to_regclass('comity_rows'), to_regclass('comity_spaces')) AND relpersistence <> 'p'"""
 PASSING = ("25", "40", "55", "57")
 """Classes of SQLSTATE: it is read-only now, a conflict, a lock, a time limit."""
+PARAMETERS = {"host", "port", "user", "dbname", "options", "sslmode", "channel_binding", "application_name"}
+"""None names a file of the node: for those there are libpq's variables, such as PGSSLROOTCERT."""
 
 
 class PostgreSQL:
@@ -103,6 +105,8 @@ class PostgreSQL:
             given = conninfo_to_dict(url)
         except psycopg.Error as error:
             raise ValueError(_said(error)) from None
+        if others := sorted(given.keys() - PARAMETERS):
+            raise ValueError(f"the URL cannot have {others[0]}; it can have {', '.join(sorted(PARAMETERS))}")
         usual = {"connect_timeout": 2, "application_name": "comity"}
         self._words: dict[str, Any] = {**usual, **given, "target_session_attrs": "read-write"}
         self._idle: list[psycopg.Connection[Any]] = []

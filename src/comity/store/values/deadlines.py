@@ -48,6 +48,13 @@ def next_due(value: Value) -> int:
     return int.from_bytes(value.trees[2].at(0)[0][:TIME_BYTES], "big")
 
 
+def all_due(value: Value) -> int:
+    """When no field is left, 0 for never."""
+    if not next_due(value) or len(value.trees[2]) < len(value.trees[0]):
+        return 0
+    return int.from_bytes(value.trees[2].at(len(value.trees[2]) - 1)[0][:TIME_BYTES], "big")
+
+
 def due(value: Value, now_ms: int, most: int | None = None) -> list[bytes]:
     """Where the fields lie whose time has come, so many of them."""
     if len(value.trees) == 1:
