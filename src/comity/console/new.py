@@ -13,7 +13,7 @@ import typer
 from comity.console.exits import UNUSABLE
 from comity.console.port import fail
 
-app = typer.Typer(add_completion=False, help="Write a protocol of your own to begin with.")
+app = typer.Typer(add_completion=False, help="Begin a protocol of your own, or a sheet of the course.")
 
 
 @app.command()
@@ -54,3 +54,24 @@ def protocol(
         f"  pytest {shlex.quote(str(tests))}\n"
         f"  comity up --protocol {source} --keyspace mine={name}"
     )
+
+
+@app.command()
+def sheet(
+    name: Annotated[str, typer.Argument(help="Its number, 1 to 8, or its name, such as clocks.")],
+    out: Annotated[Path, typer.Option(help="Where the file goes.")] = Path(),
+) -> None:
+    """Write the skeleton of a sheet of the course. No file is overwritten."""
+    from comity.course.sheets import sheet_named
+
+    try:
+        name = sheet_named(name)
+        path = out / f"{name}.py"
+        out.mkdir(parents=True, exist_ok=True)
+        with path.open("x") as file:
+            file.write((files("comity.course.skeletons") / path.name).read_text())
+    except ValueError as error:
+        fail("new sheet", str(error), UNUSABLE)
+    except OSError as error:
+        fail("new sheet", f"{error.filename or out}: {error.strerror}; choose another --out", UNUSABLE)
+    typer.echo(f"wrote {path}. Fill it in, and try:\n  comity grade {name} {shlex.quote(str(path))}")

@@ -40,7 +40,7 @@ def test_one_thing_has_one_name_in_every_command() -> None:
 
 def test_every_command_that_reports_has_json() -> None:
     reporting = {name for name, command in every_command() if any("--json" in p.opts for p in command.params)}
-    silent = {"up", "down", "serve", "kill", "rebuild", "debug bundle", "new protocol"}
+    silent = {"up", "down", "serve", "kill", "rebuild", "debug bundle", "new protocol", "new sheet"}
     silent |= {f"keyspace {word}" for word in ("alter", "create", "drop", "lead")}
     changes = {f"member {word}" for word in ("add", "move", "promote", "remove", "transfer")}
     changes |= {f"certs {word}" for word in ("issue", "renew", "revoke")} | {"init", "keys change"}

@@ -1,0 +1,106 @@
+"""`comity grade`: judge a solution of a sheet of the course."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from contextlib import closing
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from comity import __version__
+from comity.console.exits import BROKEN, HELD, UNDECIDED, UNUSABLE, worst
+from comity.console.options import AsJson
+from comity.console.port import fail
+from comity.course import grading
+from comity.course.picture import draw, tell
+from comity.course.seats import Seats
+from comity.course.sheets import SHEETS, sheet_named
+
+CODES = {"passed": HELD, "failed": BROKEN, "undecided": UNDECIDED}
+SOURCE_BYTES = 200_000
+
+
+def grade(
+    sheet: Annotated[str, typer.Argument(help=f"Its number, or its name: {', '.join(SHEETS)}.")],
+    solution: Annotated[Path | None, typer.Argument(help="The file; SHEET.py unless given.")] = None,
+    task: Annotated[str, typer.Option(help="Only this task.")] = "",
+    seed: Annotated[int, typer.Option(min=0, help="Chooses the runs. For marks, keep one secret.")] = 0,
+    effort: Annotated[int, typer.Option(min=1, help="So many times the usual number of runs.")] = 1,
+    timeout: Annotated[int, typer.Option(min=1, max=86_400, help="Seconds until the rest is undecided.")] = 300,
+    out: Annotated[Path, typer.Option(help="Where pictures of failed tasks go.")] = Path("comity-grade"),
+    as_json: AsJson = False,
+) -> None:
+    """Grade a solution of a sheet of the course, which `comity new sheet` begins.
+
+    Exit code 0: every task passed. 1: one failed. 2: wrong option or no file. 3: time ran out.
+    """
+    try:
+        sheet = sheet_named(sheet)
+    except ValueError as error:
+        fail("grade", str(error), UNUSABLE)
+    if not (tasks := [each for each in SHEETS[sheet] if task in ("", each.name)]):
+        names = ", ".join(each.name for each in SHEETS[sheet])
+        fail("grade", f"{sheet} has no task {task!r}: choose from {names}", UNUSABLE)
+    source = _read(sheet, solution or Path(f"{sheet}.py"))
+    results: list[dict[str, Any]] = []
+    with closing(Seats(source, timeout)) as seats:
+        for each in tasks:
+            result = _result(sheet, grading.grade(each, seats, seed, effort), out)
+            if not as_json:
+                _say(result, with_steps=not any(earlier["steps"] for earlier in results))
+            results.append(result)
+    code = worst(CODES[result["verdict"]] for result in results)
+    points = sum(result["verdict"] == "passed" for result in results)
+    report = {
+        "format": 1,
+        "comity": __version__,
+        "sheet": sheet,
+        "sha256": hashlib.sha256(source).hexdigest(),
+        "seed": seed,
+        "effort": effort,
+        "verdict": next(verdict for verdict in CODES if CODES[verdict] == code),
+        "points": points,
+        "possible": len(tasks),
+        "tasks": results,
+    }
+    typer.echo(json.dumps(report, indent=2) if as_json else f"{sheet}: {points} of {len(tasks)} tasks passed")
+    raise typer.Exit(code)
+
+
+def _read(sheet: str, path: Path) -> bytes:
+    try:
+        if not path.is_file():
+            fail("grade", f"there is no file {path}: `comity new sheet {sheet}` writes one", UNUSABLE)
+        if path.stat().st_size > SOURCE_BYTES:
+            fail("grade", f"{path} is too long: a solution has at most {SOURCE_BYTES:,} bytes", UNUSABLE)
+        return path.read_bytes()
+    except OSError as error:
+        fail("grade", f"{path}: {error.strerror}", UNUSABLE)
+
+
+def _result(sheet: str, graded: grading.Grade, out: Path) -> dict[str, Any]:
+    """A task's part of the report. Its picture replaces the last one; a grade does not depend on that."""
+    path, picture = out / f"{sheet}-{graded.task.name}.svg", None
+    try:
+        path.unlink(missing_ok=True)
+        if graded.verdict == "failed":
+            out.mkdir(parents=True, exist_ok=True)
+            path.write_text(draw(sheet, graded), encoding="utf-8")
+            picture = str(path)
+    except OSError as error:
+        typer.echo(f"comity grade: no picture at {path}: {error.strerror}; choose another --out", err=True)
+    return {**graded._asdict(), "task": graded.task.name, "steps": tell(graded), "picture": picture}
+
+
+def _say(result: dict[str, Any], with_steps: bool) -> None:
+    if result["verdict"] == "passed":
+        typer.echo("passed  {task}: {runs} runs".format_map(result))
+        return
+    typer.echo("{verdict}  {task}, in run {runs}: {rule}: {why}".format_map(result))
+    for line in result["steps"] if with_steps else ():
+        typer.echo(f"      {line}")
+    if result["picture"]:
+        typer.echo(f"        picture: {result['picture']}")

@@ -1,0 +1,161 @@
+"""The program in which one node of a solution runs. It is run as a file, and knows nothing of comity.
+
+Standard input is a socket to the judge, with one line of JSON for each call and each reply. The first
+process never runs the solution: it forks one for each life of the node, and SIGUSR1 ends that life.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import functools
+import io
+import json
+import os
+import random
+import resource
+import signal
+import sys
+import time
+from types import CodeType, FrameType, ModuleType
+from typing import Any
+
+MODULES = (
+    *("__future__", "abc", "bisect", "collections", "collections.abc", "copy", "dataclasses", "enum"),
+    *("functools", "heapq", "itertools", "json", "math", "operator", "random", "sys", "typing"),
+)
+REFUSED = ("open", "os.", "resource.", "signal.", "socket.", "ctypes.", "_thread.", "builtins.input")
+"""Beginnings of the names of audit events."""
+CALL_SECONDS, LIFE_SECONDS, MEMORY_BYTES, PRINTED = 2, 30, 512 << 20, 200
+FILE = "solution"
+
+
+class World:
+    """What a node can do. Values are copied at once, as a wire or a disk would."""
+
+    def __init__(self, saved: Any) -> None:
+        self.saved = saved
+        self.effects: dict[str, Any] = {}
+
+    def send(self, to: int, message: Any) -> None:
+        self.effects.setdefault("sent", []).append((to, _encoded(message)))
+
+    def output(self, value: Any) -> None:
+        self.effects.setdefault("outputs", []).append(json.loads(_encoded(value)))
+
+    def save(self, value: Any) -> None:
+        self.saved = json.loads(_encoded(value))
+        self.effects["saved"] = _encoded(value)
+
+
+class Printed(io.TextIOBase):
+    """Keeps the beginning of what one call prints."""
+
+    words = ""
+
+    def write(self, words: str) -> int:
+        self.words += words[: PRINTED - len(self.words)]
+        return len(words)
+
+
+_encoded = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
+
+
+def _say(reply: dict[str, Any]) -> None:
+    os.write(0, _encoded(reply).encode() + b"\n")
+
+
+def _import(name: str, *more: Any, **named: Any) -> ModuleType:
+    if name not in MODULES:
+        raise ImportError(f"a solution cannot import {name}, only {', '.join(MODULES[1:])}")
+    return __import__(name, *more, **named)
+
+
+def _audit(event: str, _: object) -> None:
+    if event.startswith(REFUSED):
+        raise PermissionError(f"a solution has no files, sockets, threads or processes ({event})")
+
+
+def _too_long(_: int, frame: FrameType | None) -> None:
+    _say({"fatal": f"computes for more than {CALL_SECONDS} seconds in one call"})
+    os._exit(1)
+
+
+def _described(error: BaseException) -> str:
+    where, trace = "", error.__traceback__
+    while trace:
+        if trace.tb_frame.f_code.co_filename == FILE:
+            where = f" in line {trace.tb_lineno}"
+        trace = trace.tb_next
+    return f"{type(error).__name__}{where}: {error}"[:400].removesuffix(": ")
+
+
+@functools.cache
+def _compiled(source: bytes) -> CodeType:
+    return compile(source, FILE, "exec", dont_inherit=True)
+
+
+def _loaded(source: bytes) -> ModuleType:
+    module = sys.modules[FILE] = ModuleType(FILE)
+    vars(module)["__builtins__"] = {**vars(builtins), "__import__": _import}
+    exec(_compiled(source), vars(module))  # noqa: S102 - that is what this process is for
+    return module
+
+
+def _live(source: bytes) -> None:
+    for limit in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC, resource.RLIMIT_FSIZE):
+        resource.setrlimit(limit, (0, 0))
+    resource.setrlimit(resource.RLIMIT_CPU, (LIFE_SECONDS, LIFE_SECONDS))
+    signal.signal(signal.SIGPROF, _too_long)
+    sys.addaudithook(_audit)
+    node, world = None, World(None)
+    for line in sys.stdin.buffer:
+        method, arguments = json.loads(line)
+        sys.stdout = sys.stderr = printed = Printed()
+        signal.setitimer(signal.ITIMER_PROF, CALL_SECONDS)
+        try:
+            if method == "__init__":
+                entry, given, networked, saved, life = arguments
+                random.seed(life)
+                node, world = _loaded(source), World(json.loads(saved))
+                if entry:
+                    node = getattr(node, entry)(*given, *[world] * networked)
+            else:
+                world.effects = {}
+                world.effects["result"] = getattr(node, method)(*arguments)
+            _say({**world.effects, "printed": printed.words})
+        except MemoryError:
+            os._exit(os.EX_OSERR)
+        except BaseException as error:  # noqa: BLE001 - sys.exit() is a mistake like any other
+            _say({"error": _described(error), "printed": printed.words})
+
+
+def main() -> None:
+    """Serve lives until one ends by itself."""
+    for name in MODULES:
+        __import__(name)
+    vars(time).clear()  # a clock that all nodes share would solve half of the sheets
+    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    signal.pthread_sigmask(signal.SIG_BLOCK, awaited := {signal.SIGUSR1, signal.SIGCHLD})
+    _say({})
+    source = bytes.fromhex(json.loads(sys.stdin.buffer.readline()))
+    with contextlib.suppress(Exception):  # the first call meets it again, and tells
+        _compiled(source)
+    while child := os.fork():
+        _say({})
+        if signal.sigwait(awaited) == signal.SIGCHLD:
+            reasons = {
+                os.EX_OSERR: f"needs more than {MEMORY_BYTES >> 20} MB of memory",
+                -signal.SIGKILL: f"is killed, as after {LIFE_SECONDS} seconds of computing in one task",
+            }
+            _say({"fatal": reasons.get(os.waitstatus_to_exitcode(os.wait()[1]), "ends its process")})
+            return
+        os.kill(child, signal.SIGKILL)
+        signal.sigwait({signal.SIGCHLD})
+        os.wait()
+    _live(source)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""What `comity new sheet` writes."""
