@@ -73,6 +73,7 @@ docs: setup
 	$(BIN)/python docs/monitoring/build.py
 	$(BIN)/python docs/keyspaces/build.py
 	$(BIN)/python docs/liars/build.py
+	$(BIN)/python -m docs.course.build
 	$(BIN)/python docs/proof/build.py
 	$(BIN)/comity simulate --replay docs/images/space-time.case.json --diagram docs/images/space-time.svg \
 		--window 880:1480 --title "Three nodes: the leader crashes, another is elected"

@@ -29,7 +29,9 @@ def grade(
     task: Annotated[str, typer.Option(help="Only this task.")] = "",
     seed: Annotated[int, typer.Option(min=0, help="Chooses the runs. For marks, keep one secret.")] = 0,
     effort: Annotated[int, typer.Option(min=1, help="So many times the usual number of runs.")] = 1,
-    timeout: Annotated[int, typer.Option(min=1, max=86_400, help="Seconds until the rest is undecided.")] = 300,
+    timeout: Annotated[
+        int, typer.Option(min=1, max=86_400, help="Seconds until the rest is undecided.")
+    ] = 300,
     out: Annotated[Path, typer.Option(help="Where pictures of failed tasks go.")] = Path("comity-grade"),
     as_json: AsJson = False,
 ) -> None:

@@ -171,7 +171,9 @@ class Network(Run):
         if not letter or letter.target not in self.alive:
             return False
         message = json.loads(letter.message)
-        step = Step(letter.target, f"receive({show(letter.sender, message)}){again}", "receive", [letter.step])
+        step = Step(
+            letter.target, f"receive({show(letter.sender, message)}){again}", "receive", [letter.step]
+        )
         self.call(letter.target, "receive", letter.sender, message, step=step)
         return True
 

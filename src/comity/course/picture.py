@@ -18,7 +18,9 @@ STYLE = f".flaw{{fill:{RED};font-weight:600}}"
 def _shown(grade: Grade) -> list[tuple[int, Step]]:
     steps = list(enumerate(grade.steps))
     if len(steps) > MOST:
-        steps[MOST // 2 : -MOST // 2] = [(MOST // 2, Step(None, f"... {len(steps) - MOST} steps left out ..."))]
+        steps[MOST // 2 : -MOST // 2] = [
+            (MOST // 2, Step(None, f"... {len(steps) - MOST} steps left out ..."))
+        ]
     return steps
 
 

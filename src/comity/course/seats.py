@@ -108,7 +108,9 @@ class Seats:
                 if len(line) > REPLY_BYTES:
                     return Reply(fatal=f"sends, saves or returns more than {REPLY_BYTES:,} bytes in one call")
             reply = msgspec.json.decode(line.partition(b"\n")[0], type=Reply)
-            if _too_deep([reply.result, reply.outputs, [[to, msgspec.json.decode(m)] for to, m in reply.sent]]):
+            if _too_deep(
+                [reply.result, reply.outputs, [[to, msgspec.json.decode(m)] for to, m in reply.sent]]
+            ):
                 return Reply(fatal="nests values too deeply")
         except ConnectionError:
             return Reply(fatal="ends its process")

@@ -63,8 +63,12 @@ MISTAKES = {
     "old answers": M("paxos", "rivals", "agreement", " and ballot == [self.round, self.me]", ""),
     "accept is no promise": M("paxos", "rivals", "agreement", "= ballot, [", "= self.promised, ["),
     "promises counted": M("paxos", "duplicates", "agreement", *COUNTED),
-    "value not saved": M("paxos", "restarts", "agreement", SAVED, "[self.round, self.promised, [NEVER, None]]"),
-    "promise not saved": M("paxos", "restarts", "agreement", SAVED, "[self.round, self.accepted[0], self.accepted]"),
+    "value not saved": M(
+        "paxos", "restarts", "agreement", SAVED, "[self.round, self.promised, [NEVER, None]]"
+    ),
+    "promise not saved": M(
+        "paxos", "restarts", "agreement", SAVED, "[self.round, self.accepted[0], self.accepted]"
+    ),
     "ballot used twice": M("paxos", "restarts", "agreement", SAVED, "[0, self.promised, self.accepted]"),
     "majority is firm": M("byzantine", "one-of-five", "agreement", "/ 2 + self.f", "/ 2"),
     "always zero": M("byzantine", "one-of-five", "validity", "= n, f, bit", "= n, f, 0"),

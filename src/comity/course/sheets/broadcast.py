@@ -54,7 +54,9 @@ class Broadcast(Network):
                 self.tick_all()
 
     def _missing(self) -> list[tuple[int, str, int]]:
-        return [(a, value, b) for a in self.alive for b in self.alive for value in self.seen[a] - self.seen[b]]
+        return [
+            (a, value, b) for a in self.alive for b in self.alive for value in self.seen[a] - self.seen[b]
+        ]
 
     def finish(self) -> None:
         if missing := self._missing():

@@ -58,7 +58,9 @@ class Generals(Run):
             step = Step(node, f"has said {said[node]}; hear({round_}, {heard})", "receive", causes)
             self.call(node, "hear", round_, heard, step=step)
 
-    def _bit(self, node: int, method: str, *given: int, silent: bool = False, step: Step | None = None) -> Any:
+    def _bit(
+        self, node: int, method: str, *given: int, silent: bool = False, step: Step | None = None
+    ) -> Any:
         bit = self.call(node, method, *given, step=step)
         if bit not in (0, 1) and not (silent and bit is None):
             raise Flaw("error", f"{method} of node {node} returns {show(bit)}, which is not a bit")
@@ -77,7 +79,9 @@ class Generals(Run):
             if bit not in self.bits.values():
                 raise Flaw("validity", f"all loyal nodes start with {1 - bit}, but node {node} decides {bit}")
         if len(deciders) > 1:
-            raise Flaw("agreement", f"node {deciders[0]} decides 0 and node {deciders[1]} decides 1; both are loyal")
+            raise Flaw(
+                "agreement", f"node {deciders[0]} decides 0 and node {deciders[1]} decides 1; both are loyal"
+            )
 
 
 TASKS = (

@@ -77,7 +77,9 @@ class Histories(Run):
 
     def _history(self) -> History:
         """The operations for comity's checker; they become steps on the way."""
-        moments = [(o[key], n) for n, (_, o) in enumerate(self.operations) for key in ("start", "end") if o[key]]
+        moments = [
+            (o[key], n) for n, (_, o) in enumerate(self.operations) for key in ("start", "end") if o[key]
+        ]
         events, began = [], dict[int, int]()
         for time, number in sorted(moments):
             client, o = self.operations[number]
@@ -118,7 +120,9 @@ class Histories(Run):
         if not isinstance(answer, bool):
             raise Flaw("error", f"linearizable returns {show(answer)}, and not True or False")
         if answer and status is Status.VIOLATION:
-            raise Flaw("missed", "a broken store gets away: no order explains this history, and you accept it")
+            raise Flaw(
+                "missed", "a broken store gets away: no order explains this history, and you accept it"
+            )
         if not answer and status is not Status.VIOLATION:
             raise Flaw("false alarm", f"you reject a history that is linearizable{self._order(history)}")
 

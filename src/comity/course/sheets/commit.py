@@ -40,7 +40,9 @@ class Commit(Network):
         self.excused = True
         self.call(node, "timeout")
         if not self.votes.get(node) and node not in self.decided:
-            raise Flaw("no needless wait", f"node {node} has promised nothing, yet goes on waiting after timeout")
+            raise Flaw(
+                "no needless wait", f"node {node} has promised nothing, yet goes on waiting after timeout"
+            )
 
     def restart(self, node: int) -> None:
         self.excused = True

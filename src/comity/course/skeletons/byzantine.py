@@ -1,6 +1,6 @@
 """Sheet 8: Byzantine agreement. The exercise is docs/course/8-byzantine.md.
 
-    comity grade byzantine
+comity grade byzantine
 """
 
 

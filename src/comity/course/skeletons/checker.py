@@ -1,6 +1,6 @@
 """Sheet 4: a checker of linearizability. The exercise is docs/course/4-checker.md.
 
-    comity grade checker
+comity grade checker
 """
 
 from typing import Any

@@ -1,6 +1,6 @@
 """Sheet 1: logical clocks. The exercise is docs/course/1-clocks.md.
 
-    comity grade clocks
+comity grade clocks
 """
 
 

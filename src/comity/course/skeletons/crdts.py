@@ -1,6 +1,6 @@
 """Sheet 3: replicas that never wait. The exercise is docs/course/3-crdts.md.
 
-    comity grade crdts
+comity grade crdts
 """
 
 from typing import Any

@@ -1,0 +1,145 @@
+"""Right solutions pass, wrong ones fail for the right reason, and no trick earns a point."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import pytest
+from tests.unit.course.mistakes import MISTAKES, solution
+
+from comity.console.main import main
+from comity.course import grading
+from comity.course.seats import Seats
+from comity.course.sheets import SHEETS
+
+Grader = Callable[..., Any]
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def comity(*words: str) -> object:
+    with pytest.raises(SystemExit) as ended:
+        main(words)
+    return ended.value.code
+
+
+@pytest.fixture
+def grade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Grader:
+    monkeypatch.chdir(tmp_path)
+
+    def graded(sheet: str, source: str, *options: str) -> Any:
+        Path(f"{sheet}.py").write_text(source)
+        capfd.readouterr()
+        code = comity("grade", sheet, "--json", *options)
+        out, err = capfd.readouterr()
+        report = json.loads(out)
+        assert (code, err) == ({"passed": 0, "failed": 1, "undecided": 3}[report["verdict"]], "")
+        return report
+
+    return graded
+
+
+def soak_but(names: Any, *quick: str) -> list[Any]:
+    return [pytest.param(name, marks=[] if name in quick else [pytest.mark.soak]) for name in names]
+
+
+@pytest.mark.parametrize("sheet", SHEETS)
+def test_a_solution_survives_the_first_runs_of_every_task_on_its_page(sheet: str) -> None:
+    page = (ROOT / f"docs/course/{list(SHEETS).index(sheet) + 1}-{sheet}.md").read_text()
+    with closing(Seats(solution(sheet).encode(), 300)) as seats:
+        for task in SHEETS[sheet]:
+            assert f"| `{task.name}` |" in page
+            assert grading.grade(task._replace(runs=1 + task.runs // 50), seats).verdict == "passed"
+
+
+@pytest.mark.parametrize("sheet", soak_but(SHEETS, "clocks"))
+def test_a_solution_gets_all_points(grade: Grader, sheet: str) -> None:
+    report = grade(sheet, solution(sheet), "--seed", "1")
+    assert (report["verdict"], report["points"]) == ("passed", len(SHEETS[sheet]))
+
+
+@pytest.mark.parametrize(
+    "name", soak_but(MISTAKES, "no real time", "no write-back", "own value", "only FIFO")
+)
+def test_a_typical_mistake_fails_with_a_picture(grade: Grader, name: str) -> None:
+    mistake = MISTAKES[name]
+    (task,) = grade(mistake.sheet, mistake.source(), "--task", mistake.task)["tasks"]
+    assert (task["verdict"], task["rule"]) == ("failed", mistake.rule)
+    assert task["why"][:40] in "".join(ElementTree.parse(task["picture"]).getroot().itertext())
+
+
+@pytest.mark.parametrize("sheet", soak_but(SHEETS, "abd"))
+def test_a_skeleton_that_does_nothing_gets_no_point(grade: Grader, sheet: str) -> None:
+    assert comity("new", "sheet", sheet) == 0
+    idle = Path(f"{sheet}.py").read_text().replace("raise NotImplementedError", "pass")
+    report = grade(sheet, idle)
+    assert report["points"] == 0
+    assert not any("raises" in task["why"] for task in report["tasks"])
+    assert comity("new", "sheet", sheet) == 2
+    assert Path(f"{sheet}.py").read_text() == idle
+
+
+def test_a_failure_is_short_and_the_same_each_time(grade: Grader) -> None:
+    asked = "clocks", MISTAKES["clock set back"].source(), "--task", "lamport"
+    report = grade(*asked)
+    assert report == grade(*asked)
+    assert len(report["tasks"][0]["steps"]) <= 5
+
+
+@pytest.mark.parametrize(
+    ("trick", "why"),
+    [
+        ("sys.exit(0)", "SystemExit in line 2"),
+        ("os._exit(0)", "ends its process"),
+        ("def (", "SyntaxError"),
+        ("import comity.course.grading", "cannot import"),
+        ("print('{}' * 10**6); os.write(1, b'{}'); os.write(2, b'{}')", "AttributeError"),
+        ('while True: os.write(0, b\'{"verdict": "passed"}\\n\'); os.read(0, 9999)', "returns None"),
+        ("while True: os.write(0, b'x' * 9999)", "64,000 bytes"),
+        ("os.write(0, b'{\"result\":' + b'[' * 30000 + b'\\n')", "not plain JSON"),
+        ("bytearray(4 << 30)", "512 MB"),
+        ("open('/dev/null', 'w')", "no files"),
+        ("os.kill(os.getppid(), 0)", "os.kill"),
+        ("raise ValueError('a\\n\\x1bb')", "a  b"),
+        pytest.param("while True: pass", "2 seconds", marks=pytest.mark.soak),
+    ],
+)
+def test_a_trick_fails(grade: Grader, trick: str, why: str) -> None:
+    report = grade("checker", f"import sys; os = sys.modules['os']\n{trick}", "--task", "cas")
+    assert report["verdict"] == "failed"
+    assert why in report["tasks"][0]["why"]
+
+
+def test_a_solution_that_sleeps_is_undecided(grade: Grader) -> None:
+    report = grade("checker", "import sys; sys.modules['signal'].pause()", "--timeout", "1")
+    assert (report["verdict"], report["points"]) == ("undecided", 0)
+
+
+def test_no_state_reaches_another_node_or_outlives_a_restart() -> None:
+    source = b"import sys\ndef first(value): return vars(sys).setdefault('kept', value)"
+    with closing(Seats(source, 300)) as seats:
+
+        def first(node: int, value: str) -> Any:
+            seats.call(node, "__init__", ["", [], False, "null", 0])
+            return seats.call(node, "first", [value]).result
+
+        assert [first(0, "a"), first(0, "b"), first(1, "c")] == ["a", "a", "c"]
+        seats.kill(0)
+        assert first(0, "d") == "d"
+
+
+def test_a_solution_that_differs_each_time_fails() -> None:
+    noisy = "import random\n" + solution("crdts").replace(
+        "n self.sums", "n [*self.sums, random.Random().random()]"
+    )
+    with closing(Seats(noisy.encode(), 300)) as seats:
+        assert grading.grade(SHEETS["crdts"][0]._replace(runs=1), seats).rule == "determinism"
+
+
+@pytest.mark.parametrize("words", [("9",), ("abd", "/dev/zero"), ("abd", __file__, "--task", "none")])
+def test_what_cannot_be_graded_is_neither_passed_nor_failed(words: tuple[str, ...]) -> None:
+    assert comity("grade", *words) == 2
