@@ -8,6 +8,7 @@ import msgspec
 
 from comity.checkers import KeyValue, Limits, Status, analyse, check_history
 from comity.checkers.models import LEVELS
+from comity.checkers.verdict import Verdict
 from comity.keyspaces import definition
 from comity.keyspaces.choices import is_log, majority_settles
 from comity.keyspaces.creation import Wish, wanted_of
@@ -16,17 +17,20 @@ from comity.simulator import transfers
 from comity.simulator.clients import SimulatedClient
 from comity.simulator.cluster import Cluster
 from comity.simulator.environment import Protocols
-from comity.simulator.errors import Violation, ViolationFound
+from comity.simulator.errors import Guilt, Violation, ViolationFound
 from comity.simulator.faults import Nemesis
 from comity.simulator.listeners import Listener
 from comity.simulator.process import Process
 from comity.simulator.settings import Case, Client, Operation
+from comity.simulator.timing import Timing
 from comity.simulator.trials import NAME
 
 MILLISECOND_NS = 1_000_000
 STEP_NS = 200 * MILLISECOND_NS
 CHECK_STATES = 400_000
 RESTORE_EVERY_STEPS = 15
+LAST_READER = 10_000
+"""The client that reads every key once the cluster has recovered."""
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,6 +50,11 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     restarts: int
     refused_logs: int
     unknown_keys: int = 0
+    began_ms: int = 0
+    """When the keyspace was there: the times of a case count from here."""
+    states: tuple[int, ...] = ()
+    behaviours: tuple[str, ...] = ()
+    """What it has covered, where a campaign has looked: see `coverage`."""
 
 
 def create_keyspace(cluster: Cluster) -> None:
@@ -109,6 +118,11 @@ class Simulation:
         self.clients = {plan.number: self.client(plan) for plan in case.clients}
         self.nemesis = Nemesis(self.cluster)
         self.listeners: list[Listener] = []
+        self.began_ns = 0
+        self.notes_luck = False
+        """Whether it is written down, see `timing`."""
+        self.recovers = True
+        """False judges what clients have seen by the end of the faults, and is much quicker."""
 
     def client(self, plan: Client) -> SimulatedClient:
         """One that is not connected yet."""
@@ -120,18 +134,21 @@ class Simulation:
         unknown = 0
         try:
             self._start()
-            self._recover()
+            if self.recovers:
+                self._recover()
             unknown = self._judge()
         except ViolationFound as found:
-            violation = self._violation(found.kind, found.detail, found.node)
+            violation = self._violation(found.kind, found.detail, found.node, found.guilt)
         except Exception as error:  # noqa: BLE001 - a crash of the program is a finding too
             violation = self._violation("exception", f"{type(error).__name__}: {error}", 0)
             if self.case.mutant == "" and not isinstance(error, AssertionError):
                 violation = self._violation("exception", traceback.format_exc(limit=-8), 0)
         return self._result(violation, unknown)
 
-    def _violation(self, kind: str, detail: str, node: int) -> Violation:
-        return Violation(kind=kind, detail=detail, time_ms=self.world.now_ns // MILLISECOND_NS, node=node)
+    def _violation(self, kind: str, detail: str, node: int, guilt: Guilt | None = None) -> Violation:
+        return Violation(
+            kind=kind, detail=detail, time_ms=self.world.now_ns // MILLISECOND_NS, node=node, guilt=guilt
+        )
 
     def _start(self) -> None:
         for process in self.cluster.processes.values():
@@ -139,12 +156,14 @@ class Simulation:
         for client in self.clients.values():
             client.connect()
         self._prepare()
-        began_ns = self.world.now_ns
+        began_ns = self.began_ns = self.world.now_ns
+        if self.notes_luck or self.case.delays or self.case.settings.steady:
+            self.cluster.network.follow(Timing(self.world, self.case, self.cluster.codecs, self.notes_luck))
         for operation in self.case.operations:
             client = self.clients[operation.client]
-            self.world.at(began_ns + operation.at_ms * MILLISECOND_NS, client.ask, operation)
+            self.world.at(began_ns + round(operation.at_ms * MILLISECOND_NS), client.ask, operation)
         for fault in self.case.faults:
-            self.world.at(began_ns + fault.at_ms * MILLISECOND_NS, self.nemesis.inject, fault)
+            self.world.at(began_ns + round(fault.at_ms * MILLISECOND_NS), self.nemesis.inject, fault)
         self.world.run_until(began_ns + self.case.duration_ms * MILLISECOND_NS)
 
     def _prepare(self) -> None:
@@ -152,7 +171,8 @@ class Simulation:
         if self.cluster.trial.prefix:
             create_keyspace(self.cluster)
         honest = self.cluster.honest
-        self.listeners = [Listener(self.cluster, node) for node in sorted({honest[0], honest[-1]})]
+        if self.case.settings.listeners:
+            self.listeners = [Listener(self.cluster, node) for node in sorted({honest[0], honest[-1]})]
 
     def _recover(self) -> None:
         """Faults are over: everything that can must agree, and serve, in bounded time."""
@@ -288,22 +308,22 @@ class Simulation:
     def _final_reads(self, deadline: int) -> None:
         """Every key is read once more, so that a lost write is seen."""
         keys = sorted({operation.key for operation in self.case.operations if operation.kind in FINAL})
-        reader = self.client(Client(number=10_000, node=1 + self.case.seed % self.case.nodes))
-        self.clients[10_000] = reader
+        reader = self.client(Client(number=LAST_READER, node=1 + self.case.seed % self.case.nodes))
+        self.clients[LAST_READER] = reader
         reader.connect()
         for key in keys:
-            reader.ask(Operation(at_ms=0, client=10_000, kind="get", key=key))
+            reader.ask(Operation(at_ms=0, client=LAST_READER, kind="get", key=key))
         counters = sorted(self.cluster.totals) if self.cluster.trial.totals else []
         for key in counters:
-            reader.ask(Operation(at_ms=0, client=10_000, kind="see", key=key))
+            reader.ask(Operation(at_ms=0, client=LAST_READER, kind="see", key=key))
         counts = 0
         if self.cluster.trial.transactions:
             every = msgspec.json.encode([(key, None) for key in transfers.LISTS]).decode()
             for kind, text in (("lists", every), ("sum", "[]")):
-                reader.ask(Operation(at_ms=0, client=10_000, kind=kind, key="", value=text))
+                reader.ask(Operation(at_ms=0, client=LAST_READER, kind=kind, key="", value=text))
                 counts += 1
         writer = Operation(
-            at_ms=0, client=10_000, kind="set", key=f"{self.cluster.trial.prefix}after", value="recovery"
+            at_ms=0, client=LAST_READER, kind="set", key=f"{self.cluster.trial.prefix}after", value="recovery"
         )
         reader.ask(writer)
         limit = deadline + self.case.recovery_ms * MILLISECOND_NS
@@ -346,14 +366,15 @@ class Simulation:
         limits = Limits(time_ns=None, states=CHECK_STATES, clock_ns=_stopped_clock)
         report = check_history(self.cluster.history(), KeyValue(), limits)
         if report.status is Status.VIOLATION:
-            raise ViolationFound("linearizability", report.explanation)
+            raise ViolationFound("linearizability", report.explanation, guilt=_guilt(report.verdicts))
         if self.cluster.trial.transactions:
             self._judge_transactions(limits)
         for (level, _), recorder in self.cluster.levels.items():
             analysis = analyse(recorder.history(), "register", models=LEVELS[level], limits=limits)
             if analysis.status is Status.VIOLATION:
                 broken = [model for model, told in analysis.models.items() if told is Status.VIOLATION]
-                raise ViolationFound("level", f"{level} is not {', '.join(broken)}: {analysis.explanation}")
+                detail = f"{level} is not {', '.join(broken)}: {analysis.explanation}"
+                raise ViolationFound("level", detail, guilt=_guilt(analysis.verdicts))
         return sum(1 for verdict in report.verdicts if verdict.status is Status.UNKNOWN)
 
     def _judge_transactions(self, limits: Limits) -> None:
@@ -362,13 +383,15 @@ class Simulation:
         history = self.cluster.transactions.history()
         analysis = analyse(history, "list-append", models=(model,), limits=limits)
         if analysis.status is Status.VIOLATION:
-            raise ViolationFound("transactions", f"they are not {model}: {analysis.explanation}")
+            detail = f"they are not {model}: {analysis.explanation}"
+            raise ViolationFound("transactions", detail, guilt=_guilt(analysis.verdicts))
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:
         outcomes: dict[str, int] = {}
         for client in self.clients.values():
             for outcome, count in client.outcomes.items():
                 outcomes[outcome] = outcomes.get(outcome, 0) + count
+        timing = self.cluster.network.timing
         return Result(
             seed=self.case.seed,
             violation=violation,
@@ -376,17 +399,31 @@ class Simulation:
             simulated_ms=self.world.now_ns // MILLISECOND_NS,
             events=self.world.events,
             operations=outcomes,
-            faults=dict(sorted(self.nemesis.injected.items())),
+            faults=dict(sorted((self.nemesis.injected | (timing.met if timing else {})).items())),
             elections=self.cluster.oracle.elections,
             entries=self.cluster.oracle.entries,
             messages=self.cluster.network.sent,
             restarts=self.cluster.boots - self.case.nodes,
             refused_logs=sum(process.dead_for_good for process in self.cluster.processes.values()),
             unknown_keys=unknown,
+            began_ms=self.began_ns // MILLISECOND_NS,
         )
 
 
 FINAL = frozenset({"set", "get", "cas", "setnx", "getset", "del", "delete", "incr", "append", "once"})
+
+
+def _guilt(verdicts: tuple[Verdict, ...]) -> Guilt | None:
+    for verdict in verdicts[:1]:
+        if guilty := verdict.stuck or tuple(edge.source for edge in verdict.cycle) or verdict.witness[-1:]:
+            around = (*guilty, *(verdict.linearization or verdict.witness)[-3:])
+            return Guilt(
+                key=str(verdict.key or guilty[0].key or ""),
+                asked_ns=tuple(each.invoked_ns or 0 for each in guilty),
+                from_ns=min(each.invoked_ns or 0 for each in around),
+                to_ns=max(each.completed_ns or each.invoked_ns or 0 for each in guilty),
+            )
+    return None
 
 
 def _stopped_clock() -> int:
