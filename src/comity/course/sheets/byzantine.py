@@ -10,6 +10,13 @@ from typing import Any
 from comity.course.run import Flaw, Run, Step, Task, show
 from comity.replica import Stream
 
+LIES: tuple[tuple[int | None, ...], ...] = ((0,), (1,), (None,), (0, 1), (0, 1, None))
+
+
+def _dealt(nodes: list[int], bits: tuple[int | None, ...], dice: Stream) -> dict[int, int | None]:
+    """The bits, spread evenly over the nodes: camps of one size are the hardest to unite."""
+    return dict(zip(nodes, dice.shuffled((dice.shuffled(bits) * len(nodes))[: len(nodes)]), strict=True))
+
 
 class Generals(Run):
     """The moves write the traitors' script, and `finish` plays it. Traitors are otherwise silent."""
@@ -23,16 +30,17 @@ class Generals(Run):
         self.lies: dict[tuple[int, int], dict[int, int | None]] = {}
 
     def attack(self, dice: Stream) -> None:
-        suspects = self.nodes[: self.most + 1] if dice.chance(0.7) else self.nodes
+        suspects = self.nodes[: dice.pick((self.most, self.most, self.most + 1, len(self.nodes)))]
         traitors = dice.shuffled(suspects)[: self.most]
-        bias = dice.pick((0.0, 1.0, *[0.5] * 8))
-        self.do("cast", {node: int(dice.chance(bias)) for node in self.nodes if node not in traitors})
+        loyal = [node for node in self.nodes if node not in traitors]
+        self.do("cast", _dealt(loyal, dice.pick(((0,), (1,), *[(0, 1)] * 8)), dice))
         faces: dict[int, int | None] = dict(self.bits)
-        fickle, united = dice.pick((0.0, 0.3, 1.0, 1.0)), dice.chance(0.8)
+        fickle, united = dice.pick((0.0, 0.3, *[1.0] * 6)), dice.chance(0.8)
+        mixed = dice.chance(0.3)
         for round_ in range(self.rounds):
             for traitor in traitors:
                 if (traitor == traitors[0] or not united) and dice.chance(fickle):
-                    faces = {node: dice.pick((0, 0, 0, 1, 1, 1, None)) for node in self.bits}
+                    faces = _dealt(loyal, dice.pick(LIES) if mixed else (0, 1), dice)
                 self.do("lie", round_, traitor, faces)
 
     def cast(self, bits: dict[int, int]) -> None:
@@ -86,6 +94,6 @@ class Generals(Run):
 
 TASKS = (
     Task("one-of-five", Generals, 120, 5),
-    Task("one-of-four", Generals, 200, 4),
+    Task("one-of-four", Generals, 400, 4),
     Task("two-of-seven", Generals, 60, 7),
 )

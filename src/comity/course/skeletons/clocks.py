@@ -15,7 +15,7 @@ class Lamport:
         raise NotImplementedError
 
     def send(self) -> int:
-        """This node sends a message. Return the stamp of that, which travels with it."""
+        """A message leaves. Return the stamp of that, which travels with it."""
         raise NotImplementedError
 
     def receive(self, stamp: int) -> int:
@@ -34,7 +34,7 @@ class Vector:
         raise NotImplementedError
 
     def send(self) -> list[int]:
-        """This node sends a message. Return the stamp of that, which travels with it."""
+        """A message leaves. Return the stamp of that, which travels with it."""
         raise NotImplementedError
 
     def receive(self, stamp: list[int]) -> list[int]:
