@@ -143,3 +143,19 @@ def test_a_solution_that_differs_each_time_fails() -> None:
 @pytest.mark.parametrize("words", [("9",), ("abd", "/dev/zero"), ("abd", __file__, "--task", "none")])
 def test_what_cannot_be_graded_is_neither_passed_nor_failed(words: tuple[str, ...]) -> None:
     assert comity("grade", *words) == 2
+
+
+def test_ordinary_python_works_within_the_limits(grade: Grader) -> None:
+    ordinary = """from __future__ import annotations
+import copy, enum, random, typing
+from collections import Counter, namedtuple
+from dataclasses import asdict, dataclass, field
+@dataclass(order=True)
+class Tag:
+    seen: list[int] = field(default_factory=list)
+class Pair(typing.NamedTuple):
+    a: int
+print(asdict(copy.deepcopy(Tag())), Tag(), Pair(1), enum.Enum("E", "a").a, Counter("ab").most_common(1))
+print(object(), random.random(), flush=True)
+"""
+    assert grade("clocks", ordinary + solution("clocks"), "--task", "compare")["verdict"] == "passed"
