@@ -369,7 +369,7 @@ class Scripts(Commands):
     def _reads(self, trial: Trial, group: Together) -> list[Read]:
         """What must not have changed when it is done."""
         watches = [watch for item in group.items.values() for watch in item.watches]
-        return [*watches, *(trial.reads[key] for key in trial.reads.keys() & group.marks)]
+        return [*watches, *(trial.reads[key] for key in sorted(trial.reads.keys() & group.marks))]
 
     def _applied(self, number: int, group: Together, answers: list[bytes]) -> None:
         """The log has done what was tried; or not, for others were faster."""
