@@ -12,7 +12,7 @@ ARGS   ?=
 FOR_USERS      := $(VENV)/.user
 FOR_DEVELOPERS := $(VENV)/.developer
 
-.PHONY: help up demo setup test lint format docs proof bench soak dist release lock clean again
+.PHONY: help up demo setup test lint format docs proof targets bench soak dist release lock clean again
 
 help:
 	@echo "make up      three nodes on this machine, Redis ports 7001 to 7003, data in comity-data, until Ctrl-C"
@@ -23,6 +23,7 @@ help:
 	@echo "make lint    ruff, mypy --strict, import-linter, circles of imports"
 	@echo "make docs    the pictures and generated parts of the docs"
 	@echo "make proof   every kind of keyspace in 1,000 seeds, every mutant, and the page that says so (an hour)"
+	@echo "make targets etcd and PostgreSQL under faults, and the page that says what held (25 minutes, as root)"
 	@echo "make bench   throughput and latency beside etcd, Redis and PySyncObj"
 	@echo "make soak    long campaigns: thousands of seeds, mutants, chaos on real processes"
 	@echo "make dist    the wheel and the source archive; make release VERSION=... also checks and tags"
@@ -83,6 +84,9 @@ proof: setup
 	$(BIN)/comity simulate --all --seeds 1000 --json > docs/proof/seeds.json
 	$(BIN)/comity simulate --mutants --json > docs/proof/mutants.json
 	$(BIN)/python docs/proof/build.py
+
+targets: setup
+	$(BIN)/python docs/targets/build.py
 
 bench: setup
 	$(BIN)/python -m benchmarks

@@ -12,7 +12,6 @@ import subprocess
 import sys
 import tempfile
 import time
-import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
@@ -34,6 +33,7 @@ from benchmarks.machine import first_line_of
 from comity.console.chaos.cluster import Cluster, connect
 from comity.console.chaos.network import Loopback, Network, free_ports
 from comity.console.chaos.processes import ServerProcess, wait_until
+from comity.console.chaos.targets import etcd
 
 PYSYNCOBJ = "pysyncobj==0.3.17"
 NODES = 3
@@ -280,41 +280,20 @@ class Etcd(System):
 
     def start(self) -> None:
         """Start three members and wait until they have elected a leader."""
-        if shutil.which("etcd") is None:
-            raise NotInstalled("etcd (Debian: etcd-server)")
+        if missing := etcd.Etcd.missing():
+            raise NotInstalled(missing)
         etcdload_program()
-        ports = free_ports(2 * NODES)
-        clients, peers = ports[:NODES], ports[NODES:]
-        self.endpoints = [f"http://127.0.0.1:{port}" for port in clients]
-        cluster = ",".join(f"m{place}=http://127.0.0.1:{port}" for place, port in enumerate(peers))
-        for place, (client, peer) in enumerate(zip(clients, peers, strict=True)):
-            client_url, peer_url = f"http://127.0.0.1:{client}", f"http://127.0.0.1:{peer}"
-            command = ["etcd", "--name", f"m{place}", "--data-dir", str(self.directory / f"m{place}")]
-            command += ["--listen-client-urls", client_url, "--advertise-client-urls", client_url]
-            command += ["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]
-            command += [
-                "--initial-cluster",
-                cluster,
-                "--initial-cluster-state",
-                "new",
-                "--log-level",
-                "error",
-            ]
-            process = ServerProcess(f"etcd m{place}", command, self.directory / f"m{place}.log")
-            self.processes.append(process)
-            process.start()
-        wait_until(lambda: self.leader() is not None, 30, "etcd to elect a leader")
+        self.cluster = etcd.Etcd(NODES)
+        self.directory.rmdir()
+        self.directory, self.processes = self.cluster.directory, list(self.cluster.nodes)
+        self.endpoints = [f"http://{node.host}:{node.port}" for node in self.cluster.nodes]
+        self.cluster.start()
+        self.cluster.wait_ready()
 
     def leader(self) -> int | None:
-        """The place of the member that leads, as its own metrics say."""
-        for place, endpoint in enumerate(self.endpoints):
-            try:
-                with urllib.request.urlopen(f"{endpoint}/metrics", timeout=2) as answer:
-                    if "\netcd_server_is_leader 1" in answer.read().decode():
-                        return place
-            except OSError:
-                continue
-        return None
+        """The place of the member that leads."""
+        leader = self.cluster.leader()
+        return leader.number - 1 if leader else None
 
     def run(self, row: str, operations: int) -> Load | None:
         """The row's load on all members in turn, as etcd's client does given all its endpoints; on the

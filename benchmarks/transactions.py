@@ -19,10 +19,10 @@ from benchmarks.machine import cpu_seconds, first_line_of
 from benchmarks.systems import Comity, System
 from comity.console.chaos.network import free_ports
 from comity.console.chaos.processes import ServerProcess, wait_until
+from comity.console.chaos.targets.postgresql import programs
 
 CLIENTS = 64
 SOURCE = Path(__file__).parent / "pgload" / "main.c"
-PROGRAMS = Path("/usr/lib/postgresql")
 SETTINGS = {"max_prepared_transactions": 128, "max_connections": 100, "listen_addresses": "", "fsync": "on"}
 VALUE = "x" * VALUE_BYTES
 BOTH = ["MSET", "current:__rand_int__", VALUE, "savings:__rand_int__", VALUE]
@@ -37,10 +37,10 @@ class PostgreSQL(System):
 
     def __init__(self) -> None:
         super().__init__()
-        found = sorted(PROGRAMS.glob("*/bin/postgres"), key=lambda path: int(path.parts[-3]))
+        found = programs()
         if not found:
             raise NotInstalled("PostgreSQL (Debian: postgresql)")
-        self.programs = found[-1].parent
+        self.programs = found
         self.user = ["runuser", "-u", "postgres", "--"] if os.getuid() == 0 else []
         """It refuses to run as root."""
         self.ports = free_ports(2)

@@ -133,12 +133,14 @@ class PostgreSQL(Target):
             if not self.standbys and self.settings[name] != self.choices[name][0]:
                 raise Unusable(f"{name}={self.settings[name]} needs a standby: two nodes at least")
         configuration = CONFIGURATION | self._replication()
-        if os.geteuid() == 0:
-            shutil.chown(self.directory, "nobody")
+        for folder in (self.directory, *map(_socket, self.nodes)):
+            folder.mkdir(exist_ok=True)
+            if os.geteuid() == 0:
+                shutil.chown(folder, "nobody")
         for node in self.nodes:
             node.command = [
                 *self.network.command_prefix(node.number),
-                *_command("postgres", "-D", node.data, "-h", node.host, "-p", node.port, "-k", node.data),
+                *_command("postgres", "-D", node.data, "-h", node.host, "-p", node.port, "-k", _socket(node)),
                 f"--cluster_name=node{node.number}",
             ]
         data = self.primary.data
@@ -191,7 +193,7 @@ class PostgreSQL(Target):
         try:
             with psycopg.connect(
                 "user=postgres dbname=postgres connect_timeout=10 options=--synchronous_commit=local",
-                host=str(node.data),
+                host=str(_socket(node)),
                 port=node.port,
                 autocommit=True,
             ) as connection:
@@ -386,6 +388,11 @@ class Client:
         if not answered.wait(ANSWER_TIMEOUT_S):
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
+
+
+def _socket(node: Member) -> Path:
+    """The folder of its socket. Among its data, the socket's lock would be copied to standbys."""
+    return node.data.with_suffix(".socket")
 
 
 def _url(node: Member) -> str:
