@@ -96,10 +96,25 @@ Wanted = Annotated[
         help="A keyspace to be created if missing, such as carts=gossip:causal; may be given several times.",
     ),
 ]
+Sources = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--protocol",
+        metavar="SOURCE",
+        help="A protocol of your own: ./file.py, ./folder or an entry point; may be given several times.",
+    ),
+]
 Jobs = Annotated[int, typer.Option(min=0, help="Processes; 0 for one a core.")]
 Backend = Annotated[
     str,
     typer.Option(help="Where they run: loky (here), dask, ray.", autocompletion=among("loky", "dask", "ray")),
+]
+Address = Annotated[
+    str,
+    typer.Option(
+        metavar="tcp://HOST:PORT",
+        help="The scheduler of --backend dask; without it, workers are started here.",
+    ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="JSON on standard output, and nothing else there.")]
 Output = Annotated[Path | None, typer.Option(help="Write the figures to this file too, as JSON.")]

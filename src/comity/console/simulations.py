@@ -16,10 +16,13 @@ import typer
 from rich.console import Console
 
 from comity.console import exits
+from comity.console.progress import account_of, progress_of
+from comity.console.run_files import write_case, write_diagram, write_histories
+from comity.console.worlds import WorldOptions, how_sure
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
-    from comity.simulator.recording import Recording
+    from comity.simulator.outside import Included
     from comity.simulator.settings import Case
     from comity.simulator.simulation import Result
 
@@ -61,6 +64,8 @@ class Simulations:
         from comity.simulator import campaign
 
         self.protocol = protocol
+        self.source = ""
+        """See `Case.source`."""
         self.start_seed = start_seed
         self.jobs = jobs or campaign.cores()
         self.backend = backend
@@ -69,6 +74,7 @@ class Simulations:
         self.as_json = as_json
         self.mixed = False
         """See `Plan.mixed`."""
+        self.world = WorldOptions()
         self.interrupted = False
         self.console = Console(highlight=False, markup=False, soft_wrap=True)
         self.progress_console = Console(stderr=True, highlight=False)
@@ -80,18 +86,36 @@ class Simulations:
             typer.echo(f"comity simulate: {reason}", err=True)
         raise typer.Exit(exits.UNUSABLE)
 
+    def run_at(self, address: str) -> None:
+        from comity.workers import backend_at
+
+        try:
+            self.backend = backend_at(self.backend, address)
+        except ValueError as error:
+            self.refuse(str(error))
+
+    def included(self, advice: str = "") -> Included:
+        """What the source brings."""
+        from comity.protocols.outside import UnusableProtocol
+        from comity.simulator.outside import include
+
+        try:
+            return include(self.source)
+        except UnusableProtocol as error:
+            self.refuse(f"{error}{advice}")
+
     def validate(self, mutant: str) -> None:
         from comity.protocols import load
         from comity.simulator import commitment
         from comity.simulator.mutants import mutant_named
         from comity.simulator.trials import TRIALS, VARIANTS
-        from comity.workers import BACKENDS
 
-        known = {*load(), *TRIALS, *VARIANTS, *commitment.KINDS}
+        own = self.included()
+        if self.source and mutant and mutant not in own.mutants:
+            self.refuse(f"{self.source} has no mutant {mutant!r}; it has {', '.join(own.mutants) or 'none'}")
+        known = own.trials or {*load(), *TRIALS, *VARIANTS, *commitment.KINDS}
         if self.protocol not in known:
             self.refuse(f"there is no protocol {self.protocol!r}; there are {', '.join(sorted(known))}")
-        if self.backend not in BACKENDS:
-            self.refuse(f"there is no backend {self.backend!r}; there are {', '.join(BACKENDS)}")
         if mutant:
             try:
                 mutant_named(mutant)
@@ -101,14 +125,21 @@ class Simulations:
     def plan(self, nodes: int, duration_ms: int, rate: int, mutant: str) -> Plan:
         from comity.simulator.campaign import Plan
 
-        return Plan(
+        plan = Plan(
             protocol=self.protocol,
+            source=self.source,
             nodes=nodes,
             duration_ms=duration_ms,
             per_second=rate,
             mutant=mutant,
             mixed=self.mixed,
         )
+        try:
+            return self.world.applied(plan)
+        except OSError as error:
+            self.refuse(f"{error.filename}: {error.strerror}")
+        except ValueError as error:
+            self.refuse(str(error))
 
     def with_liars(self, plan: Plan, liars: int, lies: tuple[str, ...]) -> Plan:
         """The plan in which so many nodes lie; it is said where that is more than the protocol bears."""
@@ -146,8 +177,10 @@ class Simulations:
         except msgspec.DecodeError as error:
             self.refuse(f"{path} is no saved case: {error}")
         self.protocol = case.protocol
+        self.source = self.source or case.source
+        self.included("; --protocol says where the protocol of this case is now")
         self.validate(case.mutant)
-        return case
+        return msgspec.structs.replace(case, source=self.source)
 
     # -- one simulation
 
@@ -162,7 +195,6 @@ class Simulations:
     ) -> NoReturn:
         """Run a case, tell everything, draw it where asked."""
         from comity.simulator.campaign import Summary
-        from comity.simulator.diagram import draw
         from comity.simulator.recording import record
 
         span = self.window(window)
@@ -171,13 +203,15 @@ class Simulations:
         wall_ns = time.perf_counter_ns() - before
         result = recording.result
         if diagram is not None:
-            diagram.parent.mkdir(parents=True, exist_ok=True)
-            diagram.write_text(draw(recording, span, title))
+            write_diagram(recording, diagram, span, title)
         saved: dict[str, str] = {}
         if result.violation is not None and replayed is None:
             saved = self.save(case)
         if history is not None:
-            saved |= {f"history of {level}": str(file) for level, file in _save(recording, history).items()}
+            saved |= {
+                f"history of {level}": str(file)
+                for level, file in write_histories(recording, history).items()
+            }
         if self.as_json:
             import msgspec
 
@@ -209,7 +243,7 @@ class Simulations:
         if case.liars:
             self.console.print(f"  lying: node {', '.join(map(str, case.liars))} ({', '.join(case.lies)})")
         self.console.print(
-            f"  {len(case.operations)} operations of {len(case.clients)} clients, {len(case.faults)} faults, "
+            f"  {len(case.operations)} operations of {len(case.clients)} clients, {_faults(case)}, "
             f"loss {settings.loss:g}, duplicates {settings.duplicate:g}, reordered {settings.reorder:g}, "
             f"{'leases, ' if settings.lease else ''}{settings.groups} keyspace(s)"
         )
@@ -220,37 +254,28 @@ class Simulations:
         )
         self.console.print(f"  outcomes: {_counts(result.operations)}")
         self.console.print(f"  faults: {_counts(result.faults) or 'none'}")
+        self.tell_story(case)
         self.console.print(f"  trace hash: {result.trace_hash}")
         if result.violation is None:
             self.console.print("every promise was kept")
         else:
             violation = result.violation
             where = f" at node {violation.node}" if violation.node else ""
-            self.console.print(f"VIOLATION of {violation.kind}{where} after {violation.time_ms} ms")
+            began = f" (the times of the case count from {result.began_ms} ms)" if result.began_ms else ""
+            self.console.print(f"VIOLATION of {violation.kind}{where} after {violation.time_ms} ms{began}")
             self.console.print(violation.detail)
+
+    def tell_story(self, case: Case) -> None:
+        from comity.simulator.story import told
+
+        for line in told(case):
+            self.console.print(f"    {line}")
 
     # -- failures
 
     def save(self, case: Case) -> dict[str, str]:
         """Shrink, save and draw a failing case: {"case": file, "diagram": file, "replay": command}."""
-        from comity.simulator.diagram import draw
-        from comity.simulator.recording import record
-        from comity.simulator.settings import encode_case
-
-        small = self.shrunk(case) if self.shrinks else case
-        name = f"{case.mutant or case.protocol}-seed-{case.seed}"
-        self.out.mkdir(parents=True, exist_ok=True)
-        file, picture = self.out / f"{name}.json", self.out / f"{name}.svg"
-        file.write_bytes(encode_case(small))
-        recording = record(small)
-        picture.write_text(draw(recording))
-        histories = _save(recording, self.out / f"{name}.jsonl")
-        return {
-            "case": str(file),
-            "diagram": str(picture),
-            **{f"history of {level}": str(path) for level, path in histories.items()},
-            "replay": f"comity simulate --replay {shlex.quote(str(file))}",
-        }
+        return write_case(self.shrunk(case) if self.shrinks else case, self.out)
 
     def shrunk(self, case: Case) -> Case:
         from rich.progress import BarColumn, Progress, TextColumn
@@ -279,6 +304,7 @@ class Simulations:
             self.console.print(
                 f"seed {case.seed} shrunk in {result.runs} runs: {_size(case)} -> {_size(result.case)}{rest}"
             )
+            self.tell_story(result.case)
         return result.case
 
     def point_at(self, saved: dict[str, str]) -> None:
@@ -289,7 +315,7 @@ class Simulations:
 
     def campaign(self, plan: Plan, seeds: int) -> NoReturn:
         """Every seed, then what they came to."""
-        summary = self.run(plan, seeds)
+        [summary] = self.run([plan], seeds)
         saved = {number: self.save(plan.case(number)) for number in list(summary.failures)[:SHRUNK_FAILURES]}
         if self.as_json:
             outcome = summary.to_json()
@@ -300,32 +326,43 @@ class Simulations:
             self.report(plan, summary, saved)
         raise typer.Exit(self.worst([exit_of(summary)]))
 
-    def run(self, plan: Plan, seeds: int) -> Summary:
-        """All seeds of a plan; what is known of them also where some have no result."""
-        from comity.simulator.campaign import Summary, campaign
+    def run(self, plans: list[Plan], seeds: int) -> list[Summary]:
+        """The same seeds of each plan; what is known of them also where some have no result."""
+        from comity.simulator.campaign import Summary, campaigns
 
-        summary = Summary(cores=max(1, min(self.jobs, seeds)))
+        summaries = [Summary(protocol=plan.trial.replication) for plan in plans]
+        done: list[set[int]] = [set() for _ in plans]
         numbers = range(self.start_seed, self.start_seed + seeds)
+        cores = max(1, min(self.jobs, seeds * len(plans)))
         before = time.perf_counter_ns()
 
-        def take(found: tuple[Result, int]) -> str:
-            summary.add(*found)
-            summary.wall_ns = time.perf_counter_ns() - before
-            return f"{plan.protocol}: {_running(summary)}"
+        def take(found: tuple[int, Result, int]) -> str:
+            place, result, cpu_ns = found
+            summaries[place].add(result, cpu_ns)
+            done[place].add(result.seed)
+            if result.violation is not None and len(summaries[place].failures) <= SHRUNK_FAILURES:
+                self.warn(f"{plans[place].protocol}, seed {result.seed}: {result.violation.kind} is violated")
+            return f"seeds, {sum(len(each.failures) for each in summaries)} with a violation"
 
-        running = campaign(plan, numbers, jobs=summary.cores, backend=self.backend, tell=self.warn)
-        summary.lost = self.gather(running, seeds, take)
-        return summary
+        running = campaigns(plans, numbers, jobs=cores, backend=self.backend, tell=self.warn)
+        for (place, seed), why in self.gather(running, seeds * len(plans), take).items():
+            summaries[place].lost[seed] = why
+        wall_ns, cpu_ns = time.perf_counter_ns() - before, sum(each.cpu_ns for each in summaries) or 1
+        for summary, seen in zip(summaries, done, strict=True):
+            # The workers of a cluster come and go: so many were busy on average.
+            summary.cores = -(-cpu_ns // wall_ns) if "@" in self.backend else cores
+            summary.wall_ns = wall_ns * summary.cpu_ns // cpu_ns
+            summary.settle(numbers, seen)
+        return summaries
 
     def gather(self, running: Iterator[Found], total: int, take: Callable[[Found], str]) -> dict[Any, str]:
         """Hand every result to `take`, whose answer stands beside the bar. Why the others are not there."""
         from comity.workers import BackendMissing, Unfinished
 
         try:
-            with self.bar() as bar:
-                task = bar.add_task("", total=total)
+            with progress_of(total, self.progress_console) as advance:
                 for found in running:
-                    bar.update(task, advance=1, description=take(found))
+                    advance(1, take(found))
         except BackendMissing as error:
             self.refuse(str(error))
         except Unfinished as error:
@@ -341,20 +378,7 @@ class Simulations:
 
     def warn(self, sentence: str) -> None:
         """Say what goes wrong while it runs, where no program reads it."""
-        self.progress_console.print(sentence, markup=False)
-
-    def bar(self) -> Any:
-        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
-
-        return Progress(
-            BarColumn(),
-            MofNCompleteColumn(),
-            TextColumn("{task.description}"),
-            TimeRemainingColumn(),
-            console=self.progress_console,
-            transient=True,
-            disable=self.as_json,
-        )
+        self.progress_console.print(sentence, markup=False, soft_wrap=True)
 
     def report(self, plan: Plan, summary: Summary, saved: dict[int, dict[str, str]]) -> None:
         for number, violation in summary.failures.items():
@@ -377,61 +401,56 @@ class Simulations:
             ("restarts", f"{summary.restarts:,}"),
             ("damaged logs refused", f"{summary.refused_logs:,}"),
             ("keys left unknown", f"{summary.unknown_keys:,}"),
+            *how_sure(summary.confidence),
         ]
         self.console.print("")
         for name, value in rows:
             self.console.print(f"{name:22}{value}")
         self.console.print("")
+        self.console.print(account_of([summary]))
         self.tell_lost(summary)
         if summary.failures:
             self.console.print(f"{len(summary.failures)} of {summary.seeds:,} seeds broke a promise")
         else:
             self.console.print(MEANING[self.worst([exit_of(summary)])])
 
-    def tell_lost(self, summary: Summary) -> None:
+    def tell_lost(self, summary: Summary, kind: str = "") -> None:
         """Which seeds have no result, by reason."""
         for reason in dict.fromkeys(summary.lost.values()):
             seeds = [str(seed) for seed, why in summary.lost.items() if why == reason]
             more = f" and {len(seeds) - SHOWN_SEEDS:,} more" if len(seeds) > SHOWN_SEEDS else ""
-            self.console.print(f"no result of seed {', '.join(seeds[:SHOWN_SEEDS])}{more}: {reason}")
-
-
-def _save(recording: Recording, path: Path) -> dict[str, Path]:
-    """Write what the clients saw, a file a level: level -> file."""
-    from comity.checkers import write_history
-
-    path.parent.mkdir(parents=True, exist_ok=True)
-    files = {"linearizable clients": path}
-    write_history(recording.history, path)
-    for level, history in recording.levels.items():
-        files[f"{level} clients"] = path.with_name(f"{path.stem}-{level}{path.suffix}")
-        write_history(history, files[f"{level} clients"])
-    return files
+            self.console.print(f"{kind}no result of seed {', '.join(seeds[:SHOWN_SEEDS])}{more}: {reason}")
 
 
 def _counts(counts: dict[str, int]) -> str:
     return ", ".join(f"{name} {count:,}" for name, count in sorted(counts.items()))
 
 
-def _running(summary: Summary) -> str:
-    failed = f"{len(summary.failures)} violations, " if summary.failures else ""
-    return f"{failed}{summary.speed:.0f} virtual seconds per second and core"
+def _faults(case: Case) -> str:
+    """Each delay or loss that is written in a case counts as one."""
+    of_them = f" ({len(case.delays)} of them delays or losses)" if case.delays else ""
+    return f"{_many(len(case.faults) + len(case.delays), 'fault')}{of_them}"
+
+
+def _many(count: int, word: str) -> str:
+    return f"{count} {word}{'s' * (count != 1)}"
 
 
 def _size(case: Case) -> str:
-    return (
-        f"{len(case.faults)} faults, {len(case.operations)} operations, {len(case.clients)} clients, "
-        f"{case.nodes} nodes, {case.duration_ms} ms"
-    )
+    clients = _many(len(case.clients), "client") + " and the listeners" * case.settings.listeners
+    sizes = _faults(case), _many(len(case.operations), "operation"), clients, _many(case.nodes, "node")
+    return f"{', '.join(sizes)}, {case.duration_ms} ms"
 
 
 def _options(plan: Plan, seed: int) -> str:
-    words = ["--protocol", plan.protocol, "--nodes", str(plan.nodes), "--seed", str(seed)]
+    words = ["--replication", plan.protocol, "--nodes", str(plan.nodes), "--seed", str(seed)]
     words += ["--seconds", f"{plan.duration_ms / 1000:g}", "--rate", str(plan.per_second)]
+    if plan.source:
+        words += ["--protocol", shlex.quote(plan.source)]
     if plan.mixed:
         words.append("--mixed")
     if plan.liars:
         words += ["--byzantine", str(plan.liars), *(["--lies", ",".join(plan.lies)] if plan.lies else [])]
     if plan.mutant:
         words += ["--mutant", plan.mutant]
-    return " ".join(words)
+    return " ".join([*words, *map(shlex.quote, plan.choice.words)])

@@ -53,6 +53,8 @@ class Moving:
     unconfirmed: Callable[[int], list[int]]
     protocol: Callable[[int], AnyProtocol]
     """Of a group."""
+    lacking: Mapping[int, str] = field(default_factory=dict)
+    """See `Directory.lacking`."""
     _looked: dict[str, Looked] = field(default_factory=dict)
 
     def forget(self) -> None:
@@ -83,6 +85,8 @@ class Moving:
         self.context.note("move " + what, keyspace=name, **fields)
 
     def _step(self, catalogue: Catalogue, name: str, move: Move) -> Catalogue | None:
+        if move.after is not None and any(source in self.lacking for source in move.sources):
+            return None  # Only its protocol knows when all keys have left: this waits for another governor.
         now = self.context.now_ns
         looked = self._looked.get(name)
         if looked is None:
@@ -115,7 +119,8 @@ class Moving:
             if set(self._absent(catalogue, move)) > set(move.absent):
                 return self._seal(catalogue, name, move)
             if done:
-                self._note(name, "switched", keys=sum(each.brought for each in told.values()))
+                keys = sum(each.brought for each in told.values())
+                self._note(name, "switched", keys=keys, compared=sum(each.compared for each in told.values()))
                 return moves.switched(catalogue, name, _floors(move, told))
             if now - looked.since_ns > looked.sealed_ns:
                 looked.again_ns = now + looked.pause_ns

@@ -10,16 +10,18 @@ from zlib import crc32
 
 import msgspec
 
-from comity.keyspaces.choices import AnyProtocol, is_log, is_viewed
+from comity.keyspaces.choices import AnyProtocol, is_foreign, is_log, is_viewed
 from comity.keyspaces.definition import DEFAULT, FIRST_NUMBER, Keyspace
 from comity.node.clients.clients import Clients
 from comity.node.config import HostConfig, KeyspaceConfig
 from comity.node.context import Context
 from comity.node.disk.jobs import StateJobs
 from comity.node.disk.journal import Journal
+from comity.node.engines.served import Foreign
 from comity.node.peers import Peers
 from comity.node.served.chartered import CharteredLog
 from comity.node.served.directory import Directory
+from comity.node.served.lacking import Lacking
 from comity.node.served.log import ReplicatedLog
 from comity.node.served.registers import Registers
 from comity.node.served.remote import Remote
@@ -112,7 +114,7 @@ class Holdings:
         founds = view.epoch == 1 or self.has_stored(number)
         voters = tuple(sorted(keyspace.founders)) if founds else ()
         members = Members(voters=voters, known=self.directory.default.core.members.known)
-        build: Callable[..., Served] = self._registers
+        build: Callable[..., Served] = partial(self._registers, space=keyspace.space)
         if is_log(self.protocols[keyspace.replication]):
             build = partial(self._log, ordered=keyspace.ordered)
         surroundings = self._surroundings(keyspace.name, members, view)
@@ -151,6 +153,21 @@ class Holdings:
         remote.adopt(keyspace.view)
         remote.first = (keyspace.view if remote.viewed else keyspace).nodes[0]
 
+    def lack(self, keyspace: Keyspace) -> None:
+        """Refuse the keys of a group whose protocol this node does not have."""
+        number, directory = keyspace.number, self.directory
+        if number not in directory.lacking:
+            lacking = directory.remotes[number] = Lacking(self.context, self.clients, self.peers, keyspace)
+            directory.lacking[number] = lacking.reason
+            self.context.note("keyspace failed to start", reason=lacking.reason)
+            self._pin()
+        directory.remotes[number].level = keyspace.level
+        self.serve_elsewhere(keyspace)
+
+    def _pin(self) -> None:
+        """No core is there to repeat its votes in new segments, so the old ones stay."""
+        self.journal.pinned = not self.directory.lacking.keys().isdisjoint(self.journal.unclaimed())
+
     def drop(self, number: int) -> None:
         """Hold or know a keyspace no more; what it stored goes."""
         directory = self.directory
@@ -163,6 +180,9 @@ class Holdings:
         if replica is not None:
             self.context.tails.drop(number)
             self.jobs.erase(replica.machine.erase, partial(self.journal.forget, number))
+        elif directory.lacking.pop(number, None):
+            self._pin()
+            self.clear_leftovers(range(number, number + 1))
 
     def changed(
         self, places: dict[bytes, Served], rest: Served, ready: bool, missing: Collection[bytes]
@@ -191,7 +211,7 @@ class Holdings:
             if place not in self.directory.replicas:
                 left.add(place)
             place += 1
-        for number in sorted(left):
+        for number in sorted(left - self.directory.lacking.keys()):
             self.context.note("leftover of a keyspace removed", number=number)
             self.jobs.erase(CellStore(number, self.engine).erase, partial(self.journal.forget, number))
 
@@ -223,7 +243,7 @@ class Holdings:
         )
 
     def _registers(
-        self, number: int, replication: str, options: dict[str, Any], surroundings: CoreContext
+        self, number: int, replication: str, options: dict[str, Any], surroundings: CoreContext, space: str
     ) -> Registers:
         protocol = cast("KeyedProtocol", self.protocols[replication])
         machine = CellStore(number, self.engine, self.limits)
@@ -231,17 +251,10 @@ class Holdings:
         semantics = Semantics(protocol.semantics)
         settings = msgspec.convert(options, protocol.options)
         core = protocol.build(surroundings, settings, machine, semantics.meaning)
-        return Registers(
-            self.context,
-            self.clients,
-            self.jobs,
-            number,
-            surroundings.group,
-            protocol,
-            core,
-            machine,
-            semantics,
-        )
+        parts = self.context, self.clients, self.jobs, number, surroundings.group
+        if is_foreign(protocol):
+            return Foreign(*parts, protocol, core, machine, semantics, space=space)
+        return Registers(*parts, protocol, core, machine, semantics)
 
     def _surroundings(self, name: str, members: Members, view: View) -> CoreContext:
         context = self.context
