@@ -56,6 +56,7 @@ def test_a_synchronous_failover_keeps_what_one_standby_confirmed_and_nothing_els
             cluster.primary.pause()  # It has to stop the process of this connection too.
             with pytest.raises(ConnectionError):
                 client.get("confirmed")
+    cluster.restore()  # As a nemesis does that comes late.
     assert not cluster.directory.exists()
     assert not any(node.running for node in cluster.nodes)
 

@@ -306,6 +306,7 @@ class PostgreSQL(Target):
     def close(self) -> None:
         """A server that is asked to end gives its shared memory back."""
         for node in self.nodes:
+            node.retire()
             with suppress(ProcessFailed):
                 node.stop()
         super().close()

@@ -6,6 +6,7 @@ import abc
 import random
 import shutil
 import tempfile
+import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar, Protocol, Self
@@ -48,6 +49,19 @@ class Member(Server):
         self.host, self.port = endpoint.host, endpoint.redis_port
         self.data = directory / f"node-{endpoint.node}"
         super().__init__(endpoint, (), self.data.with_suffix(".log"), directory)
+        self._starting = threading.Lock()
+        self._retired = False
+
+    def start(self) -> None:
+        """Start it unless it runs or is retired."""
+        with self._starting:
+            if not self._retired:
+                super().start()
+
+    def retire(self) -> None:
+        """Never start again: after a second Ctrl-C the nemesis is still at work while the cluster closes."""
+        with self._starting:
+            self._retired = True
 
 
 class Target(Servers):
@@ -128,6 +142,7 @@ class Target(Servers):
     def close(self) -> None:
         """End every server and, unless it is kept, remove the folder."""
         for node in self.nodes:
+            node.retire()
             node.kill()
         if not self.keep:
             shutil.rmtree(self.directory, ignore_errors=True)

@@ -152,7 +152,7 @@ class TargetRun(Run):
                         progress.update(task, completed=passed)
                         time.sleep(0.1)
                 finally:
-                    nemesis.finish()  # Also after Ctrl-C: it would start nodes of a cluster that was closed.
+                    nemesis.finish()
                 if nemesis.error is not None:
                     raise nemesis.error
                 missed = nemesis.recoveries_missed + self.settle()
