@@ -12,17 +12,19 @@ ARGS   ?=
 FOR_USERS      := $(VENV)/.user
 FOR_DEVELOPERS := $(VENV)/.developer
 
-.PHONY: help up demo setup test lint format docs proof bench soak dist release lock clean again
+.PHONY: help up demo tour setup test lint format docs proof targets bench soak dist release lock clean again
 
 help:
 	@echo "make up      three nodes on this machine, Redis ports 7001 to 7003, data in comity-data, until Ctrl-C"
 	@echo "make demo    three nodes, the leader killed, every acknowledged write checked (half a minute)"
+	@echo "make tour    twelve ideas in fifteen minutes, on three nodes that you may break"
 	@echo "make test    what must hold on every commit (up to a quarter of an hour on two cores)"
 	@echo
 	@echo "make setup   what developers need, into $(VENV)"
 	@echo "make lint    ruff, mypy --strict, import-linter, circles of imports"
 	@echo "make docs    the pictures and generated parts of the docs"
 	@echo "make proof   every kind of keyspace in 1,000 seeds, every mutant, and the page that says so (an hour)"
+	@echo "make targets etcd and PostgreSQL under faults, and the page that says what held (25 minutes, as root)"
 	@echo "make bench   throughput and latency beside etcd, Redis and PySyncObj"
 	@echo "make soak    long campaigns: thousands of seeds, mutants, chaos on real processes"
 	@echo "make dist    the wheel and the source archive; make release VERSION=... also checks and tags"
@@ -33,6 +35,9 @@ up: $(FOR_USERS)
 
 demo: $(FOR_USERS)
 	@$(BIN)/comity demo $(ARGS)
+
+tour: $(FOR_USERS)
+	@exec $(BIN)/comity tour $(ARGS)
 
 setup: $(FOR_DEVELOPERS)
 
@@ -53,15 +58,15 @@ test: setup
 	$(BIN)/python -m pytest -m "not soak" -n $(JOBS) --dist worksteal
 
 lint: setup
-	$(BIN)/ruff check src tests benchmarks docs tools deploy
-	$(BIN)/ruff format --check src tests benchmarks docs tools deploy
+	$(BIN)/ruff check src tests benchmarks docs tools deploy examples/protocols
+	$(BIN)/ruff format --check src tests benchmarks docs tools deploy examples/protocols
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python tools/circles.py
 
 format: setup
-	$(BIN)/ruff check --fix src tests benchmarks docs tools deploy
-	$(BIN)/ruff format src tests benchmarks docs tools deploy
+	$(BIN)/ruff check --fix src tests benchmarks docs tools deploy examples/protocols
+	$(BIN)/ruff format src tests benchmarks docs tools deploy examples/protocols
 
 docs: setup
 	$(BIN)/comity demo --picture docs/images/demo.svg
@@ -73,9 +78,13 @@ docs: setup
 	$(BIN)/python docs/monitoring/build.py
 	$(BIN)/python docs/keyspaces/build.py
 	$(BIN)/python docs/liars/build.py
+	$(BIN)/python -m docs.course.build
 	$(BIN)/python docs/proof/build.py
 	$(BIN)/comity simulate --replay docs/images/space-time.case.json --diagram docs/images/space-time.svg \
 		--window 880:1480 --title "Three nodes: the leader crashes, another is elected"
+	for bug in abd-no-write-back viewstamped-keeps-own-log; do \
+		$(BIN)/comity simulate --replay examples/protocols/cases/$$bug.json --diagram docs/images/$$bug.svg; \
+		test $$? = 1 || exit 1; done
 	$(BIN)/comity simulate --replication two-phase-classic --seed 29 --diagram docs/images/two-phase-classic.svg
 	$(BIN)/comity simulate --replication two-phase --seed 29 --diagram docs/images/two-phase.svg
 
@@ -84,11 +93,14 @@ proof: setup
 	$(BIN)/comity simulate --mutants --json > docs/proof/mutants.json
 	$(BIN)/python docs/proof/build.py
 
+targets: setup
+	$(BIN)/python docs/targets/build.py
+
 bench: setup
 	$(BIN)/python -m benchmarks
 
 soak: setup
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check "psycopg[binary]>=3.1" \
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
 		rq celery huey dramatiq flask-limiter django-redis kubernetes-validate "moto[s3]" flask-cors
 	$(BIN)/python -m pytest -m soak
 	$(BIN)/python examples/locked_dict.py
@@ -97,6 +109,7 @@ soak: setup
 	$(BIN)/python examples/postgres_isolation.py
 	$(BIN)/comity simulate --replication raft --seeds 2000 --nodes 5
 	$(BIN)/comity simulate --replication raft-quiet --seeds 1000 --rate 12
+	$(BIN)/comity simulate --replication engine --seeds 1000
 	$(BIN)/comity simulate --mutants
 	$(BIN)/comity simulate --all --seeds 1000
 	$(BIN)/comity simulate --replication byzantine --nodes 4 --byzantine 1 --seeds 2000

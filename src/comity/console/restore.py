@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -35,6 +36,9 @@ from comity.console.restoring import (
     told,
 )
 from comity.keyspaces.definition import KeyspaceError, check_name
+from comity.protocols import load
+from comity.protocols.engine.contract import ERASED, VALUES, EngineError, Fenced, Space
+from comity.server import engines as drivers
 from comity.server.settings import Settings
 from comity.server.successor import sync_directory
 
@@ -60,6 +64,10 @@ def restore(
     partial: Annotated[
         bool, typer.Option("--partial", help="Also a moment in which some keyspace is behind the others.")
     ] = False,
+    engines: Annotated[
+        bool,
+        typer.Option("--engines", help="Take over the keyspaces in other engines: the old cluster is gone."),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Restore the last moment of a back-up that is not after --at. Nothing that exists is overwritten."""
@@ -80,6 +88,13 @@ def restore(
         with scratch(data, sealed=bool(sealing)) as (path, engine):
             with bar("replaying") as advance:
                 image = replay(archive, listing, pack, engine, advance, str(path))
+            image.engines = engines
+            for each in image.foreign if engines else ():
+                _check_spaces(image, each)
+            if keyspace in image.foreign:
+                raise BackupError(
+                    f"{keyspace} was in {image.foreign[keyspace]} then: use that engine's back-up"
+                )
             if keyspace and keyspace not in image.placed:
                 raise BackupError(
                     f"there was no keyspace {keyspace!r} then; there were {', '.join(image.placed)}"
@@ -87,6 +102,8 @@ def restore(
             notes = _notes(
                 image, moment, with_kept(image, keyspace) if keyspace else image.placed, listing, partial
             )
+            fate = "it is as that has it now" if engines else "it is left out; see --engines"
+            notes += [f"{each} is in {place}: {fate}" for each, place in image.foreign.items() if data]
             if data is not None and image.catalogue.users:
                 notes.append("users have the passwords that they had then")
             if data is not None and encryption_key and not sealing:
@@ -146,9 +163,23 @@ def _notes(
                 else "was named by --keyspaces: leave it out there"
             )
             notes.append(f"{name} is an ordinary keyspace of raft now, and {was}")
+        if group.replication not in load():
+            notes.append(f"{name} was of {group.replication}, a --protocol: in a new cluster it is of raft")
         if name in image.catalogue.wishes:
             notes.append(f"{name} was being changed: it is as it was before that")
     return notes
+
+
+def _check_spaces(image: Image, name: str) -> None:
+    try:
+        with closing(drivers.connect(image.foreign[name])) as engine:
+            for group in image.catalogue.groups_of(name):
+                engine.read(Space(group.space, ERASED - 1), [VALUES])
+    except EngineError as error:
+        why = "its keys have left since" if isinstance(error, Fenced) else error
+        raise BackupError(
+            f"--engines: {name} cannot be taken over from {image.foreign[name]}: {why}"
+        ) from None
 
 
 def _check_name(name: str, url: str) -> None:

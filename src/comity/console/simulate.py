@@ -10,8 +10,9 @@ import typer
 from comity.console.commitments import KINDS, play_commitment
 from comity.console.every_kind import simulate_every_kind
 from comity.console.mutants import hunt_mutants
-from comity.console.options import AsJson, Backend, Jobs
+from comity.console.options import Address, AsJson, Backend, Jobs
 from comity.console.simulations import Simulations
+from comity.console.worlds import WorldOptions
 
 
 def _kinds() -> list[str]:
@@ -29,8 +30,12 @@ def simulate(
             autocompletion=_kinds,
         ),
     ] = "",
+    protocol: Annotated[
+        str,
+        typer.Option(metavar="SOURCE", help="A protocol of your own: ./file.py, ./folder or an entry point."),
+    ] = "",
     everything: Annotated[
-        bool, typer.Option("--all", help="Every kind of keyspace, one after another.")
+        bool, typer.Option("--all", help="Every kind of keyspace, the same seeds.")
     ] = False,
     transactions: Annotated[
         bool, typer.Option("--transactions", help="Transactions over several keyspaces, while keys move.")
@@ -42,7 +47,20 @@ def simulate(
         ),
     ] = False,
     seeds: Annotated[int, typer.Option(min=0, help="How many cases.")] = 100,
-    nodes: Annotated[int, typer.Option(min=1, max=15, help="Of each cluster.")] = 5,
+    nodes: Annotated[
+        int | None,
+        typer.Option(min=1, max=15, help="Of each cluster: 5, or as its topology or schedule says."),
+    ] = None,
+    faults: Annotated[
+        str, typer.Option(metavar="LIST", help="Only these go wrong, as crash,partition; or none.")
+    ] = "",
+    without: Annotated[str, typer.Option(metavar="LIST", help="These never go wrong, as rot,clock.")] = "",
+    topology: Annotated[
+        str, typer.Option(help="Where the nodes are: lan, two-zones, three-regions, five-regions or a file.")
+    ] = "",
+    schedule: Annotated[
+        str, typer.Option(metavar="FILE", help="A story that says what happens when, a sentence a line.")
+    ] = "",
     seconds: Annotated[float, typer.Option(min=0.5, help="Virtual seconds with faults, per seed.")] = 8.0,
     byzantine: Annotated[int, typer.Option(min=0, help="How many nodes lie, and collude.")] = 0,
     lies: Annotated[
@@ -55,12 +73,13 @@ def simulate(
     rate: Annotated[int, typer.Option(min=1, help="Client operations per virtual second.")] = 50,
     jobs: Jobs = 0,
     backend: Backend = "loky",
+    address: Address = "",
     mutants: Annotated[bool, typer.Option("--mutants", help="Is every deliberate bug caught?")] = False,
     mutant: Annotated[str, typer.Option(help="Put this deliberate bug into every case.")] = "",
     seed: Annotated[int | None, typer.Option(min=0, help="Run this one seed, and tell all.")] = None,
     replay: Annotated[Path | None, typer.Option(help="Run a saved case.")] = None,
     diagram: Annotated[
-        Path | None, typer.Option(help="Draw a space-time diagram (SVG); with --seed or --replay.")
+        Path | None, typer.Option(help="Draw a space-time diagram (.svg), or a page to step through (.html).")
     ] = None,
     window: Annotated[
         str, typer.Option(help="Which milliseconds to draw, as FROM:TO; chosen for you otherwise.")
@@ -79,13 +98,26 @@ def simulate(
     Exit status 0: every promise was kept; 1: one was broken, or a mutant survived; 2: usage; 3: a checker
     gave up on some keys; 4: nothing was tested; 70: some seeds have no result, for their worker died.
     """
+    if protocol and not replication and protocol in _kinds():
+        replication, protocol = protocol, ""
     refused = transactions and replication not in ("", "raft")
     if transactions:
         replication = "raft-transactions"
     simulations = Simulations(replication or "raft", start_seed, jobs, backend, out, not no_shrink, as_json)
+    simulations.run_at(address)
     if refused:
         simulations.refuse(
             "--transactions runs over keyspaces of several kinds by itself: leave out --replication"
+        )
+    if protocol:
+        if everything or transactions or replication in KINDS:
+            simulations.refuse("--protocol goes with neither --all, --transactions nor two-phase")
+        simulations.source = protocol
+        simulations.protocol = replication or simulations.included().trials[0]
+    simulations.world = WorldOptions(faults, without, topology, schedule)
+    if (chosen := simulations.world.words) and (mutants or replay is not None or replication in KINDS):
+        simulations.refuse(
+            f"{chosen[0]} goes with neither --mutants, --replay nor two-phase: they bring their worlds"
         )
     simulations.mixed = mixed
     if mixed and (mutants or mutant or replay is not None or replication in (*KINDS, "byzantine")):
@@ -115,8 +147,8 @@ def simulate(
             simulations.refuse("--mutants runs them all; it goes with neither --seed, --replay nor --mutant")
         hunt_mutants(simulations, replication)
     if everything:
-        simulate_every_kind(simulations, nodes, int(seconds * 1000), rate, seeds)
-    plan = simulations.plan(nodes, int(seconds * 1000), rate, mutant)
+        simulate_every_kind(simulations, nodes or 0, int(seconds * 1000), rate, seeds)
+    plan = simulations.plan(nodes or 0, int(seconds * 1000), rate, mutant)
     plan = simulations.with_liars(plan, byzantine, tuple(filter(None, lies.split(","))))
     if seed is not None:
         simulations.one(plan.case(seed), diagram, window, title, history)

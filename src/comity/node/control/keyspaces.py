@@ -257,6 +257,10 @@ class Keyspaces:
             self.configured.settle()
         if changed or gone or _places(before) != _places(self.control.catalogue):
             self._reopen(changed)
+        stages = {source: move.stage for move in catalogue.moves.values() for source in move.sources}
+        for number, replica in self.directory.replicas.items():
+            if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
+                replica.go_by(version, leaving=number in stages)
         self._recall(before)
         self.drivers.adopt(self.control.catalogue)
         for group in leaving:
@@ -291,6 +295,9 @@ class Keyspaces:
             self.recalled(number)
 
     def _bring_in_line(self, keyspace: Keyspace) -> None:
+        if keyspace.replication not in self.protocols:
+            self.holdings.lack(keyspace)
+            return
         node, number = self.context.node, keyspace.number
         here = node in keyspace.view.everyone()
         served = self.directory.replicas.get(number)
@@ -361,7 +368,7 @@ class Keyspaces:
     def _needed(self, keyspace: Keyspace, leaving: Sequence[int]) -> str:
         """Why a keyspace cannot do without members that are to leave and work, "" if it can."""
         view = keyspace.view
-        protocol = self.protocols[keyspace.replication]
+        protocol = self.directory.serving(keyspace.number).protocol
         working = self.peers.up | {self.context.node}
         if not any(node in working for node in leaving if node in (*view.nodes, *view.outgoing)):
             return ""

@@ -35,8 +35,8 @@ class Source(abc.ABC):
         """Of all keys that leave."""
         self.sealed = False
         """Whether nothing changes any more."""
-        self.trouble = ""
-        """Why it cannot go on."""
+        self.trouble = self.impossible = ""
+        """Why it cannot go on; why it would not help to begin anew."""
         self.brought = 0
         """How many keys were handed out."""
         self.stirred: Callable[[int], None] = lambda _: None
@@ -49,6 +49,10 @@ class Source(abc.ABC):
     @abc.abstractmethod
     def again(self, keys: list[bytes]) -> None:
         """These have to be handed out once more."""
+
+    @abc.abstractmethod
+    def rewind(self) -> None:
+        """All have to; once, while it `rests`."""
 
     @property
     @abc.abstractmethod
@@ -111,6 +115,10 @@ class LogSource(Source):
     def again(self, keys: list[bytes]) -> None:
         """These have to be handed out once more."""
         self.departure.again(keys)
+
+    def rewind(self) -> None:
+        """All have to."""
+        self.departure.rewind()
 
     @property
     def rests(self) -> bool:
