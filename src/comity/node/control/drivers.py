@@ -88,6 +88,8 @@ class Driver:
         self.floors: dict[int, bytes] = {}
         self.under_way = self.bytes = self.rounds = 0
         self.at_once = self.least = FAR if self.compares else LEAST
+        self.travelling: dict[bytes, bool] = {}
+        """Keys on their way that a newer value could overtake, and whether there is one: it has to wait."""
         self.rests_ns = 0
         """Until then no keys are sent."""
         self.clients: Iterator[list[bytes]] = source.clients()
@@ -199,8 +201,11 @@ class Driver:
         assert after is not None
         found = self.source.next(self.at_once)
         parts: dict[int, Leaving] = {}
-        for key, commands in dict(found).items() if self.compares else found:
-            parts.setdefault(after.group_of(key), []).append((key, commands))
+        for key, commands in dict(found).items():
+            if key in self.travelling:
+                self.travelling[key] = True
+            else:
+                parts.setdefault(after.group_of(key), []).append((key, commands))
         for target, keys in parts.items():
             if self.comparison is None or self.rounds:
                 self._bring(target, keys)
@@ -209,12 +214,18 @@ class Driver:
         return bool(found)
 
     def _bring(self, target: int, keys: Leaving) -> None:
-        def read_back(_: object) -> None:
+        served, names = self.directory.serving(target), [key for key, _ in keys]
+        if not _keeps_order(served):
+            self.travelling.update(dict.fromkeys(names, False))
+
+        def arrived(_: object) -> None:
+            if self.travelling:
+                self.source.again([key for key in names if self.travelling.pop(key, False)])
             if self.comparison is not None:
                 self._compare(target, keys, self._missed)
 
         commands = [args for _, some in keys for args in some]
-        self._send(target, commands, [key for key, _ in keys], read_back)
+        self._send(target, commands, names, arrived)
 
     def _compare(self, target: int, keys: Leaving, otherwise: Callable[[Leaving], None]) -> None:
         def read(replies: list[bytes]) -> None:
@@ -343,9 +354,7 @@ class Driver:
         failed = [reply for reply in sent.replies if reply[:1] == b"-"]
         if failed:
             self.source.again(sent.keys)
-            # What a log was given by this node is done in order, if it is done: others may do it too late.
-            repeatable = served.logged and served.core is not None
-            passes = (b"-TRYAGAIN", b"-CLUSTERDOWN", *([b"-INDETERMINATE"] if repeatable else []))
+            passes = (b"-TRYAGAIN", b"-CLUSTERDOWN", *([b"-INDETERMINATE"] if _keeps_order(served) else []))
             if served.number in self.spaces and failed[0].startswith(b"-ERR"):
                 self.impossible = failed[0][5:].strip().decode("utf-8", "replace")
             elif served.number in self.spaces and failed[0].startswith(b"-CLUSTERDOWN the engine"):
@@ -445,6 +454,11 @@ class Drivers:
                 if source not in found and served is not None and served.drives:
                     found[source] = Driven(move.since, drives=False)
         return found
+
+
+def _keeps_order(target: Served) -> bool:
+    """What a log was given by this node is done in order, if it is done: others may do it too late."""
+    return target.logged and target.core is not None
 
 
 def _same(before: Move, now: Move) -> bool:

@@ -171,7 +171,8 @@ class RegisterSource(Source):
         self._keys: dict[bytes, None] = {}
         self._met: OrderedDict[bytes, None] = OrderedDict()
         """The last keys that a holder has come by on its way through all: others come by the same ones."""
-        self._reading = 0
+        self._reading: dict[bytes, bool] = {}
+        """With whether it is to be read again: of two reads at once the older could be answered last."""
         self._read: Leaving = []
         self._learned = 0
         self._rewound = False
@@ -242,22 +243,25 @@ class RegisterSource(Source):
         unheard = any(holder.more or holder.heard < holder.number for holder in self._needed())
         if unheard and len(self._keys) < WAITING:
             self._ask()
-        for _ in range(min(most - self._reading, len(self._keys))):
+        for _ in range(min(most - len(self._reading), len(self._keys))):
             self._ask_for(self._keys.popitem()[0])
         found, self._read = self._read[:most], self._read[most:]
         self.brought += len(found)
         return found
 
     def _ask_for(self, key: bytes) -> None:
+        self._reading[key] = key in self._reading
+        if self._reading[key]:
+            return
         served = self.served
         level = served.levels[0]
         # Where reads and writes need not meet, all that hold a key are asked.
         quorum = served.most_holders if level == EVENTUAL and served.protocol.semantics != "lattice" else 0
-        self._reading += 1
         served.give(key, partial(self._answered, key), self.token, quorum)
 
     def _answered(self, key: bytes, outcome: Outcome) -> None:
-        self._reading -= 1
+        if self._reading.pop(key):
+            self._keys[key] = None
         self.stirred(0)
         if not isinstance(outcome, Answered):
             self._keys[key] = None

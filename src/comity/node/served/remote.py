@@ -161,8 +161,7 @@ class Remote(Served):
         if self.logged and self.first in able and (run.mode != READ or level == LINEARIZABLE):
             return self.first
         near = self.peers.nearest(able)
-        in_order = run.connection.importing and not self.logged  # A key may be brought twice.
-        return near[0 if in_order else run.connection.number % len(near)]
+        return near[run.connection.number % len(near)]
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """The holder's answers. What was asked before this node started anew has the same numbers."""
