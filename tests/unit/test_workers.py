@@ -9,12 +9,14 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from comity import workers
 from comity.workers import BACKENDS, TRIES, BackendMissing, Unfinished, spread
+from comity.workers.on_dask import Dask
 
 
 def square(number: int) -> int:
@@ -165,3 +167,49 @@ def test_a_backend_that_is_not_installed_is_named(
 def test_an_unknown_backend_is_refused() -> None:
     with pytest.raises(ValueError, match="loky, dask, ray"):
         gathered(function=square, tasks=[1], jobs=1, backend="nonsense")
+
+
+class Timed:
+    """One worker in virtual time. A task is (number, seconds it takes); one of 0 seconds kills the worker."""
+
+    died: tuple[type[BaseException], ...] = (ConnectionError,)
+    batch_s = Dask.batch_s
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now_s = 0
+        self.took_s: list[int] = []
+        monkeypatch.setattr(workers, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+        monkeypatch.setattr(workers, "workers_of", lambda *_: self)
+
+    def work(self, task: tuple[int, int]) -> int:
+        self.now_s += task[1]
+        return task[0]
+
+    def room(self) -> int:
+        return 1
+
+    def submit(self, function: Callable[[Any], Any], task: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+        if all(seconds for _, seconds in task):
+            future.set_result(function(task))
+        else:
+            future.set_exception(ConnectionError())
+        self.took_s.append(self.now_s - sum(self.took_s))
+        return future
+
+    def close(self) -> None:
+        pass
+
+
+def test_batches_take_10_to_60_seconds_also_when_tasks_get_slower(monkeypatch: pytest.MonkeyPatch) -> None:
+    worker = Timed(monkeypatch)
+    tasks = list(enumerate([1] * 200 + [9] * 200))
+    assert gathered(function=worker.work, tasks=tasks, jobs=1) == (list(range(400)), [])
+    assert 10 <= min(worker.took_s[1:-3]) <= max(worker.took_s) <= 60
+
+
+def test_a_deadly_task_takes_no_other_of_its_batch_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    tasks = [(number, int(number != 30)) for number in range(100)]
+    found, lost = gathered(function=Timed(monkeypatch).work, tasks=tasks, jobs=1)
+    assert found == [*range(30), *range(31, 100)]
+    assert lost == [((30, 0), f"its worker died {TRIES} times")]

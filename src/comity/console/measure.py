@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.table import Table
 
 from comity.console import exits
+from comity.console.measured_kinds import kind_table, kinds_table
 from comity.console.options import (
     Address,
     AsJson,
@@ -28,10 +29,9 @@ from comity.console.options import (
 from comity.console.progress import progress_of
 
 if TYPE_CHECKING:
-    from comity.replica.promises import Promise
     from comity.simulator.failover import Gap
     from comity.simulator.measure import Kind, Plan
-    from comity.simulator.measured import Figures, Measured, Pair
+    from comity.simulator.measured import Measured
     from comity.simulator.topologies import Topology
 
 WIDTH = 160
@@ -234,9 +234,9 @@ class _Command:
             "latencies: median / 99th percentile of what succeeded; RTT: round trips from there to a majority"
         )
         for each in measured:
-            self.console.print(_table(each, promises.get(each.kind)))
+            self.console.print(kind_table(each, promises.get(each.kind)))
         if len(measured) > 1:
-            self.console.print(_summary(measured, promises))
+            self.console.print(kinds_table(measured, promises))
         for line in disagreements:
             self.console.print(f"DISAGREES: {line}", style="red")
         code, sentences = compared([each.kind for each in measured], promises, disagreements)
@@ -385,60 +385,6 @@ class _Command:
             self.refuse(str(error))
 
 
-def _table(each: Measured, promise: Promise | None) -> Table:
-    """What was measured in every place, and what is promised for it."""
-    from comity.simulator.measured import MAJORITY, MINORITY
-
-    title = f"{each.kind}: {each.replication}, {each.level}, {each.replicas} replicas"
-    if promise is not None:
-        title += f" (P{promise.partition}/E{promise.otherwise})"
-    table = Table(title=title, title_justify="left", title_style="bold")
-    for heading in ("where", "reads", "writes", "answered", "stale reads", "promised"):
-        table.add_column(heading, overflow="fold")
-    for region, phases in each.regions.items():
-        for phase, pair in phases.items():
-            name = {MINORITY: "cut off", MAJORITY: "with the majority"}.get(phase, "no fault")
-            table.add_row(f"{region}, {name}", *_cells(pair))
-    service = promise.at(each.level) if promise is not None else None
-    rows = (
-        ("all, no fault", each.steady, _spelled(each, service)),
-        ("minority, settled", each.minority.settled, _claim(each, promise, majority=False)),
-        ("majority, settled", each.majority.settled, _claim(each, promise, majority=True)),
-    )
-    table.add_section()
-    for name, pair, claim in rows:
-        table.add_row(name, *_cells(pair), claim)
-    table.add_section()
-    first = each.majority.first_answer_ms
-    table.add_row(
-        "majority, after the cut",
-        *(
-            "",
-            "",
-            f"first answer everywhere after {first:,.0f} ms" if first >= 0 else "not served everywhere",
-            "",
-        ),
-        ""
-        if promise is None
-        else f"failover about {promise.failover_ns / 1e6:,.0f} ms"
-        + (" and the control group's" if promise.control_group else ""),
-    )
-    refusal = each.minority.slowest_refusal_ms
-    table.add_row(
-        "minority, refusals",
-        *("", "", f"within {refusal:,.0f} ms" if refusal >= 0 else "none", ""),
-        f"within {each.deadline_ms:,} ms",
-    )
-    table.add_row(
-        "after healing",
-        *("", f"{each.lost} of {each.acknowledged:,} lost", f"alike after {each.converged_ms:,.0f} ms", ""),
-        ""
-        if promise is None
-        else ("writes may be lost" if promise.loses else "nothing acknowledged is lost"),
-    )
-    return table
-
-
 def compared(
     measured: Sequence[str], promised: Collection[str], disagreements: Sequence[str]
 ) -> tuple[int, list[str]]:
@@ -451,74 +397,3 @@ def compared(
     if not any(kind in promised for kind in measured):
         return exits.NOTHING_TESTED, sentences
     return exits.HELD, [*sentences, "explain and measure agree"]
-
-
-def _cells(pair: Pair) -> tuple[str, str, str, str]:
-    served = [f"{100 * figures.available:.0f} %" for figures in (pair.reads, pair.writes)]
-    stale = f"{pair.reads.stale:.1%}, {pair.reads.age_ms:,.0f} ms, {pair.reads.behind} behind"
-    return (
-        _latency(pair.reads),
-        _latency(pair.writes),
-        f"{served[0]} / {served[1]}",
-        stale if pair.reads.stale else "none" if pair.reads.available else "–",
-    )
-
-
-def _latency(figures: Figures) -> str:
-    if figures.median_ms < 0:
-        return "–"
-    return f"{figures.median_ms:,.1f} / {figures.p99_ms:,.1f} ms ({figures.round_trips:g} RTT)"
-
-
-def _spelled(each: Measured, service: Any) -> str:
-    """Round trips, promised and counted."""
-    counted = [
-        f"{min(figures):g} to {max(figures):g}" if min(figures) != max(figures) else f"{min(figures):g}"
-        for figures in (each.ruler.reads, each.ruler.writes)
-    ]
-    if service is None:
-        return f"counted round trips: reads {counted[0]}, writes {counted[1]}"
-    reads, writes = service.read_round_trips, service.write_round_trips
-    return (
-        f"round trips: reads {reads[0]:g} to {reads[1]:g} (counted {counted[0]}), "
-        f"writes {writes[0]:g} to {writes[1]:g} (counted {counted[1]}); "
-        f"{'reads may be stale' if service.stale else 'no stale read'}"
-    )
-
-
-def _claim(each: Measured, promise: Promise | None, *, majority: bool) -> str:
-    if promise is None:
-        return ""
-    claim = promise.on_majority if majority else promise.on_minority
-    reads, writes = (claim(each.level, each.replicas, writes=writes) for writes in (False, True))
-    return f"reads: {reads}, writes: {writes}"
-
-
-def _summary(measured: Sequence[Measured], promises: dict[str, Promise]) -> Table:
-    table = Table(title="all kinds", title_justify="left", title_style="bold")
-    for heading in (
-        "keyspace",
-        "class",
-        "read, median",
-        "write, median",
-        "cut-off side: reads / writes",
-        "stale by",
-        "lost",
-        "alike after",
-    ):
-        table.add_column(heading)
-    for each in measured:
-        promise = promises.get(each.kind)
-        settled = each.minority.settled
-        age = max(each.minority.whole.reads.age_ms, each.majority.whole.reads.age_ms)
-        table.add_row(
-            each.kind,
-            f"P{promise.partition}/E{promise.otherwise}" if promise is not None else "",
-            f"{each.steady.reads.median_ms:,.1f} ms",
-            f"{each.steady.writes.median_ms:,.1f} ms",
-            f"{100 * settled.reads.available:.0f} % / {100 * settled.writes.available:.0f} %",
-            f"{age / 1000:,.1f} s" if age else "–",
-            str(each.lost),
-            f"{each.converged_ms:,.0f} ms",
-        )
-    return table

@@ -17,7 +17,7 @@ from typing import Any
 from comity.version import __version__
 from comity.workers.contract import BackendMissing, Declined, Tell
 
-OWN_CLUSTER = {
+OWN_CLUSTER: dict[str, Any] = {
     # The death of a process here is seen at once, so no silence is taken for one: the machine may be busy.
     "distributed.scheduler.worker-ttl": None,
     "distributed.comm.timeouts.connect": "1h",

@@ -1,0 +1,196 @@
+"""A history that is split by key gets the verdicts and the words that it gets in memory."""
+
+from __future__ import annotations
+
+import json
+import random
+import tracemalloc
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from benchmarks import histories
+from tests.unit.checkers.brute_force import key_value, register
+from tests.unit.checkers.collection_histories import OBJECTS, concurrent_history
+from tests.unit.checkers.random_histories import random_history
+from tests.unit.checkers.test_linearizable_differential import draw_cas_register, draw_kv, draw_register
+
+from comity.checkers import Analysis, Limits, Status, analyse, by_key, inputs, open_history, write_history
+from comity.checkers.by_key import ByKey, parts, shelf
+from comity.checkers.linearizability import deciding
+from comity.console.main import main
+
+LIMITS = Limits(clock_ns=lambda: 0)
+
+
+@pytest.fixture
+def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Where a small history is many batches and parts."""
+    monkeypatch.setattr(inputs, "SNIFF_BYTES", 100)
+    monkeypatch.setattr(inputs, "BATCH_BYTES", 1_000)
+    monkeypatch.setattr(by_key, "PART_BYTES", 20_000)
+    return tmp_path / "history.jsonl"
+
+
+def split(file: Path, data_type: str = "register", limits: Limits = LIMITS) -> Analysis:
+    with inputs.stream_history(file) as (reading, batches):
+        return ByKey(data_type, reading.semantics, None, limits).run(batches)
+
+
+def alike(file: Path, data_type: str = "register", limits: Limits = LIMITS) -> Analysis:
+    whole = analyse(open_history(file).history, data_type, models=["linearizable"], limits=limits)
+    found = split(file, data_type, limits)
+    apart = {"staleness": None, "statistics": None}
+    assert found.to_json() | apart == whole.to_json() | apart
+    assert found.verdicts == whole.verdicts
+    assert whole.statistics.items() <= found.statistics.items()
+    return found
+
+
+def write(file: Path, operations: Iterable[tuple[str, Any, Any]]) -> None:
+    """(f, key, value), one after the other."""
+    events = (
+        {"process": 0, "type": kind, "f": f, "key": key, "value": value}
+        for f, key, value in operations
+        for kind in ("invoke", "ok")
+    )
+    file.write_text("\n".join(map(json.dumps, events)))
+
+
+def check(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[object, str]:
+    with pytest.raises(SystemExit) as ended:
+        main(["check", *map(str, words)])
+    return ended.value.code, "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(
+    ("data_type", "specification", "draw"),
+    [
+        ("register", register, draw_register),
+        ("cas-register", register, draw_cas_register),
+        ("kv", key_value, draw_kv),
+    ],
+)
+def test_random_histories_are_told_as_in_memory(
+    file: Path, data_type: str, specification: Any, draw: Any
+) -> None:
+    def corrupt(rng: random.Random, *told: Any) -> Any:
+        return told[-1] if isinstance(told[-1], tuple) else rng.choice([None, 1, "a"])
+
+    seen = set()
+    for seed in range(60):
+        write_history(random_history(random.Random(seed), specification, None, draw, corrupt, 60, 5, 6), file)
+        seen.add(alike(file, data_type).status)
+    assert seen == {Status.VALID, Status.VIOLATION}
+
+
+@pytest.mark.parametrize("name", OBJECTS)
+def test_collections_are_told_as_in_memory(file: Path, name: str) -> None:
+    data_type, history = concurrent_history(name, "by key", 30, 3, 0.1)
+    write_history(history, file)
+    alike(file, data_type)
+
+
+def test_hard_keys_get_more_states_round_by_round(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(deciding, "FIRST_STATES", 1)
+    nothing: Any = None
+    write_history(
+        random_history(random.Random(1), register, None, draw_cas_register, nothing, 400, 20, 4, 0, 0.05),
+        file,
+    )
+    assert alike(file, "cas-register", Limits(clock_ns=lambda: 0, states=2)).status is Status.UNKNOWN
+    assert alike(file, "cas-register").status is Status.VALID
+
+
+def test_equal_keys_stay_together_and_keys_with_equal_hashes_come_apart(file: Path) -> None:
+    write(file, [("write", 1, 5), ("read", 1.0, 5), *(("write", k, n) for n in range(50) for k in (-1, -2))])
+    found = alike(file, limits=Limits(clock_ns=lambda: 0, memory_bytes=120_000))
+    assert (found.status, found.keys) == (Status.VALID, 3)
+
+
+def test_keys_inside_values_are_taken_out(file: Path) -> None:
+    write(file, [(f, None, [key, key]) for key in range(20) for f in ("write", "read")])
+    assert alike(file).keys == 20
+
+
+def test_an_empty_history_is_untested(file: Path) -> None:
+    file.touch()
+    assert alike(file).status is Status.UNTESTED
+
+
+def test_of_many_violated_keys_the_first_are_named_and_all_counted(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(file, [("read", f"k{key}", 1) for key in range(50)])
+    every = alike(file).verdicts
+    monkeypatch.setattr(parts, "NAMED", 5)
+    found = split(file)
+    assert (found.verdicts, found.statistics["violated_keys"]) == (every[:5], 50)
+
+
+def test_a_key_too_large_is_unknown_and_hides_no_violation(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    large = [("write", "large", number) for number in range(1_500)]
+    write(file, large)
+    code, said = check(capsys, file, "--memory", 1)
+    assert code == 3
+    assert "it is split by key" in said
+    assert "key 'large' alone has 1,500 operations" in said
+    advised = said.partition("that takes --memory ")[2].partition(".")[0]
+    assert check(capsys, file, "--by-key", "--memory", advised)[0] == 0
+    assert check(capsys, file, "--whole", "--memory", 1)[0] == 0
+    write(file, [*large, ("read", "small", 1)])
+    assert check(capsys, file, "--memory", 1)[0] == 1
+
+
+TWO_KEYS = [("txn", None, [["w", "a", 1], ["w", "b", 1]])]
+
+
+@pytest.mark.parametrize(
+    ("operations", "words", "says"),
+    [
+        (TWO_KEYS, "", "its operations join keys"),
+        (TWO_KEYS, "--type multi-register", "its operations join keys"),
+        ([("put", "a", 1)] * 30 + TWO_KEYS, "", "one key at a time is checked"),
+        ([("write", "a", 1)] * 30 + [("pop", "b", 1)], "", "a register has read and write"),
+        ([("write", None, [1, 1])] * 30 + [("read", None, [1, 1])], "", "[key value] pairs"),
+        ([("read", None, [1, None])] * 30 + [("read", None, None)], "", "[key value] pairs"),
+        ([], "--model sequential", "only linearizable is judged key by key"),
+        ([], "--html page.html", "--whole"),
+        ([], "--address tcp://a:1", "it goes with --backend dask"),
+    ],
+)
+def test_what_cannot_be_judged_by_key_is_refused(
+    file: Path, capsys: pytest.CaptureFixture[str], operations: Any, words: str, says: str
+) -> None:
+    write(file, operations)
+    code, said = check(capsys, file, "--by-key", *words.split())
+    assert code == 2
+    assert says in said
+
+
+def test_a_full_disk_is_told_with_what_to_do(
+    file: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(file, [("write", "a", 1)])
+    monkeypatch.setattr("tempfile.TemporaryFile", lambda buffering: Path("/dev/full").open("r+b", buffering))  # noqa: SIM115
+    code, said = check(capsys, file, "--by-key")
+    assert code == 2
+    assert "set TMPDIR" in said
+
+
+def test_the_history_is_never_whole_in_memory(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shelf, "PILES", 32)
+    monkeypatch.setattr(inputs, "BATCH_BYTES", 20_000)
+    file.write_text("\n".join(map(json.dumps, histories.registers(random.Random(1), 8_000))))
+    peaks = []
+    for way in (split, open_history):
+        tracemalloc.start()
+        try:
+            way(file)
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+    assert peaks[0] < peaks[1] / 3

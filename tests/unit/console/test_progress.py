@@ -1,0 +1,37 @@
+"""Long work says how far it has got, and what became of every seed."""
+
+from __future__ import annotations
+
+from io import StringIO
+from types import SimpleNamespace
+
+import pytest
+from rich.console import Console
+
+from comity.console import progress
+from comity.simulator.campaign import Summary
+from comity.simulator.errors import Violation
+
+
+def test_a_log_gets_a_line_with_the_end_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=iter(range(100)).__next__))
+    log = StringIO()
+    with progress.progress_of(70, Console(file=log, force_terminal=False)) as advance:
+        for _ in range(70):
+            advance(1, "seeds")
+    assert log.getvalue().splitlines() == [
+        "30 of 70 seeds; 0:00:30 gone, about 0:00:40 left",
+        "60 of 70 seeds; 0:01:00 gone, about 0:00:10 left",
+    ]
+
+
+def test_every_seed_is_in_the_account_once() -> None:
+    summary = Summary(failures={7: Violation(kind="digest", detail="")}, lost={8: "its worker died"})
+    summary.settle(range(5, 13), {5, 6, 7, 9})
+    assert summary.to_json()["account"] == {
+        "passed": [[5, 6], [9, 9]],
+        "failed": [[7, 7]],
+        "lost": [[8, 8]],
+        "not_run": [[10, 12]],
+    }
+    assert progress.account_of([summary]) == "8 seeds asked for: 3 passed, 1 failed, 1 lost, 3 not run"
