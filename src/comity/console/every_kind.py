@@ -11,7 +11,7 @@ from rich.table import Table
 
 from comity.console.mutants import TABLE_WIDTH
 from comity.console.progress import account_of
-from comity.console.simulations import MEANING, SHRUNK_FAILURES, Simulations, exit_of
+from comity.console.simulations import SHRUNK_FAILURES, Simulations, exit_of
 
 
 def simulate_every_kind(
@@ -46,8 +46,7 @@ def simulate_every_kind(
             violation = summary.failures[number]
             saved = simulations.save(plan.case(number))
             if not simulations.as_json:
-                simulations.console.print(f"\n{trial.name}: VIOLATION of {violation.kind}, seed {number}")
-                simulations.console.print(violation.detail)
+                simulations.tell_violation(number, violation, f"\n{trial.name}: ")
                 simulations.point_at(saved)
         if not simulations.as_json:
             simulations.tell_lost(summary, f"{trial.name}: ")
@@ -67,5 +66,5 @@ def simulate_every_kind(
         width = None if simulations.console.is_terminal else TABLE_WIDTH
         Console(highlight=False, markup=False, width=width).print(table)
         simulations.console.print(account_of(summaries))
-        simulations.console.print(MEANING[simulations.worst(codes)])
+        simulations.console.print(simulations.meaning(simulations.worst(codes)))
     raise typer.Exit(simulations.worst(codes))

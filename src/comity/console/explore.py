@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import gc
 import json
+import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
@@ -15,8 +17,9 @@ import typer
 from rich.console import Console
 
 from comity.console import exits
-from comity.console.options import AsJson, ProtocolOption, among
+from comity.console.options import AsJson, ProtocolOption, among, ending_in
 from comity.console.port import fail, words_of
+from comity.console.progress import many
 from comity.explorer import Model, Result, Unexplorable, search, story
 from comity.explorer.cores import Cores
 from comity.explorer.models import MODELS
@@ -36,6 +39,12 @@ CODES = {
     search.NOTHING_TESTED: exits.NOTHING_TESTED,
 }
 INTERRUPT = "Ctrl-C"
+LARGER = "A bug may need a larger world: try --operations 3 --duplicates 1, or more --crashes or --timeouts."
+GUARD_SECONDS = 0.25
+
+
+class Overrun(BaseException):
+    """Names the limit that is used up. No `Exception`, which would count as a flaw of the model."""
 
 
 class Subject(NamedTuple):
@@ -64,9 +73,31 @@ class Watcher:
             self.shown = now
             show = self.status.update if self.console.is_terminal else self.console.print
             show(f"  depth {result.depth}, {result.states:,} states, {megabytes:,} MB")
+        return self._used_up(now, megabytes)
+
+    def _used_up(self, now: float, megabytes: int) -> str:
         return (
             "memory" if megabytes > self.megabytes else "seconds" if now - self.began > self.seconds else ""
         )
+
+    @contextmanager
+    def guarding(self) -> Iterator[None]:
+        """Raise `Overrun` within a step that does not end. The search has one period to stop by itself."""
+        limit = ""
+
+        def look(*_: object) -> None:
+            nonlocal limit
+            if limit:
+                raise Overrun(limit)
+            limit = self._used_up(time.monotonic(), resident_bytes() >> 20)
+
+        before = signal.signal(signal.SIGPROF, look)
+        signal.setitimer(signal.ITIMER_PROF, GUARD_SECONDS, GUARD_SECONDS)
+        try:
+            yield
+        finally:
+            signal.setitimer(signal.ITIMER_PROF, 0)
+            signal.signal(signal.SIGPROF, before)
 
 
 @app.command()
@@ -99,7 +130,10 @@ def explore(
     memory: Annotated[int, typer.Option(min=1, help="End a search when the process has so many MB.")] = 2000,
     symmetry: Annotated[bool, typer.Option(help="Let nodes swap names where that changes nothing.")] = True,
     reduction: Annotated[bool, typer.Option(help="Leave out orders that can show nothing new.")] = True,
-    diagram: Annotated[Path | None, typer.Option(help="Draw the first counterexample into this SVG.")] = None,
+    diagram: Annotated[
+        Path | None,
+        typer.Option(help="Draw the first counterexample into this SVG.", callback=ending_in(".svg")),
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Try all orders of messages, crashes and time-outs; show a shortest counterexample.
@@ -135,7 +169,7 @@ def explore(
         gc.collect()
         watch = Watcher(seconds, memory)
         try:
-            with inserted(subject.bug), watch.status:
+            with inserted(subject.bug), watch.status, watch.guarding():
                 result = search.explore(
                     subject.model,
                     bounds,
@@ -147,6 +181,10 @@ def explore(
                 )
         except Unexplorable as error:
             fail("explore", f"{title}: {error}", exits.UNUSABLE)
+        except SystemExit:
+            fail("explore", f"{title}: it calls exit; raise an exception instead", exits.UNUSABLE)
+        except Overrun as limit:
+            result, watch.result.cut_by = watch.result, str(limit)
         except KeyboardInterrupt:
             result, watch.result.cut_by = watch.result, INTERRUPT
         took = round(time.monotonic() - watch.began, 1)
@@ -167,6 +205,8 @@ def explore(
         typer.echo(json.dumps(rows, indent=2))
     elif mutants:
         typer.echo(f"{codes.count(exits.HELD)} of {len(subjects)} mutants were found.")
+        if exits.BROKEN in codes:
+            typer.echo(LARGER)
     if diagram:
         _write(diagram, picture)
     raise typer.Exit(exits.worst(codes))
@@ -208,17 +248,18 @@ def _cores(source: str, name: str, words: Mapping[str, str], sizes: Mapping[str,
 def _told(result: Result, seconds: float) -> list[str]:
     alike = f"each for up to {result.symmetries}" if result.symmetries > 1 else "no symmetry"
     lines = [
-        f"{result.states:,} states ({alike}), {result.steps:,} steps taken, "
+        f"{many(result.states, 'state')} ({alike}), {many(result.steps, 'step')} taken, "
         f"{result.commuted:,} spared, {seconds} s"
     ]
     for number, line in enumerate(result.counterexample, 1):
         lines += [f"{number:4}  {line.words}", *(f"        -> {fact}" for fact in line.facts)]
     limit = INTERRUPT if result.cut_by == INTERRUPT else f"--{result.cut_by}"
+    depth, length = many(result.depth, "step"), many(len(result.counterexample), "step")
     verdicts = {
-        search.HELD: f"HELD in every run of this world: nothing new comes after {result.depth} steps.",
-        search.BROKEN: f"BROKEN in {len(result.counterexample)} steps, and in no fewer: {result.violation}",
+        search.HELD: f"HELD in every run of this world: nothing new comes after {depth}.",
+        search.BROKEN: f"BROKEN in {length}, and in no fewer: {result.violation}",
         search.UNDECIDED: f"UNDECIDED: {limit} cut the search. "
-        f"No run of up to {result.depth} steps breaks a promise; a longer one may.",
+        f"No run of up to {depth} breaks a promise; a longer one may.",
         search.NOTHING_TESTED: "NOTHING TESTED: no run answers or decides anything. "
         "Try more --operations or --timeouts.",
     }

@@ -104,5 +104,7 @@ def _say(result: dict[str, Any], with_steps: bool) -> None:
     typer.echo("{verdict}  {task}, in run {runs}: {rule}: {why}".format_map(result))
     for line in result["steps"] if with_steps else ():
         typer.echo(f"      {line}")
+    if result["steps"] and not with_steps:
+        typer.echo(f"        --task {result['task']} shows its steps")
     if result["picture"]:
         typer.echo(f"        picture: {result['picture']}")

@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.progress import Progress
 
 from comity.console import exits
-from comity.console.options import AsJson, among
+from comity.console.options import AsJson, among, ending_in
 from comity.console.port import fail
 from comity.lab import clocks, flp, generals, hashing, pictures, split_brain
 from comity.lab.adversary import Bivalent
@@ -31,7 +31,9 @@ PROVABLE = [name for name, experiment in flp.EXPERIMENTS.items() if experiment.p
 
 Seed = Annotated[int, typer.Option(min=0, help="The seed; of several runs, that of the first.")]
 Seeds = Annotated[int, typer.Option(min=1, help="How many runs.")]
-Diagram = Annotated[Path | None, typer.Option(help="Draw the run of --seed into this SVG file.")]
+Diagram = Annotated[
+    Path | None, typer.Option(help="Draw the run of --seed into this SVG file.", callback=ending_in(".svg"))
+]
 
 
 @app.command("flp")

@@ -12,6 +12,7 @@ from rich.console import Console
 from rich.table import Table
 
 from comity.console import exits
+from comity.console.progress import many
 
 if TYPE_CHECKING:
     from comity.console.simulations import Simulations
@@ -102,5 +103,5 @@ def _show(console: Console, hunted_all: Iterable[Hunt]) -> None:
 
 def _word(hunted: Hunt) -> str:
     if hunted.violation is None:
-        return f"SURVIVED {hunted.seeds} seeds"
+        return f"SURVIVED {many(hunted.seeds, 'seed')}"
     return f"{hunted.violation.kind}, seed {hunted.seed}"

@@ -19,6 +19,17 @@ def among(*words: str) -> Callable[[], list[str]]:
     return lambda: list(words)
 
 
+def ending_in(*suffixes: str) -> Callable[[Path | None], Path | None]:
+    """For an option that names a file to write: refuses a name that promises another format."""
+
+    def checked(path: Path | None) -> Path | None:
+        if path is not None and path.suffix.lower() not in ("", *suffixes):
+            raise typer.BadParameter(f"{path.suffix} cannot be written: end it in {' or '.join(suffixes)}")
+        return path
+
+    return checked
+
+
 def seconds_of(text: str) -> int | None:
     """Of a duration such as 30s, 15m, 1h or 7d; None where it is none."""
     found = re.fullmatch(r"(\d{1,9})([smhd])", text)

@@ -58,4 +58,9 @@ def account_of(summaries: Iterable[Summary]) -> str:
         for fate, ranges in summary.account.items():
             counts[fate] += sum(last - first + 1 for first, last in ranges)
     fates = ", ".join(f"{count:,} {fate.replace('_', ' ')}" for fate, count in counts.items())
-    return f"{counts.total():,} seeds asked for: {fates}"
+    return f"{many(counts.total(), 'seed')} asked for: {fates}"
+
+
+def many(count: int, word: str) -> str:
+    """1 seed, 2,000 seeds."""
+    return f"{count:,} {word}{'s' * (count != 1)}"

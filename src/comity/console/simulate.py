@@ -10,7 +10,7 @@ import typer
 from comity.console.commitments import KINDS, play_commitment
 from comity.console.every_kind import simulate_every_kind
 from comity.console.mutants import hunt_mutants
-from comity.console.options import Address, AsJson, Backend, Jobs
+from comity.console.options import Address, AsJson, Backend, Jobs, ending_in
 from comity.console.simulations import Simulations
 from comity.console.worlds import WorldOptions
 
@@ -79,7 +79,11 @@ def simulate(
     seed: Annotated[int | None, typer.Option(min=0, help="Run this one seed, and tell all.")] = None,
     replay: Annotated[Path | None, typer.Option(help="Run a saved case.")] = None,
     diagram: Annotated[
-        Path | None, typer.Option(help="Draw a space-time diagram (.svg), or a page to step through (.html).")
+        Path | None,
+        typer.Option(
+            help="Draw a space-time diagram (.svg), or a page to step through (.html).",
+            callback=ending_in(".svg", ".html", ".htm"),
+        ),
     ] = None,
     window: Annotated[
         str, typer.Option(help="Which milliseconds to draw, as FROM:TO; chosen for you otherwise.")

@@ -16,12 +16,13 @@ import typer
 from rich.console import Console
 
 from comity.console import exits
-from comity.console.progress import account_of, progress_of
+from comity.console.progress import account_of, many, progress_of
 from comity.console.run_files import write_case, write_diagram, write_histories
 from comity.console.worlds import WorldOptions, how_sure
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
+    from comity.simulator.errors import Violation
     from comity.simulator.outside import Included
     from comity.simulator.settings import Case
     from comity.simulator.simulation import Result
@@ -76,6 +77,9 @@ class Simulations:
         """See `Plan.mixed`."""
         self.world = WorldOptions()
         self.interrupted = False
+        self.story_missed = False
+        self.shrunk_to: dict[int, Violation] = {}
+        """By seed, how the case fails that it was last shrunk to."""
         self.console = Console(highlight=False, markup=False, soft_wrap=True)
         self.progress_console = Console(stderr=True, highlight=False)
 
@@ -202,6 +206,10 @@ class Simulations:
         recording = record(case)
         wall_ns = time.perf_counter_ns() - before
         result = recording.result
+        summary = Summary()
+        summary.add(result, wall_ns)
+        self.mind_story(case.protocol, summary)
+        code = self.worst([exit_of(summary)])
         if diagram is not None:
             write_diagram(recording, diagram, span, title)
         saved: dict[str, str] = {}
@@ -217,13 +225,26 @@ class Simulations:
 
             typer.echo(json.dumps({**msgspec.to_builtins(result), **saved}, indent=2))
         else:
-            self.tell(case, result, wall_ns)
+            self.tell(case, result, wall_ns, code)
             if diagram is not None:
                 self.console.print(f"diagram: {diagram}")
             self.point_at(saved)
-        summary = Summary()
-        summary.add(result, wall_ns)
-        raise typer.Exit(exit_of(summary))
+        raise typer.Exit(code)
+
+    def mind_story(self, protocol: str, summary: Summary) -> None:
+        """A story whose delay or loss has met nothing was not played, so it does not pass."""
+        missed = [name for name, count in summary.faults.items() if not count]
+        if self.world.schedule and missed and not summary.failures:
+            self.story_missed = True
+            self.warn(
+                f"{self.world.schedule}: in {protocol} there was no {' and no '.join(missed)}. Is the name "
+                "right, and are the nodes and times? --seed 0 --diagram run.html shows what is sent."
+            )
+
+    def meaning(self, code: int) -> str:
+        if self.story_missed and code == exits.NOTHING_TESTED:
+            return "the story was not tested: a delay or loss in it has struck nothing"
+        return MEANING[code]
 
     def window(self, words: str) -> Any:
         from comity.simulator.diagram import Window
@@ -236,7 +257,7 @@ class Simulations:
         except ValueError as error:
             self.refuse(f"--window is FROM:TO in milliseconds, not {words!r} ({error})")
 
-    def tell(self, case: Case, result: Result, wall_ns: int) -> None:
+    def tell(self, case: Case, result: Result, wall_ns: int, code: int) -> None:
         settings = case.settings
         bug = f", with the deliberate bug {case.mutant}" if case.mutant else ""
         self.console.print(f"{case.protocol}, seed {case.seed}, {case.nodes} nodes{bug}")
@@ -257,13 +278,21 @@ class Simulations:
         self.tell_story(case)
         self.console.print(f"  trace hash: {result.trace_hash}")
         if result.violation is None:
-            self.console.print("every promise was kept")
+            self.console.print("every promise was kept" if code == exits.HELD else self.meaning(code))
+        elif case.seed in self.shrunk_to:
+            self.tell_violation(case.seed, result.violation)
         else:
             violation = result.violation
             where = f" at node {violation.node}" if violation.node else ""
             began = f" (the times of the case count from {result.began_ms} ms)" if result.began_ms else ""
             self.console.print(f"VIOLATION of {violation.kind}{where} after {violation.time_ms} ms{began}")
             self.console.print(violation.detail)
+
+    def tell_violation(self, seed: int, violation: Violation, before: str = "") -> None:
+        """Where it was shrunk, that of the story which was told and the files which were saved."""
+        when = "in the shrunk case" if seed in self.shrunk_to else f"after {violation.time_ms} ms"
+        self.console.print(f"{before}VIOLATION of {violation.kind} {when} of seed {seed}")
+        self.console.print(self.shrunk_to.get(seed, violation).detail)
 
     def tell_story(self, case: Case) -> None:
         from comity.simulator.story import told
@@ -305,6 +334,7 @@ class Simulations:
                 f"seed {case.seed} shrunk in {result.runs} runs: {_size(case)} -> {_size(result.case)}{rest}"
             )
             self.tell_story(result.case)
+        self.shrunk_to[case.seed] = result.violation
         return result.case
 
     def point_at(self, saved: dict[str, str]) -> None:
@@ -341,18 +371,19 @@ class Simulations:
             summaries[place].add(result, cpu_ns)
             done[place].add(result.seed)
             if result.violation is not None and len(summaries[place].failures) <= SHRUNK_FAILURES:
-                self.warn(f"{plans[place].protocol}, seed {result.seed}: {result.violation.kind} is violated")
+                self.warn(f"{plans[place].protocol}, seed {result.seed} fails: {result.violation.kind}")
             return f"seeds, {sum(len(each.failures) for each in summaries)} with a violation"
 
         running = campaigns(plans, numbers, jobs=cores, backend=self.backend, tell=self.warn)
         for (place, seed), why in self.gather(running, seeds * len(plans), take).items():
             summaries[place].lost[seed] = why
         wall_ns, cpu_ns = time.perf_counter_ns() - before, sum(each.cpu_ns for each in summaries) or 1
-        for summary, seen in zip(summaries, done, strict=True):
+        for plan, summary, seen in zip(plans, summaries, done, strict=True):
             # The workers of a cluster come and go: so many were busy on average.
             summary.cores = -(-cpu_ns // wall_ns) if "@" in self.backend else cores
             summary.wall_ns = wall_ns * summary.cpu_ns // cpu_ns
             summary.settle(numbers, seen)
+            self.mind_story(plan.protocol, summary)
         return summaries
 
     def gather(self, running: Iterator[Found], total: int, take: Callable[[Found], str]) -> dict[Any, str]:
@@ -374,6 +405,7 @@ class Simulations:
 
     def worst(self, codes: Iterable[int]) -> int:
         """The exit status of what these say, some of it cut short perhaps."""
+        codes = [*codes, exits.NOTHING_TESTED] if self.story_missed else codes
         return exits.worst([*codes, exits.INTERRUPTED] if self.interrupted else codes)
 
     def warn(self, sentence: str) -> None:
@@ -382,20 +414,19 @@ class Simulations:
 
     def report(self, plan: Plan, summary: Summary, saved: dict[int, dict[str, str]]) -> None:
         for number, violation in summary.failures.items():
-            self.console.print(f"\nVIOLATION of {violation.kind}, seed {number}, {violation.time_ms} ms")
-            self.console.print(violation.detail)
+            self.tell_violation(number, violation, "\n")
             self.point_at(saved.get(number, {"run": f"comity simulate {_options(plan, number)}"}))
         rows = [
             ("seeds passed", f"{summary.passed:,} of {summary.seeds:,}"),
             ("virtual time", f"{summary.simulated_ms / 1000:,.0f} s in {summary.wall_ns / 1e9:,.1f} s"),
             (
                 "speed",
-                f"{summary.speed:.1f} virtual seconds per second and core ({summary.cores} cores; "
+                f"{summary.speed:.1f} virtual seconds per second and core ({many(summary.cores, 'core')}; "
                 f"{summary.simulated_ms * 1e6 / max(1, summary.cpu_ns):.1f} per CPU second)",
             ),
-            ("operations", _counts(summary.operations)),
+            ("operations", f"{_counts(summary.operations)} (fail: had no effect; info: outcome unknown)"),
             ("faults", _counts(summary.faults) or "none"),
-            ("elections", f"{summary.elections:,}"),
+            ("elections", f"{summary.elections:,} (with those of the control group)"),
             ("entries applied", f"{summary.entries:,}"),
             ("frames", f"{summary.messages:,}"),
             ("restarts", f"{summary.restarts:,}"),
@@ -410,9 +441,9 @@ class Simulations:
         self.console.print(account_of([summary]))
         self.tell_lost(summary)
         if summary.failures:
-            self.console.print(f"{len(summary.failures)} of {summary.seeds:,} seeds broke a promise")
+            self.console.print(f"{len(summary.failures)} of {many(summary.seeds, 'seed')} broke a promise")
         else:
-            self.console.print(MEANING[self.worst([exit_of(summary)])])
+            self.console.print(self.meaning(self.worst([exit_of(summary)])))
 
     def tell_lost(self, summary: Summary, kind: str = "") -> None:
         """Which seeds have no result, by reason."""
@@ -429,16 +460,12 @@ def _counts(counts: dict[str, int]) -> str:
 def _faults(case: Case) -> str:
     """Each delay or loss that is written in a case counts as one."""
     of_them = f" ({len(case.delays)} of them delays or losses)" if case.delays else ""
-    return f"{_many(len(case.faults) + len(case.delays), 'fault')}{of_them}"
-
-
-def _many(count: int, word: str) -> str:
-    return f"{count} {word}{'s' * (count != 1)}"
+    return f"{many(len(case.faults) + len(case.delays), 'fault')}{of_them}"
 
 
 def _size(case: Case) -> str:
-    clients = _many(len(case.clients), "client") + " and the listeners" * case.settings.listeners
-    sizes = _faults(case), _many(len(case.operations), "operation"), clients, _many(case.nodes, "node")
+    clients = many(len(case.clients), "client") + " and the listeners" * case.settings.listeners
+    sizes = _faults(case), many(len(case.operations), "operation"), clients, many(case.nodes, "node")
     return f"{', '.join(sizes)}, {case.duration_ms} ms"
 
 

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from comity.simulator.topologies import Topology
 
 USUAL_NODES = 5
+STORY_LETTERS = 200_000
 
 
 def topology_of(name: str) -> Topology:
@@ -22,6 +23,14 @@ def topology_of(name: str) -> Topology:
     if suffix not in (".toml", ".json"):
         return named(name)
     return parse(Path(name).read_bytes(), name, json=suffix == ".json")
+
+
+def _story_in(path: Path) -> str:
+    with path.open(encoding="utf-8-sig") as file:
+        text = file.read(STORY_LETTERS + 1)
+    if len(text) > STORY_LETTERS:
+        raise ValueError(f"a story has at most {STORY_LETTERS:,} letters")
+    return text
 
 
 @dataclass(frozen=True)
@@ -58,7 +67,7 @@ class WorldOptions:
                     "--schedule says all that goes wrong: leave out --faults, --without and --mixed"
                 )
             try:
-                told = story.read(Path(self.schedule).read_text("utf-8-sig"), nodes, commands_of(plan.trial))
+                told = story.read(_story_in(Path(self.schedule)), nodes, commands_of(plan.trial))
             except ValueError as error:
                 raise ValueError(f"{self.schedule}: {error}") from None
             if fixed not in (0, nodes := told.nodes):
@@ -69,8 +78,10 @@ class WorldOptions:
             topology = topology.with_nodes(nodes)
         only, without = kinds_of(self.faults) if self.faults else None, kinds_of(self.without)
         if only and not (only - without).intersection(possible(plan.trial, nodes)):
+            why = " (membership is for raft only)" if (only - without) & kinds_of("membership") else ""
             raise ValueError(
-                f"nothing of --faults {self.faults} is left to strike {plan.trial.name}; name others, or none"
+                f"nothing of --faults {self.faults} is left to strike {plan.trial.name}{why}; "
+                "name others, or none"
             )
         if plan.mixed and "upgrade" in without:
             raise ValueError("--mixed upgrades every cluster: it does not go with --without upgrade")

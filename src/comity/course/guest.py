@@ -113,13 +113,15 @@ def _live(source: bytes) -> None:
         method, arguments = json.loads(line)
         sys.stdout = sys.stderr = printed = Printed()
         signal.setitimer(signal.ITIMER_PROF, CALL_SECONDS)
+        loading = method == "__init__"
         try:
             if method == "__init__":
                 entry, given, networked, saved, life = arguments
                 random.seed(life)
                 node, world = _loaded(source), World(json.loads(saved))
+                made, loading = entry and getattr(node, entry), False
                 if entry:
-                    node = getattr(node, entry)(*given, *[world] * networked)
+                    node = made(*given, *[world] * networked)
             else:
                 world.effects = {}
                 world.effects["result"] = getattr(node, method)(*arguments)
@@ -127,7 +129,7 @@ def _live(source: bytes) -> None:
         except MemoryError:
             os._exit(os.EX_OSERR)
         except BaseException as error:  # noqa: BLE001 - sys.exit() is a mistake like any other
-            _say({"error": _described(error), "printed": printed.words})
+            _say({"error": _described(error), "loading": loading, "printed": printed.words})
 
 
 def main() -> None:

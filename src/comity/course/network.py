@@ -25,7 +25,7 @@ from comity.course.seats import Reply
 from comity.replica import Stream
 
 DUPLICATES, LOSS, RESTARTS, STOPS = "duplicates", "loss", "restarts", "stops"
-MESSAGE_BYTES, HOP = 1000, 25
+MESSAGE_BYTES, HOP, SAVED_SHOWN = 1000, 25, 100
 Name = tuple[int, int, int, int]
 """Of a message: move, sender, target, and which of those. It stays the same when other moves are left out."""
 
@@ -72,7 +72,7 @@ class Network(Run):
         effects, counts = self.steps[-1].effects, Counter[int]()
         if reply.saved:
             self.saved[node] = reply.saved
-            effects.append("saves")
+            effects.append(f"saves {reply.saved[:SAVED_SHOWN]}{'...' * (len(reply.saved) > SAVED_SHOWN)}")
         for target, message in reply.sent:
             if type(target) is not int or target not in self.nodes:
                 raise Flaw("error", f"node {node} sends to {show(target)}; the nodes are {show(*self.nodes)}")
@@ -89,7 +89,16 @@ class Network(Run):
         for value in reply.outputs:
             if (words := f"outputs {show(value)}") not in effects:
                 effects.append(words)
-            self.output(node, value)
+            try:
+                self.output(node, value)
+            except Flaw:
+                self.steps[-1].guilty = True
+                raise
+
+    def blame(self, node: int, value: Any) -> None:
+        """Mark the step in which a node first output what the last output contradicts."""
+        words = f"outputs {show(value)}"
+        next(step for step in self.steps if step.node == node and words in step.effects).guilty = True
 
     def attack(self, dice: Stream) -> None:
         shaky = dice.pick((0.0, 0.15, 0.4)) if RESTARTS in self.hazards else 0

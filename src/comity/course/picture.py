@@ -67,11 +67,15 @@ def draw(sheet: str, grade: Grade) -> str:
                 colour = RED if grade.steps[cause].kind == "fault" else GREY
                 back.append(_link(points[cause], point, step.kind == "end", colour))
             front.append(circle(*point, 4.5, fill=COLOURS[step.kind]))
+            if step.guilty:
+                front.append(circle(*point, 9, "breaks the rule", fill="none", stroke=RED, stroke_width=2))
+        weight = 700 if any(each.startswith("outputs") for each in step.effects) else ""
+        ink, in_effects = RED if step.guilty else BLUE, False
         for row in wrap(_line(grade, step), COLUMNS):
             y += ROW
-            cause_words, arrow, effects = row.partition(" -> ")
-            weight = 700 if "outputs" in effects else ""
-            after = element("tspan", arrow and " → ", effects, fill=BLUE, font_weight=weight)
+            cause_words, arrow, effects = ("", "", row) if in_effects else f" {row} ".partition(" -> ")
+            in_effects |= bool(arrow)
+            after = element("tspan", arrow and " → ", effects, fill=ink, font_weight=weight)
             front.append(element("text", cause_words, after, x=left, y=y))
     for node in range(grade.task.nodes):
         back.append(text(50 + LANE * node, top - 6, f"{grade.task.kind.lane} {node}", "head", "middle"))

@@ -67,6 +67,8 @@ class Step:
     causes: list[int] = field(default_factory=list)
     """Earlier steps, from 0."""
     effects: list[str] = field(default_factory=list)
+    guilty: bool = False
+    """Whether its output breaks a rule, alone or with another."""
 
 
 class Run:
@@ -136,7 +138,7 @@ class Run:
         if reply.fatal:
             raise Flaw(LIMITS, f"{who} {reply.fatal}")
         if reply.error:
-            raise Flaw("error", f"{who} raises {reply.error}")
+            raise Flaw("error", f"{'loading the file' if reply.loading else who} raises {reply.error}")
         if reply.result is not None:
             step.effects.append(f"{method} returns {show(reply.result)}")
         self.observe(node, reply)

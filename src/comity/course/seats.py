@@ -28,6 +28,8 @@ class Reply(msgspec.Struct):
     printed: str = ""
     error: str = ""
     """What it raised."""
+    loading: bool = False
+    """Whether the file raised that, before any node was made."""
     fatal: str = ""
     """Why its process is of no more use."""
 

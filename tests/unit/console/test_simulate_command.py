@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -96,3 +97,41 @@ def test_with_mixed_every_cluster_goes_forth_and_back_and_is_finalized(
     faults = json.loads(out)["faults"]
     assert code == exits.HELD
     assert faults["upgrade"] - faults["downgrade"] == faults["finalize"] == 6
+
+
+EXAMPLES = Path(__file__).parents[3] / "examples/protocols"
+STORY = EXAMPLES / "cases/new-then-old.story"
+ABD = ("--protocol", str(EXAMPLES / "abd.py"), "--jobs", "1")
+
+
+@pytest.mark.parametrize("how", ["--seed", "--seeds"])
+@pytest.mark.parametrize(("name", "expected"), [("Store", exits.HELD), ("Stor", exits.NOTHING_TESTED)])
+def test_a_story_passes_only_if_its_message_was_sent(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, how: str, name: str, expected: int
+) -> None:
+    (story := tmp_path / "a.story").write_text(STORY.read_text().replace("Store", name))
+    code, said = run(capsys, *ABD, "--schedule", str(story), how, "1")
+    assert (code, "the story was not tested" in said) == (expected, bool(expected))
+
+
+def test_a_campaign_tells_the_violation_of_the_case_that_it_saves(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    (story := tmp_path / "a.story").write_text(STORY.read_text() + "at 1 ms client 4 asks node 2: get x")
+    words = *ABD, "--mutant", "abd-no-write-back", "--schedule", str(story), "--out", str(tmp_path)
+    before = json.loads(run(capsys, *words, "--seed", "0", "--no-shrink", "--json")[1])
+    _, said = run(capsys, *words, "--seeds", "1")
+    after = json.loads(run(capsys, "--replay", before["case"], "--json")[1])
+    assert after["violation"]["detail"] in said
+    assert before["violation"]["detail"] not in said
+
+
+def test_an_endless_story_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "a story has at most" in run(capsys, "--schedule", "/dev/zero", "--json")[1]
+
+
+@pytest.mark.parametrize("command", ["simulate --seed 0", "explore --mutant forgets-vote", "lab clocks"])
+def test_no_diagram_gets_the_name_of_another_format(command: str, tmp_path: Path) -> None:
+    with pytest.raises(SystemExit) as ended:
+        main([*command.split(), "--diagram", str(tmp_path / "x.png")])
+    assert (ended.value.code, list(tmp_path.iterdir())) == (exits.UNUSABLE, [])

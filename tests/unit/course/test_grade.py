@@ -70,6 +70,21 @@ def test_a_typical_mistake_fails_with_a_picture(grade: Grader, name: str) -> Non
     (task,) = grade(mistake.sheet, mistake.source(), "--task", mistake.task)["tasks"]
     assert (task["verdict"], task["rule"]) == ("failed", mistake.rule)
     assert task["why"][:40] in "".join(ElementTree.parse(task["picture"]).getroot().itertext())
+    if name == "own value":
+        assert Path(task["picture"]).read_text().count("breaks the rule") == 2
+        assert any("saves [" in step or "saves {" in step for step in task["steps"])
+
+
+def test_an_error_outside_the_class_is_blamed_on_the_file(
+    grade: Grader, capfd: pytest.CaptureFixture[str]
+) -> None:
+    inside = grade("paxos", "class Node:\n  def __init__(*_): 1 / 0", "--task", "rivals")
+    assert inside["tasks"][0]["why"].startswith("__init__ of node 0 raises")
+    Path("paxos.py").write_text("1 / 0")
+    comity("grade", "paxos")
+    said = capfd.readouterr().out
+    assert "loading the file raises ZeroDivisionError in line 1" in said
+    assert "--task restarts shows its steps" in said
 
 
 @pytest.mark.parametrize("sheet", soak_but(SHEETS, "abd"))

@@ -167,3 +167,22 @@ def test_gated_messages_wait_for_the_disk(run: Run, tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["paxos", "quorum", "chain", "primary-backup"])
 def test_the_other_cores_come_back_from_a_crash(run: Run, name: str) -> None:
     assert run(f"--replication {name} --nodes 1 --crashes 1")[0] == 0
+
+
+def test_a_mutant_that_survives_comes_with_advice(run: Run) -> None:
+    assert "a larger world" in run("election --mutants --crashes 0")[1]
+
+
+@pytest.mark.parametrize(
+    ("body", "code", "says"),
+    [("while True: pass", 3, "--seconds cut"), ("raise SystemExit(0)", 2, "calls exit")],
+)
+def test_a_step_that_never_returns_neither_hangs_nor_holds(
+    run: Run, tmp_path: Path, body: str, code: int, says: str
+) -> None:
+    (tmp_path / "stuck.py").write_text(
+        "from comity.explorer.models.abd import MODEL\n"
+        f"class Stuck(type(MODEL)):\n  def receive(*_):\n    {body}\nMODEL = Stuck()"
+    )
+    ended, out = run(f"{tmp_path}/stuck.py --seconds {0.1 if code == 3 else 60}")
+    assert (ended, says in out) == (code, True)

@@ -109,7 +109,10 @@ def test_a_story_that_cannot_be_is_refused_with_its_line(text: str, said: str) -
     [
         ("--faults fire", "there is no fault 'fire'"),
         ("--faults rot --without disk", "nothing of --faults rot is left"),
-        ("--faults membership --replication quorum", "is left to strike quorum"),
+        (
+            "--faults membership --replication quorum",
+            "is left to strike quorum (membership is for raft only)",
+        ),
         ("--topology moon", "there is no topology"),
         ("--schedule nowhere.story", "nowhere.story: No such file"),
         ("--schedule any --faults crash", "says all that goes wrong"),

@@ -87,6 +87,8 @@ class Generals(Run):
             if bit not in self.bits.values():
                 raise Flaw("validity", f"all loyal nodes start with {1 - bit}, but node {node} decides {bit}")
         if len(deciders) > 1:
+            for step in self.steps[-len(self.bits) :]:
+                step.guilty = step.node in deciders.values()
             raise Flaw(
                 "agreement", f"node {deciders[0]} decides 0 and node {deciders[1]} decides 1; both are loyal"
             )

@@ -54,6 +54,7 @@ class Commit(Network):
             raise Flaw("validity", f"{said}, and not 'commit' or 'abort'")
         for other, earlier in self.decided.items():
             if earlier != value:
+                self.blame(other, earlier)
                 raise Flaw("agreement", f"{said}, but node {other} has output {earlier!r}")
         if value == "commit" and (against := [each for each in self.nodes[1:] if not self.votes.get(each)]):
             raise Flaw("validity", f"{said}, but node {against[0]} has not voted yes")

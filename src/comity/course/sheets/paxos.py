@@ -41,6 +41,7 @@ class Consensus(Network):
             raise Flaw("validity", f"{said}, which nobody has proposed")
         for other, (earlier, step) in self.decided.items():
             if earlier != value:
+                self.blame(other, earlier)
                 raise Flaw("agreement", f"{said}, but node {other} has output {earlier!r} in step {step}")
         self.decided.setdefault(node, (value, len(self.steps)))
 
