@@ -69,7 +69,8 @@ def login_in(url: str) -> tuple[Login, str]:
     """(how to log in, HOST:PORT,...) of an address. Raises `ValueError`."""
     scheme, _, rest = url.strip().rpartition("://")
     if scheme.lower() not in ("", "redis", "rediss"):
-        raise ValueError(f"--url is {url!r}; it must be redis://HOST:PORT, or rediss:// with TLS")
+        engine = "; an engine is named by --option url=..." * scheme.startswith(("etcd", "postgres"))
+        raise ValueError(f"--url is {url!r}; it must be redis://HOST:PORT, or rediss:// with TLS{engine}")
     said, at, hosts = rest.rpartition("@")
     user, colon, password = said.partition(":")
     if at and not colon:

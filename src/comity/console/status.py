@@ -89,6 +89,12 @@ def _notes(seen: Sequence[Seen]) -> list[str]:
         if each.status is not None and not each.status["ready"]
     ]
     notes += [reason for each in seen for reason in (each.status or {}).get("lacking", ())]
+    notes += [
+        f"node {each.node}: the engine of {name!r} fails: {group['trouble']}"
+        for each in seen
+        for name, group in each.keyspaces.items()
+        if group.get("space") and group.get("trouble")
+    ]
     if any(each.status.get("insecure") for each in seen if each.status is not None):
         notes.append("insecure: whoever reaches a port may do everything; see how-to/secure.md")
     wanted = [each.status["catalogue"].get("settings", {}) for each in seen if each.status is not None]

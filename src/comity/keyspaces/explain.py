@@ -149,8 +149,10 @@ def as_text(explained: Mapping[str, Any]) -> str:
     level, replicas = explained["level"], explained["replicas"]
     here = explained["at"][level]
     title = f"keyspace {explained['name']}" if explained["name"] else "a keyspace"
+    foreign = explained["replication"] == ENGINE
+    holders = f"through {counted(replicas, 'node')}" if foreign else counted(replicas, "replica")
     lines = [
-        f"{title}: {explained['replication']}, {level}, {counted(replicas, 'replica')}",
+        f"{title}: {explained['replication']}, {level}, {holders}",
         *_wrapped(explained["summary"], "  "),
         "",
     ]
@@ -158,7 +160,7 @@ def as_text(explained: Mapping[str, Any]) -> str:
         words = ", ".join(f"{name} = {_shown(value)}" for name, value in explained["options"].items())
         lines += _row("options", words)
     lines += _row("PACELC", _classes(explained, here))
-    if explained["replication"] == ENGINE:
+    if foreign:
         lines += _engine(explained["engine"]) if "engine" in explained else []
         lines += _row("round trips", "to the engine: a read 1, a plain SET 1, any other write 2")
         lines += _row("copies", "the engine's own: neither nodes nor `comity backup` have one")

@@ -6,7 +6,7 @@ from collections import deque
 
 from comity.node.config import MILLISECOND_NS, SECOND_NS
 from comity.node.served.registers import Registers
-from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Row, end_of
+from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Fenced, Row, end_of
 from comity.protocols.engine.core import EngineCore
 from comity.replica import NEVER
 
@@ -35,10 +35,13 @@ class Sweeper:
         if core.abilities is None or not core.abilities.expiry:
             core.ask(lambda engine: engine.scan(space, start, end_of(VALUES), PAGE), self._page, self._rest)
 
-    def _rest(self, _: object = None) -> None:
+    def _rest(self, error: EngineError | None = None) -> None:
+        if error is not None and not isinstance(error, Fenced):
+            self.core.trouble = str(error)
         self.due_ns = self.context.now_ns + SWEEP_NS
 
     def _page(self, rows: list[Row]) -> None:
+        self.core.trouble = ""
         expired = list(filter(self.core.expired, rows))
         rest_ns = SWEEP_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
         hurries = 10 * len(expired) >= len(rows) and bool(rows or self._start != VALUES)

@@ -325,4 +325,4 @@ class EngineCore(KeyedCore):
 
     def status(self) -> Mapping[str, Any]:
         """For people."""
-        return {"space": self.space.name, "trouble": self.trouble, **self.counts}
+        return {"role": "asks the engine", "space": self.space.name, "trouble": self.trouble, **self.counts}

@@ -31,6 +31,6 @@ class EngineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
                 "~/.pgpass or ETCDCTL_PASSWORD"
             )
         if self.url and not URL.fullmatch(self.url):
-            raise ValueError(f"the URL is none such as {EXAMPLES}")
+            raise ValueError(f"the URL must look like {EXAMPLES}")
         if not 1 <= self.in_flight <= 8:
             raise ValueError(f"in_flight is {self.in_flight}; it must be 1 to 8")

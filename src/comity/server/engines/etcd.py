@@ -108,7 +108,7 @@ class Etcd:
 
     def __init__(self, url: str) -> None:
         if (found := URL.fullmatch(url)) is None:
-            raise ValueError("the URL is none such as etcd://[user@]host:2379[,host:2379...][/prefix]")
+            raise ValueError("the URL must look like etcd://[user@]host:2379[,host:2379...][/prefix]")
         secure, self.user, addresses, prefix = found.groups()
         self.prefix = (prefix or "comity").rstrip("/")
         self.members = [Member(address, bool(secure)) for address in addresses.split(",")]
@@ -280,7 +280,7 @@ class Etcd:
         loss = (
             f"nothing that was acknowledged, while no more than {spare} of its {voters} disks are lost"
             if spare
-            else "nothing by a crash; it has no disk to spare"
+            else "nothing by a crash; everything, if the disk of a member is lost"
         )
         loss += ". Whether it runs with --unsafe-no-fsync cannot be seen from outside"
         settings = {"voting members": str(voters), "database bytes": str(status.dbSize)}
