@@ -238,11 +238,10 @@ class Simulation:
                     return f"nodes {found.view.nodes} are in the view of {name}, not yet all of {holders}"
             # A node removed while it was away may not know it: the leader's view counts.
             everyone = leading.core.members.everyone()
-            members = {
-                process.number: process.host.directory.replicas[name]
-                for process in live
-                if process.number in everyone and process.host is not None
-            }
+            hosts = [each.host for each in live if each.number in everyone and each.host is not None]
+            if any(name not in host.directory.replicas for host in hosts):
+                return f"not all members of group {name} have heard of it"
+            members = {host.context.node: host.directory.replicas[name] for host in hosts}
             applied = {group.machine.applied for group in members.values()}
             if len(applied) != 1:
                 return f"replicas have applied {sorted(applied)}"
