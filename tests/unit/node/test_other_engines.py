@@ -182,3 +182,11 @@ def test_a_password_in_a_url_is_shown_to_nobody(far: Far) -> None:
     shown = far.ask("SLOWLOG GET")
     assert b"KEYSPACE" in shown
     assert b"hunter2" not in refusal + shown
+
+
+def test_explain_in_a_transaction_leaves_the_replies_in_order(far: Far) -> None:
+    connection = far.connect(1)
+    far.send(1, connection, ("MULTI",), ("KEYSPACE", "EXPLAIN", "far"), ("EXEC",), ("PING",))
+    far.run(100)
+    replies = far.received(1, connection).splitlines()
+    assert [reply[:4] for reply in replies] == [b"+OK", b"-ERR", b"-EXE", b"+PON"]

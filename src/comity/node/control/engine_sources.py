@@ -38,7 +38,7 @@ from comity.replica import NEVER
 from comity.store.commands.moving import GIVE, given
 
 AGAIN_NS = 100 * MILLISECOND_NS
-ERASE_AGAIN_NS = 10 * SECOND_NS
+ERASE_AGAIN_NS = 60 * SECOND_NS
 ERASED_AT_ONCE = 4
 
 
@@ -204,6 +204,7 @@ class Eraser:
             self._due_ns[name] = self.context.now_ns
 
     def _failed(self, name: str, error: EngineError) -> None:
+        self.context.note("erasing in an engine failed, and is tried again", space=name, reason=str(error))
         self._due_ns[name] = self.context.now_ns + ERASE_AGAIN_NS
 
 

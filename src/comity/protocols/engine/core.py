@@ -238,6 +238,7 @@ class EngineCore(KeyedCore):
             work -= len(reply) + len(after or b"")
             if after is not None and (len(after) > most.value_bytes or len(key) > most.key_bytes):
                 limits = f"it takes keys of {most.key_bytes} bytes and values of {most.value_bytes} at most"
+                limits += "; divide it, or keep it in a keyspace of raft"
                 outcomes[request] = self._unanswered(f"{key[:64]!r} is too large: {limits}", REASON_INVALID)
             else:
                 value, outcomes[request] = after, Answered(reply)

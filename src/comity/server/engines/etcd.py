@@ -172,11 +172,14 @@ class Etcd:
     def _bounded(self, what: str, ask: Callable[[int], list[Row]]) -> list[Row]:
         """Etcd bounds an answer by rows only, and makes all of one that is too long. So it is asked for few
         at first, and for more while they are short."""
-        most = self._rows.pop(what, FEW)
+        most = self._rows.get(what, FEW)
         try:
             rows = ask(most)
         except TooMuch:
             rows = ask(most := FEW)
+        except EngineError:
+            self._rows.pop(what, None)  # It may have taken too long for its size.
+            raise
         size = sum([len(row.place) + len(row.value or b"") for row in rows])
         if len(self._rows) > REMEMBERED:
             self._rows.clear()
