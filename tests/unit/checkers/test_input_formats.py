@@ -115,6 +115,18 @@ def test_gzip_and_json_lines_survive_the_way_there_and_back(tmp_path: Path) -> N
         ]
 
 
+PACKED = gzip.compress(JEPSEN_LOG.encode(), mtime=0)
+
+
+@pytest.mark.parametrize(
+    "data", [PACKED[:30], PACKED[:10] + b"\xff" * 50, b"plain"], ids=["cut", "damaged", "not packed"]
+)
+def test_a_gzip_file_that_is_unsound_from_its_beginning_is_refused(tmp_path: Path, data: bytes) -> None:
+    (tmp_path / "h.gz").write_bytes(data)
+    with pytest.raises(HistoryError, match="not a sound gzip file"):
+        open_history(tmp_path / "h.gz")
+
+
 @pytest.mark.parametrize(
     ("text", "line", "reason"),
     [

@@ -8,6 +8,7 @@ from __future__ import annotations
 import gzip
 import os
 import sys
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import chain
@@ -49,6 +50,7 @@ BATCH_BYTES = 8 << 20
 """So much of a file is in memory at a time where it is streamed."""
 PROGRESS_EVERY = 10_000
 STANDARD_INPUT = "-"
+UNSOUND_GZIP = (EOFError, gzip.BadGzipFile, zlib.error)
 
 
 class Reading(NamedTuple):
@@ -112,7 +114,10 @@ class _Peeked:
 
 
 def _chosen(stream: BinaryIO, source: str, format_name: str | None) -> tuple[Format, _Peeked]:
-    peeked = _Peeked(stream)
+    try:
+        peeked = _Peeked(stream)
+    except UNSOUND_GZIP as error:
+        raise HistoryError(f"not a sound gzip file: {error}", source) from None
     chosen = format_named(format_name) if format_name is not None else detect(peeked.head, source)
     return chosen, peeked
 
@@ -148,7 +153,7 @@ def _located(
                 progress(_position(stream))
     except HistoryError as error:
         raise error.at(source, error.line) from None
-    except (EOFError, gzip.BadGzipFile) as error:
+    except UNSOUND_GZIP as error:
         raise HistoryError(f"not a sound gzip file: {error}", source) from None
     if progress is not None:
         progress(_position(stream))
