@@ -194,3 +194,12 @@ def test_the_history_is_never_whole_in_memory(file: Path, monkeypatch: pytest.Mo
         finally:
             tracemalloc.stop()
     assert peaks[0] < peaks[1] / 3
+
+
+@pytest.mark.parametrize(("depth", "code"), [(100, 1), (101, 2), (900, 2), (100_000, 2)])
+def test_a_value_nested_too_deeply_is_refused_and_one_within_the_limit_is_judged(
+    file: Path, capsys: pytest.CaptureFixture[str], depth: int, code: int
+) -> None:
+    write(file, [("write", "a", "deep"), ("read", "a", 2)])
+    file.write_text(file.read_text().replace('"deep"', '{"a":' * depth + "1" + "}" * depth))
+    assert [check(capsys, file, way)[0] for way in ("--by-key", "--whole")] == [code, code]

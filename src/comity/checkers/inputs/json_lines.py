@@ -12,6 +12,9 @@ from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event, History, freeze, thaw
 from comity.checkers.inputs.lines import Format, split_lines
 
+DEPTH_LIMIT = 100
+TOO_DEEP = f"more than {DEPTH_LIMIT} collections in one another"
+
 _decoder = msgspec.json.Decoder(Event)
 _encoder = msgspec.json.Encoder()
 
@@ -31,10 +34,24 @@ def parse_event(text: bytes) -> Event | None:
         raise HistoryError(f"not JSON: {error}") from None
     except UnicodeDecodeError:
         raise HistoryError("not UTF-8 text") from None
+    except RecursionError:
+        raise HistoryError(TOO_DEEP) from None
     value, key = event.value, event.key
     if isinstance(value, list | dict) or isinstance(key, list | dict):
+        if text.count(b"[") + text.count(b"{") > DEPTH_LIMIT and _too_deep([key, value]):
+            raise HistoryError(TOO_DEEP)
         return Event(event.process, event.type, event.f, freeze(key), freeze(value), event.time)
     return event
+
+
+def _too_deep(level: list[Any]) -> bool:
+    """Whether what freezes, sorts or shows these values could run out of stack."""
+    for _ in range(DEPTH_LIMIT):
+        collections = (each for each in level if isinstance(each, list | dict))
+        level = [item for each in collections for item in (each.values() if isinstance(each, dict) else each)]
+        if not level:
+            return False
+    return any(isinstance(each, list | dict) for each in level)
 
 
 def encode_event(event: Event) -> bytes:
