@@ -96,13 +96,22 @@ def typed(value: Any) -> Any:
         return (type(value), *map(typed, value))
     if type(value) is frozenset:
         return frozenset(map(typed, value))
+    if _can_change(value):
+        raise Unexplorable(
+            f"{value!r} can be changed: make states, messages and facts of (named) tuples and frozensets"
+        )
+    return (bool, value) if type(value) is bool else value
+
+
+def _can_change(value: Any) -> bool:
+    """An object that is hashed by its address stays equal to itself, so a step that changes it looks idle."""
     try:
         value.__hash__()
     except TypeError:
-        raise Unexplorable(
-            f"{value!r} can be changed: make states, messages and facts of (named) tuples and frozensets"
-        ) from None
-    return (bool, value) if type(value) is bool else value
+        return True
+    hashing: object = type(value).__hash__
+    by_address = hashing is object.__hash__
+    return by_address and not callable(value) and (hasattr(value, "__dict__") or hasattr(value, "__slots__"))
 
 
 def flaw_of(error: Exception) -> str:

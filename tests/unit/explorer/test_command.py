@@ -97,6 +97,7 @@ def test_the_model_of_the_guide_breaks_as_it_says_and_is_drawn(run: Run, tmp_pat
     ("body", "code", "says"),
     [
         ("return [1]", 2, "[1] can be changed"),
+        ("return self", 2, "can be changed"),
         ("pass", 2, "`receive` returns nothing"),
         ("return object()", 2, "two different things"),
         ("return (", 2, "SyntaxError in line 7"),
