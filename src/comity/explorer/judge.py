@@ -48,6 +48,11 @@ class Decision(NamedTuple):
         return f"decides that {self.question} is {self.value}"
 
 
+def _kinds(value: Hashable) -> Hashable:
+    """The types of the tuples in a value. To Python `Commit(1)` equals `Abort(1)`."""
+    return (type(value).__qualname__, *map(_kinds, value)) if isinstance(value, tuple) else None
+
+
 Way = tuple[int, frozenset[tuple[Operation, int]]]
 """The register's value, and the open operations that have taken effect, each with the value after it."""
 
@@ -58,15 +63,18 @@ class Judge(NamedTuple):
     pending: frozenset[Operation] = frozenset()
     ways: frozenset[Way] = frozenset({(0, frozenset[tuple[Operation, int]]())})
     """Every way in which one register, 0 at first, could have given the answers."""
-    decisions: frozenset[Decision] = frozenset()
+    decisions: frozenset[tuple[Decision, Hashable]] = frozenset()
+    """Each with the kinds of its question."""
 
     def after(self, fact: Call | Decision) -> Judge:
         """The judge who knows this too. Raises `Violation`."""
         if isinstance(fact, Decision):
-            for question, value in self.decisions:
-                if question == fact.question and value != fact.value:
+            asked = _kinds(fact.question)
+            for (question, value), kinds in self.decisions:
+                differs = value != fact.value or _kinds(value) != _kinds(fact.value)
+                if (question, kinds) == (fact.question, asked) and differs:
                     raise Violation(f"no agreement: {question} was {value}, and now is {fact.value}")
-            return self._replace(decisions=self.decisions | {fact})
+            return self._replace(decisions=self.decisions | {(fact, asked)})
         if fact.operation.kind not in (READ, WRITE) or (fact.operation.kind, fact.stage) == (WRITE, UNKNOWN):
             return self
         return self._begun(fact.operation) if fact.stage == ASKED else self._ended(fact)

@@ -2,8 +2,22 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
+import pytest
+
 from comity.checkers import Event, EventType, HistoryBuilder, Status, check_history
-from comity.explorer.judge import ANSWERED, ASKED, REFUSED, UNKNOWN, Call, Judge, Operation, Violation
+from comity.explorer.judge import (
+    ANSWERED,
+    ASKED,
+    REFUSED,
+    UNKNOWN,
+    Call,
+    Decision,
+    Judge,
+    Operation,
+    Violation,
+)
 from comity.replica import Stream
 
 TYPES = {ASKED: EventType.INVOKE, ANSWERED: EventType.OK, REFUSED: EventType.FAIL, UNKNOWN: EventType.INFO}
@@ -27,3 +41,18 @@ def test_the_judge_and_the_checker_call_the_same_histories_linearizable() -> Non
         assert (check_history(history.build(), "register").status is Status.VALID) == valid, seed
         broken += not valid
     assert 20 < broken < 280
+
+
+class Commit(NamedTuple):
+    transaction: int
+
+
+class Abort(NamedTuple):
+    transaction: int
+
+
+def test_named_tuples_with_equal_fields_are_neither_one_value_nor_one_question() -> None:
+    judge = Judge().after(Decision("outcome", Commit(1))).after(Decision("outcome", Commit(1)))
+    with pytest.raises(Violation, match="no agreement"):
+        judge.after(Decision("outcome", Abort(1)))
+    assert len(Judge().after(Decision(Commit(1), "yes")).after(Decision(Abort(1), "no")).decisions) == 2
