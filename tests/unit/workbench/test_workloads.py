@@ -205,6 +205,7 @@ def anomalies(workload: str, story: str) -> list[str]:
         ("kafka", "send 1 0; poll 1 [[0,1]]", "poll-out-of-order"),
         ("kafka", "send 1 1; send 2 0", "send-out-of-order"),
         ("kafka", "send 1 0; final; poll 0 []", "lost"),
+        ("kafka", "send 1 ?; poll 0 [[0,1]]; final; poll 0 []", "lost"),
         ("kafka", "send 1 0; send 2 1; final; poll 0 [[0,1]]; poll 1 ?", ""),
         ("kafka", "commit_offsets 2 ?; list_committed_offsets - 3", ""),
         ("kafka", "commit_offsets 2 -; list_committed_offsets - 4", "commit-ahead"),

@@ -140,6 +140,12 @@ def _of_sends(history: History) -> Iterator[Finding]:
         latest[send.process, send.key] = send
         if ends and send.value not in kept:
             yield "lost", f"{told}, and in the end no node shows it.", (send, ends[0])
+    kept |= {send.value for send in succeeded(history, "send")}
+    for key, offset, message, poll in _entries(succeeded(history, "poll") if ends else []):
+        if message not in kept:
+            kept.add(message)
+            told = f"{node_of(poll)} showed message {message} at offset {offset} of key {key!r:.50}"
+            yield "lost", f"{told}, and in the end no node shows it.", (poll, ends[0])
 
 
 def _of_commits(history: History) -> Iterator[Finding]:
