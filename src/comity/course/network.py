@@ -26,6 +26,7 @@ from comity.replica import Stream
 
 DUPLICATES, LOSS, RESTARTS, STOPS = "duplicates", "loss", "restarts", "stops"
 MESSAGE_BYTES, HOP, SAVED_SHOWN = 1000, 25, 100
+SYLLABLES = tuple(first + second for first in "bdklmrst" for second in "aeiou")
 Name = tuple[int, int, int, int]
 """Of a message: move, sender, target, and which of those. It stays the same when other moves are left out."""
 
@@ -50,6 +51,7 @@ class Network(Run):
         self.letters: dict[Name, Letter] = {}
         self.flying: dict[Name, None] = {}
         self.alive = list(self.nodes)
+        self.unused = list(range(1000))
         super().start()
 
     def request(self, node: int, dice: Stream, sign: str = "") -> None:
@@ -65,8 +67,8 @@ class Network(Run):
         return dice.shuffled(self.nodes)[: (len(self.nodes) - 1) // 2]
 
     def fresh(self, dice: Stream) -> str:
-        """A value that is new in this run, and whose order says nothing."""
-        return "".join(dice.pick(tuple(some)) for some in ("bdklmrst", "aeiou")) + f"-{self.number:03}"
+        """A value that is new in this run. No part of it tells when it was made: that would be a clock."""
+        return f"{dice.pick(SYLLABLES)}-{self.unused.pop(dice.below(len(self.unused))):03}"
 
     def observe(self, node: int, reply: Reply) -> None:
         effects, counts = self.steps[-1].effects, Counter[int]()

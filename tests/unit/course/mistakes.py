@@ -49,6 +49,13 @@ MISTAKES = {
     "old overwrites new": M("abd", "many-writers", ORDER, "pair[0] > self.held[0]", "True"),
     "tags tie": M("abd", "many-writers", ORDER, "+ 1, self.me]", "+ 1, 0]"),
     "own tag": M("abd", "many-writers", ORDER, "tag[0] + 1", "self.held[0][0] + 1"),
+    "value as clock": M(
+        "abd",
+        "many-writers",
+        ORDER,
+        'ask("query")',
+        'ask(*(("store", [[int(value[3:]) + 1, 0], value]) if value else ("query",)))',
+    ),
     "answers counted": M("abd", "duplicates", ORDER, *COUNTED),
     "half is enough": M("abd", "duplicates", ORDER, "> self.n // 2", ">= self.n / 2"),
     "waits for all": M("abd", "one-writer", "progress", "> self.n // 2", "== self.n"),
