@@ -12,6 +12,7 @@ import functools
 import io
 import json
 import os
+import posix
 import random
 import resource
 import signal
@@ -24,8 +25,10 @@ MODULES = (
     *("__future__", "abc", "bisect", "collections", "collections.abc", "copy", "dataclasses", "enum"),
     *("functools", "heapq", "itertools", "json", "math", "operator", "random", "sys", "typing"),
 )
-REFUSED = ("open", "os.", "resource.", "signal.", "socket.", "ctypes.", "_thread.", "builtins.input")
+REFUSED = ("open", "os.", "resource.", "signal.", "socket.", "ctypes.", "_thread.", "gc.", "builtins.input")
 """Beginnings of the names of audit events."""
+UNAUDITED = ("mkfifo", "mknod", "setsid", "setpgid", "setpgrp")
+"""Functions of `os` that make files or leave the group that is killed, and of which no hook is told."""
 CALL_SECONDS, LIFE_SECONDS, MEMORY_BYTES, PRINTED = 2, 30, 512 << 20, 200
 FILE = "solution"
 
@@ -71,9 +74,18 @@ def _import(name: str, *more: Any, **named: Any) -> ModuleType:
     return __import__(name, *more, **named)
 
 
-def _audit(event: str, _: object) -> None:
-    if event.startswith(REFUSED):
-        raise PermissionError(f"a solution has no files, sockets, threads or processes ({event})")
+def _confine(refused: tuple[str, ...]) -> None:
+    """The hook has no name and reads no global of this module, which a solution could patch."""
+
+    def audit(event: str, _: object, refused: tuple[str, ...] = refused) -> None:
+        if event.startswith(refused):
+            raise PermissionError(f"a solution has no files, sockets, threads or processes ({event})")
+
+    for name in UNAUDITED:
+        delattr(os, name)
+        delattr(posix, name)
+    os.supports_dir_fd.clear()  # It holds them too.
+    sys.addaudithook(audit)
 
 
 def _too_long(_: int, frame: FrameType | None) -> None:
@@ -107,7 +119,7 @@ def _live(source: bytes) -> None:
         resource.setrlimit(limit, (0, 0))
     resource.setrlimit(resource.RLIMIT_CPU, (LIFE_SECONDS, LIFE_SECONDS))
     signal.signal(signal.SIGPROF, _too_long)
-    sys.addaudithook(_audit)
+    _confine(REFUSED)
     node, world = None, World(None)
     for line in sys.stdin.buffer:
         method, arguments = json.loads(line)
