@@ -10,12 +10,12 @@ import msgspec
 
 from comity.checkers import History, Outcome, Status
 from comity.workbench.bench import Bench
-from comity.workbench.messages import Message, Misbehaved
+from comity.workbench.messages import Message, Misbehaved, printable
 from comity.workbench.settings import Settings
 from comity.workbench.workloads.base import Judgement
 
 EXIT_STATUS = {"valid": 0, "violation": 1, "misbehaved": 1, "unknown": 3, "untested": 4}
-LAST_LINES = 12
+LAST_LINES, EXPLANATION_BYTES = 12, 1 << 16
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,11 +73,9 @@ def judged(program: str, bench: Bench, failure: Misbehaved | None, logs: dict[st
     else:
         judgement = bench.workload.judge(history)
         status, explanation = _verdict(bench, history, judgement)
-        if bench.clients.history_bytes > bench.settings.bounds.history_bytes:
-            explanation += "\nThe history became full, so the clients stopped early: choose a lower --rate."
     return Result(
         status=status,
-        explanation=explanation,
+        explanation=printable(explanation.encode(errors="replace"), EXPLANATION_BYTES),
         program=program,
         workload=bench.workload.name,
         settings=bench.settings,
@@ -102,6 +100,9 @@ def _verdict(bench: Bench, history: History, judgement: Judgement) -> tuple[str,
         return "violation", f"{len(done):,} of {len(history):,} requests succeeded, less than {wanted:.1%}."
     if never := sorted({each.f for each in history.operations}.difference(done)):
         return "untested", f"No {' and no '.join(never)} has succeeded, so the promise was not tested."
+    if bench.clients.history_bytes > bench.settings.bounds.history_bytes:
+        # Else long replies would be a way to have the clients gone before the first fault.
+        return "untested", "The history became full, so the clients stopped early: choose a lower --rate."
     if judgement.status is Status.UNKNOWN:
         return "unknown", judgement.explanation
     if silent := bench.clients.unfinished:

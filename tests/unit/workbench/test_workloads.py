@@ -146,7 +146,7 @@ def test_a_node_cannot_hide_from_the_final_reads_or_from_availability() -> None:
 
 def test_clients_stop_where_the_history_is_full_and_the_journal_keeps_its_bound() -> None:
     result = played("g-set", Store("g-set").answer, bounds=Bounds(history_bytes=9000, journal_bytes=3000))
-    assert (result.status, "stopped early" in result.explanation) == ("valid", True)
+    assert (result.status, "stopped early" in result.explanation) == ("untested", True)
     assert len(result.messages) < 15 < len(result.history) < 30
 
 
