@@ -43,6 +43,7 @@ TOO_LARGE = (
 )
 
 _OFFSET_DIGITS = 10
+_MOST_HELD = 1 << 62
 
 
 def reaches(args: Sequence[bytes]) -> int:
@@ -191,9 +192,24 @@ def _cell_of(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
     kind, changed_ms, expires_ms = _HEADER.unpack_from(value)
     data = value[_HEADER.size :]
     try:
-        return changed_ms, (data if kind == KIND_STRING else value_of(kind, data, rows), 0, expires_ms)
+        return changed_ms, (
+            data if kind == KIND_STRING else _whole(value_of(kind, data, rows)),
+            0,
+            expires_ms,
+        )
     except (KeyError, IndexError, TypeError, RecursionError, msgspec.MsgspecError) as error:
         raise ValueError(f"a register of kind {kind}: {error}") from None
+
+
+def _whole(value: Value) -> Value:
+    """Raises `ValueError` unless all of it is in its record: others can write to an engine too."""
+    for tree in value.trees:
+        root = tree.root
+        if root.counts is not None or (tree.valued and root.keys and len(root.keys) != len(root.values)):
+            raise ValueError(f"a {value.kind.name.decode()} that lacks a part")
+    if value.rows.held > _MOST_HELD:
+        raise ValueError(f"a {value.kind.name.decode()} of {value.rows.held} bytes")
+    return value
 
 
 def _is_blind(args: list[bytes]) -> bool:

@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
+import msgspec
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
@@ -149,6 +150,22 @@ def test_a_row_that_somebody_has_spoiled_stops_nothing_and_can_be_overwritten(fa
     assert far.ask("HGETALL far:a")[:1] == b"-"
     assert b"far:a" in far.ask("KEYS far:*")
     assert far.ask("SET far:a 2") == OK
+
+
+@pytest.mark.parametrize(
+    ("roots", "held"),
+    [
+        ([[[], [], None], [[], [], None], [[b"a"], [1], [1]]], 0),
+        ([[[b"12345678a", b"12345678b"], [b"1"], None]], 0),
+        ([[[b"12345678a"], [b"1"], None]], (1 << 64) - 1),
+    ],
+)
+def test_a_row_that_only_looks_like_a_hash_stops_no_node(far: Far, roots: list[Any], held: int) -> None:
+    place = place_of(b"far:a")
+    far.rows[place] = Row(place, b"\x02" + bytes(16) + msgspec.msgpack.encode([1, 1, roots, None, held]), 99)
+    assert far.ask("DBSIZE") == b":1\r\n"
+    assert b"is not comity's" in far.ask("HSET far:a f v")
+    assert "is not comity's" in far.change("ALTER far REPLICATION gossip")["trouble"]
 
 
 def test_keys_that_have_expired_leave_the_engine_unasked(far: Far) -> None:
