@@ -168,6 +168,12 @@ def test_a_row_that_only_looks_like_a_hash_stops_no_node(far: Far, roots: list[A
     assert "is not comity's" in far.change("ALTER far REPLICATION gossip")["trouble"]
 
 
+def test_a_key_that_is_too_long_for_a_pattern_fails_the_listing_and_not_the_node(far: Far) -> None:
+    place = place_of(b"far:" + b"a" * 60_000)
+    far.rows[place] = Row(place, b"junk", 99)
+    assert b"takes too long to compare" in far.ask(f"KEYS far:*{'[ab]' * 500}*")
+
+
 def test_keys_that_have_expired_leave_the_engine_unasked(far: Far) -> None:
     for number in range(10):
         far.ask(f"SET far:{number} v PX 100")

@@ -67,11 +67,19 @@ class Listing:
         self.done(self, MOVED if isinstance(error, Fenced) else reply)
 
     def _page(self, rows: list[Row]) -> None:
+        try:
+            answer = self._look(rows)
+        except CommandError as error:  # A key may be longer than any that a client can write.
+            answer = replies.error(error.text)
+        if answer is not None:
+            self.done(self, answer)
+
+    def _look(self, rows: list[Row]) -> bytes | None:
+        """The answer; None where more rows were asked for."""
         for row in rows:
             place, key = int.from_bytes(row.place[1:PLACE_BYTES], "big"), row.place[PLACE_BYTES:]
             if self.most <= 0 and place != self.last and (self.count or self.name != "randomkey"):
-                self.done(self, self._answer(place))
-                return
+                return self._answer(place)
             self.most, self.last = self.most - 1, place
             lives = not self.core.expired(row)
             if lives and self.type_name in (b"", type_of(row.value or b"")) and self.matches(key):
@@ -81,14 +89,15 @@ class Listing:
                     self.size += len(key) + 64
         late = self.context.now_ns - self.run.arrived_ns > self.context.bounds.request_deadline_ns
         if rows and (late or self.size > MOST_BYTES):
-            self.done(self, TOO_MANY)
-        elif rows:
+            return TOO_MANY
+        if rows:
             self._ask(rows[-1].place + b"\0")
         elif self.name == "randomkey" and self.start and not self.count:
             self.start = 0
             self._ask(VALUES)
         else:
-            self.done(self, self._answer(0))
+            return self._answer(0)
+        return None
 
     def _answer(self, following: int) -> bytes:
         """following: the first hash that was not looked at, 0 for none."""
