@@ -14,7 +14,7 @@ from comity.backup.founding import successor
 from comity.backup.survivors import salvage
 from comity.formats.versions import Formats
 from comity.node.turn import Errand
-from comity.protocols.engine.contract import ERASED, EngineError, Row, Space, Unavailable, place_of
+from comity.protocols.engine.contract import ERASED, EngineError, Fenced, Row, Space, Unavailable, place_of
 from comity.store.engines.memory import MemoryEngine
 
 ENGINE = "REPLICATION engine URL simulated://engine"
@@ -172,6 +172,21 @@ def test_a_key_that_is_too_long_for_a_pattern_fails_the_listing_and_not_the_node
     place = place_of(b"far:" + b"a" * 60_000)
     far.rows[place] = Row(place, b"junk", 99)
     assert b"takes too long to compare" in far.ask(f"KEYS far:*{'[ab]' * 500}*")
+
+
+def test_a_relayed_write_between_two_fenced_listings_is_done_once(far: Far) -> None:
+    far.change("ALTER far REPLICAS 1 NODES 3")
+    connection, far.held = far.connect(1), []
+    far.send(1, connection, ("KEYS", "far:*"), ("INCR", "far:a"), ("KEYS", "far:*"))
+    far.held.pop().failed(Fenced("a move has begun"))
+    far.turn(3)
+    for _ in ("read", "write"):
+        errand = far.held.pop()
+        errand.done(errand.call(far.foreign))
+        far.turn(3)
+    far.held.pop().failed(Fenced("it is sealed"))
+    far.let_go()
+    assert far.ask("GET far:a") == b"$1\r\n2\r\n"
 
 
 def test_keys_that_have_expired_leave_the_engine_unasked(far: Far) -> None:

@@ -72,6 +72,8 @@ class Foreign(Registers):
 
     def _listed(self, listing: Listing, answer: bytes) -> None:
         del self.listings[listing]
+        if answer is MOVED and listing.run.connection.queue:
+            answer = LEFT  # Who has relayed it would send all behind it again, though that is carried out.
         self.clients.deliver([listing.run], [answer])
 
     def _told(self, request: int, part: Part, outcome: Outcome) -> None:
