@@ -189,6 +189,15 @@ def test_a_relayed_write_between_two_fenced_listings_is_done_once(far: Far) -> N
     assert far.ask("GET far:a") == b"$1\r\n2\r\n"
 
 
+def test_a_keyspace_whose_engine_is_gone_can_be_dropped_after_a_move_was_tried(
+    far: Far, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(far, "errand", lambda _, errand: errand.failed(Unavailable("gone")))
+    assert far.change("ALTER far REPLICATION raft")["state"] == "moving"
+    assert far.ask("KEYSPACE DROP far DELETE") == OK
+    assert far.ask("SET far:a 2") == OK
+
+
 def test_keys_that_have_expired_leave_the_engine_unasked(far: Far) -> None:
     for number in range(10):
         far.ask(f"SET far:{number} v PX 100")

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from comity.keyspaces import moves
 from comity.keyspaces.choices import AnyProtocol, is_log, majority_settles
-from comity.keyspaces.definition import Catalogue, KeyspaceError, Move, decided
+from comity.keyspaces.definition import Catalogue, KeyspaceError, Move, Wanted, decided
 from comity.keyspaces.moves import CLEARING, COPYING, SEALED
 from comity.node.config import MILLISECOND_NS
 from comity.node.context import Context
@@ -104,7 +104,7 @@ class Moving:
             self._note(name, "begins anew", reason=reason)
             return self._try(catalogue, name, lambda name: moves.anew(catalogue, name, self.nodes))
         wished = catalogue.wishes.get(name)
-        if move.stage == COPYING and wished is not None and wished.force and not move.wanted.force:
+        if move.stage == COPYING and wished is not None and _overtakes(wished, move.wanted):
             return self._try(catalogue, name, lambda name: moves.anew(catalogue, name, self.nodes))
         if drivers := self._drivers(move):
             return moves.driven(catalogue, name, drivers)
@@ -219,6 +219,11 @@ class Moving:
             if source in report.moves and self.present(node)
         ]
         return min(leading, key=lambda found: (found[0] != driver, found), default=None)
+
+
+def _overtakes(wished: Wanted, begun: Wanted) -> bool:
+    """Whether a wish does not wait for a copy, which may never end."""
+    return (wished.force and not begun.force) or (wished.gone and not begun.gone)
 
 
 def _floors(move: Move, told: Mapping[int, Driven]) -> dict[int, tuple[bytes, ...]]:
