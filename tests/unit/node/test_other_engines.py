@@ -198,6 +198,20 @@ def test_a_keyspace_whose_engine_is_gone_can_be_dropped_after_a_move_was_tried(
     assert far.ask("SET far:a 2") == OK
 
 
+@pytest.mark.parametrize("reached", [True, False])
+def test_a_node_that_is_cut_off_serves_no_keyspace_that_was_dropped(
+    far: Far, monkeypatch: pytest.MonkeyPatch, reached: bool
+) -> None:
+    leader = far.elect()
+    alone = leader % 3 + 1
+    far.cut = {pair for node in far.hosts for pair in ((node, alone), (alone, node))}
+    if not reached:  # That does not keep it for ever.
+        monkeypatch.setattr(far, "errand", lambda _, errand: errand.failed(Unavailable("gone")))
+    assert far.ask("KEYSPACE DROP far DELETE", leader) == OK
+    assert far.ask("SET far:a new", leader) == OK
+    assert far.ask("GET far:a", alone)[:1] in (b"", b"-")
+
+
 def test_keys_that_have_expired_leave_the_engine_unasked(far: Far) -> None:
     for number in range(10):
         far.ask(f"SET far:{number} v PX 100")

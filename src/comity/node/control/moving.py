@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 from comity.keyspaces import moves
 from comity.keyspaces.choices import AnyProtocol, is_log, majority_settles
@@ -15,7 +16,9 @@ from comity.keyspaces.definition import Catalogue, KeyspaceError, Move, Wanted, 
 from comity.keyspaces.moves import CLEARING, COPYING, SEALED
 from comity.node.config import MILLISECOND_NS
 from comity.node.context import Context
+from comity.node.control.engine_sources import open_space
 from comity.node.messages import Driven, Report
+from comity.protocols.engine.contract import Space
 
 SEALED_NS, MOST_SEALED_NS = 400 * MILLISECOND_NS, 3200 * MILLISECOND_NS
 """Clients wait while a source is sealed: after so long it is opened again, and tried later. Where that was
@@ -23,6 +26,8 @@ too little, as on a machine that has much else to do, it gets twice the time."""
 PAUSE_NS, MOST_PAUSE_NS = 1000 * MILLISECOND_NS, 30_000 * MILLISECOND_NS
 WAITED_OUT_NS = 6000 * MILLISECOND_NS
 """So long after keys have left, whoever asked for them before has been told what is known."""
+SHUT_NS = 3500 * MILLISECOND_NS
+"""So long a drop tries to raise the fence in an engine."""
 
 
 class Looked:
@@ -38,6 +43,16 @@ class Looked:
         self.anew_ns = 0
         """It does not begin anew before."""
         self.wait_ns = 100 * MILLISECOND_NS
+        self.fences: dict[Space, bool] = {}
+        """Those that an engine was asked to raise, and whether it has."""
+
+    def raised(self, space: Space, _: object) -> None:
+        """A fence is up."""
+        self.fences[space] = True
+
+    def not_raised(self, space: Space, _: object) -> None:
+        """It has to be asked for again."""
+        del self.fences[space]
 
 
 @dataclass(eq=False)
@@ -118,6 +133,8 @@ class Moving:
         elif move.stage == SEALED:
             if set(self._absent(catalogue, move)) > set(move.absent):
                 return self._seal(catalogue, name, move)
+            if done and move.after is None and not self._shut(catalogue, move, looked):
+                return None
             if done:
                 keys = sum(each.brought for each in told.values())
                 self._note(name, "switched", keys=keys, compared=sum(each.compared for each in told.values()))
@@ -138,6 +155,20 @@ class Moving:
                 self._note(name, "is over")
                 return moves.cleared(catalogue, name)
         return None
+
+    def _shut(self, catalogue: Catalogue, move: Move, looked: Looked) -> bool:
+        """Whether dropped keys are closed to nodes that are away: an engine would go on serving them.
+        One that does not answer is not waited for long."""
+        if not self.unconfirmed(move.since) or self.context.now_ns - looked.since_ns > SHUT_NS:
+            return True
+        groups = [each for each in catalogue.keyspaces.values() if each.space and each.number in move.sources]
+        urls = {Space(group.space, move.since): group.options["url"] for group in groups}
+        for space, url in urls.items():
+            if space not in looked.fences:
+                looked.fences[space] = False
+                told = partial(looked.raised, space), partial(looked.not_raised, space)
+                self.context.errand(url, partial(open_space, space), *told)
+        return all(looked.fences[space] for space in urls)
 
     def _ends_alone(self, move: Move, source: int, waited_out: bool) -> bool:
         """Whether a source that nobody sees to can go. Others may yet ask a log what has become of
