@@ -237,9 +237,10 @@ def test_engines_wait_until_no_node_can_go_back_to_a_version_without_them() -> N
     assert b"comity upgrade finalize" in cluster.ask(f"KEYSPACE CREATE far {ENGINE}")
 
 
-def test_a_password_in_a_url_is_shown_to_nobody(far: Far) -> None:
+@pytest.mark.parametrize("times", [1, 200])
+def test_a_password_in_a_url_is_shown_to_nobody(far: Far, times: int) -> None:
     far.ask("CONFIG SET slowlog-log-slower-than 0")
-    refusal = far.ask("KEYSPACE CREATE other REPLICATION engine URL etcd://me:hunter2@host")
+    refusal = far.ask(f"KEYSPACE CREATE other REPLICATION engine URL etcd://me:{'hunter2' * times}@host")
     shown = far.ask("SLOWLOG GET")
     assert b"KEYSPACE" in shown
     assert b"hunter2" not in refusal + shown

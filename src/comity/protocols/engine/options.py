@@ -14,7 +14,8 @@ EXAMPLES = "etcd://host:2379 or postgresql://user@host/database"
 
 def has_password(url: str) -> bool:
     """Whether it looks so."""
-    return any(PASSWORD.search(text) for text in (url[:1100], unquote(url[:1100])))
+    head = url if len(url) <= 1100 else f"{url[:1100]}@"  # A token may end in what is not looked at.
+    return any(PASSWORD.search(text) for text in (head, unquote(head)))
 
 
 class EngineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
