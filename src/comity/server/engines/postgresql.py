@@ -81,6 +81,8 @@ INSPECT = """SELECT name, setting FROM pg_settings WHERE name IN
         FROM pg_stat_replication
     UNION ALL SELECT 'unlogged', relname FROM pg_class
         WHERE oid IN (to_regclass('comity_rows'), to_regclass('comity_spaces')) AND relpersistence <> 'p'"""
+IN_DOUBT = ("08", "40003")
+"""SQLSTATEs that leave the outcome open: the connection has failed, or a proxy says that it does not know."""
 PASSING = ("25", "40", "55", "57")
 """Classes of SQLSTATE: it is read-only now, a conflict, a lock, a time limit."""
 PARAMETERS = {"host", "port", "user", "dbname", "options", "sslmode", "channel_binding", "application_name"}
@@ -141,7 +143,7 @@ class PostgreSQL:
         except psycopg.Error as error:
             connection.close()
             self.close()  # The others lead to the same server.
-            if error.diag.severity_nonlocalized != "ERROR" or (error.sqlstate or "").startswith("08"):
+            if error.diag.severity_nonlocalized != "ERROR" or (error.sqlstate or "").startswith(IN_DOUBT):
                 raise EngineError(_said(error)) from None
             raise (Unavailable if (error.sqlstate or "").startswith(PASSING) else Rejected)(
                 _said(error)
