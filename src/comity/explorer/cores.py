@@ -59,6 +59,8 @@ class Past:
     """The state of a host."""
 
     fingerprint: bytes
+    requests: int
+    """How many it has numbered in this life."""
     calls: tuple[tuple[Any, ...], ...] = field(compare=False)
     timers: tuple[str, ...] = field(compare=False)
     writing: bool = field(compare=False)
@@ -117,7 +119,7 @@ class Host(abc.ABC):
         self.life += 1
         self.writes: list[tuple[Any, int, list[tuple[Node, Frame]]]] = []
         """Under way: what the disk then holds, what `persisted` is told, and the messages that wait."""
-        self.written = 0
+        self.written = self.requests = 0
         self.waiting: dict[int, Operation] = {}
         nodes = tuple(each.number for each in self.turn.nodes)
         context = CoreContext(
@@ -133,7 +135,13 @@ class Host(abc.ABC):
         self.core.start(self.now_ns)
 
     def __getstate__(self) -> object:
-        return tuple(value for name, value in vars(self).items() if name not in ("model", "turn"))
+        return tuple(value for name, value in vars(self).items() if name not in ("model", "turn", "requests"))
+
+    def numbered(self, operation: Operation) -> int:
+        """As a real host does, each life counts its requests from 1: a late answer may name one of these."""
+        self.requests += 1
+        self.waiting[self.requests] = operation
+        return self.requests
 
     @abc.abstractmethod
     def build(self, context: CoreContext) -> Any:
@@ -204,11 +212,10 @@ class LogHost(Host):
 
     def request(self, operation: Operation) -> None:
         """A client asks."""
-        self.waiting[operation.number] = operation
         if operation.kind == WRITE:
-            self.core.propose(self.now_ns, operation.number, b"%d" % operation.number)
+            self.core.propose(self.now_ns, self.numbered(operation), b"%d" % operation.number)
         else:
-            self.core.read(self.now_ns, operation.number)
+            self.core.read(self.now_ns, self.numbered(operation))
 
     def keep(self, effects: Effects) -> None:
         """Write, apply, and answer from what is applied."""
@@ -235,8 +242,10 @@ class LogHost(Host):
         self.applied = entry.index
         if entry.kind == EntryKind.COMMAND:
             self.value = entry.payload
-            self.turn.decide(f"entry {entry.index}", Operation(WRITE, int(self.value)))
-            self.reply(int(self.value), Answered(self.value))
+            write = Operation(WRITE, int(self.value))
+            self.turn.decide(f"entry {entry.index}", write)
+            for request in [request for request, asked in self.waiting.items() if asked == write]:
+                self.reply(request, Answered(self.value))
         else:
             self.turn.decide(f"entry {entry.index}", "no command")
 
@@ -251,10 +260,9 @@ class RegisterHost(Host):
 
     def request(self, operation: Operation) -> None:
         """A client asks."""
-        self.waiting[operation.number] = operation
         payload = b"%d" % operation.number if operation.kind == WRITE else b""
         asked = KeyOperation(key=b"x", payload=payload, writes=bool(payload), level=LINEARIZABLE)
-        self.core.execute(self.now_ns, operation.number, asked)
+        self.core.execute(self.now_ns, self.numbered(operation), asked)
 
     def timers(self) -> tuple[str, ...]:
         """One more for each operation."""
@@ -296,7 +304,7 @@ class Cores(Model[Past]):
             host.core.check()
         except InvariantBroken as error:
             raise Violation(error.what) from error
-        return Past(self.fingerprints.of(host), calls, host.timers(), bool(host.writes))
+        return Past(self.fingerprints.of(host), host.requests, calls, host.timers(), bool(host.writes))
 
     def start(self, turn: Turn) -> Past:
         return self._after(turn, ("start",))
@@ -309,8 +317,10 @@ class Cores(Model[Past]):
 
     def request(self, turn: Turn, state: Past, operation: Operation) -> Past:
         after = self._after(turn, *state.calls, ("request", operation))
-        if after == state and not turn.sent and turn.facts == [Call(operation, REFUSED)]:
+        unchanged = after.fingerprint == state.fingerprint and not turn.sent
+        if unchanged and turn.facts == [Call(operation, REFUSED)]:
             turn.facts.clear()  # As if nobody had asked.
+            return state
         return after
 
     def timers(self, state: Past) -> tuple[str, ...]:

@@ -146,6 +146,14 @@ def test_a_crash_takes_what_a_core_of_registers_has_not_synced(run: Run, tmp_pat
     assert [line["kind"] for line in found["counterexample"]] == ["request", "crash", "request"]
 
 
+def test_an_answer_to_the_life_before_can_be_taken_for_one_to_a_new_request(run: Run, tmp_path: Path) -> None:
+    skeleton = (ROOT / "src/comity/console/skeletons/registers.py").read_text()
+    (tmp_path / "right.py").write_text(skeleton)
+    (tmp_path / "wrong.py").write_text(skeleton.replace('context.stream("life").word()', "self.node"))
+    world = "--nodes 2 --crashes 1 --operations 3"
+    assert [run(f"--protocol {tmp_path}/{name}.py {world}")[0] for name in ("right", "wrong")] == [0, 1]
+
+
 def test_raft_holds_and_its_mutant_does_not(run: Run) -> None:
     assert run("--replication raft --nodes 2 --operations 1")[0] == 0
     world = "--replication raft --nodes 1 --crashes 1 --timeouts 2"
