@@ -26,6 +26,12 @@ SAVED = "[self.round, self.promised, self.accepted]"
 COUNTED = "self.answers[sender]", "self.answers[len(self.answers)]"
 ORDER = "linearizability"
 M = Mistake
+PICKS_AGAIN = """\
+        elif (kind, self.awaited) == ("promise", "accepted") and ballot == [self.round, self.me] and value[1]:
+            self.value = value[1]
+            for node in range(self.n):
+                self.world.send(node, ["accept", ballot, self.value])
+        elif kind == self.awaited"""
 MISTAKES = {
     "clock set back": M("clocks", "lamport", "stamp", "max(self.time, stamp)", "stamp"),
     "larger list": M("clocks", "vector", "stamp", "map(max, self.counts,", "max(self.counts,"),
@@ -69,6 +75,7 @@ MISTAKES = {
     "promise broken": M("paxos", "rivals", "agreement", '"accept" and ballot >= self.promised', '"accept"'),
     "old answers": M("paxos", "rivals", "agreement", " and ballot == [self.round, self.me]", ""),
     "accept is no promise": M("paxos", "rivals", "agreement", "= ballot, [", "= self.promised, ["),
+    "picks again": M("paxos", "rivals", "agreement", "        elif kind == self.awaited", PICKS_AGAIN),
     "promises counted": M("paxos", "duplicates", "agreement", *COUNTED),
     "value not saved": M(
         "paxos", "restarts", "agreement", SAVED, "[self.round, self.promised, [NEVER, None]]"

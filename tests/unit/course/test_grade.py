@@ -63,7 +63,10 @@ def test_a_solution_gets_all_points(grade: Grader, sheet: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", soak_but(MISTAKES, "no real time", "no write-back", "own value", "only FIFO", "value as clock")
+    "name",
+    soak_but(
+        MISTAKES, "no real time", "no write-back", "own value", "only FIFO", "value as clock", "picks again"
+    ),
 )
 def test_a_typical_mistake_fails_with_a_picture(grade: Grader, name: str) -> None:
     mistake = MISTAKES[name]

@@ -16,6 +16,8 @@ class Consensus(Network):
         "a! ab a a b! bc b bc b a! ac* a! ac*",  # promises tell of two values
         "a! ac a b! ab b bc b a>c c! ac* c! ac*",  # an acceptor misses a prepare, then hears an old accept
         "a! ab c! bc c bc c a! a! a a b>a ab*",  # a promise for an earlier ballot
+        "c! ac c c a! abc a>a b>a a>a a>b c>a b>a a>a b! bc*",  # a promise after the value was picked
+        "c! ac c c a! abc a>a b>a ab a c>a a>a a>c c! ac*",  # the same, after it was chosen
         "a! ab a a c! bc c c b# a>b b>a a>a c>b b>c c>c",  # a restart after a promise
         "a! ab a ab a b# c! bc* c! bc*",  # after accepting
         "a! bc a bc a a# a! b>>a c>>a abc*",  # after proposing
