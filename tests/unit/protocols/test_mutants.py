@@ -204,9 +204,10 @@ def test_who_takes_over_a_chain_without_having_heard_of_promises_waits() -> None
 
 
 def test_every_mutant_is_tried() -> None:
-    """What hardly any storm shows is left to the simulator, and so is some of raft, and what needs a liar."""
-    beside_raft = {mutant.name for mutant in MUTANTS if mutant.protocol != "raft" and not mutant.lies}
-    assert beside_raft - set(NOTICED) == {
+    """What hardly any storm shows is left to the simulator, and so is some of raft, and what needs a liar or
+    an engine."""
+    stormed = {each.name for each in MUTANTS if each.protocol not in ("raft", "engine") and not each.lies}
+    assert stormed - set(NOTICED) == {
         "paxos-skips-prepare",
         "primary-backup-loses-without-bound",
         "quorum-rounds",

@@ -83,7 +83,7 @@ def test_the_old_setting_is_still_a_list_of_logs_from_the_start(tmp_path: Path) 
         (["=gossip"], "is not NAME=REPLICATION"),
         (["carts=gossip:"], "is not NAME=REPLICATION"),
         (["a=raft", "a=chain"], "the command line names the keyspace 'a' twice"),
-        (["a=nothing"], "there is no replication 'nothing'; there are: byzantine, chain, gossip"),
+        (["a=nothing"], "there is no replication 'nothing'; there are: byzantine, chain, engine"),
         (["a=gossip:strong"], "there is no level 'strong'"),
         (["a=gossip:linearizable"], "gossip is not linearizable: "),
         (["default=chain"], "the keyspace 'default' is there always"),
