@@ -196,7 +196,9 @@ class Drawing:
             yield text(24 + column * 580, TOP + 2 + row * LINE, shortened(line, 99), style="font-size:11px")
         if violation is None:
             return
-        detail = " ".join(violation.detail.split())
+        detail = violation.detail.strip()
+        # A traceback says at its end what has happened.
+        detail = " ".join((detail.splitlines()[-1] if violation.kind == "exception" else detail).split())
         if guilty := [f"{each.words} → {each.answer}" for each in self.asked if each.guilty and each.answer]:
             detail = f"no order of the operations explains {', '.join(guilty)}"
         yield text(24, 75, shortened(f"{violation.kind}: {detail}", 165), "mark", style=f"fill:{RED}")

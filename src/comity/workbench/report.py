@@ -18,6 +18,7 @@ from comity.workbench import pictures
 from comity.workbench.result import Result
 
 PAGE = "report.html"
+TITLE = 120
 HEADLINES = {
     "valid": ("The promise was kept", "valid"),
     "violation": ("The promise was broken", "violation"),
@@ -51,9 +52,9 @@ def write(result: Result, folder: Path) -> None:
     if result.judgement.status is Status.VIOLATION:
         verdict = result.judgement.verdicts[0]
         guilty = _guilty(verdict)
-        why = picture(
-            result.history, verdict if analysis else msgspec.structs.replace(verdict, model="as promised")
-        )
+        if not analysis:  # No model names what is wrong, and a long read does not show what it lacks.
+            verdict = msgspec.structs.replace(verdict, model="as promised")
+        why = picture(result.history, verdict, title="" if analysis else result.explanation[:TITLE])
         (folder / "why.svg").write_text(why, encoding="utf-8")
     names = sorted(path.name for path in folder.iterdir() if path.is_file())
     (folder / PAGE).write_text(
