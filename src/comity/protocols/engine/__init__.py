@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from comity.protocols.engine.core import EngineCore
 from comity.protocols.engine.options import EngineOptions
 from comity.protocols.engine.promise import promise
