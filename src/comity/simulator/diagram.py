@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from comity.simulator.layout import FEW, Axis, Room, Window, thin, width_of, window_of, without_repeats
@@ -45,6 +46,8 @@ STYLE = (
     ".away{fill:#ff6b6b;fill-opacity:.2;stroke:#fa5252;stroke-dasharray:3 3}"
     ".paused{fill:#fd7e14;fill-opacity:.25;stroke:#fd7e14;stroke-width:.8}"
 )
+FRAMES = re.compile(r"Traceback .*\n(?: .*\n)*")
+"""What a traceback has before it says what has happened."""
 
 
 def draw(recording: Recording, window: Window | None = None, title: str = "") -> str:
@@ -196,9 +199,7 @@ class Drawing:
             yield text(24 + column * 580, TOP + 2 + row * LINE, shortened(line, 99), style="font-size:11px")
         if violation is None:
             return
-        detail = violation.detail.strip()
-        # A traceback says at its end what has happened.
-        detail = " ".join((detail.splitlines()[-1] if violation.kind == "exception" else detail).split())
+        detail = " ".join(FRAMES.sub("", violation.detail).split())
         if guilty := [f"{each.words} → {each.answer}" for each in self.asked if each.guilty and each.answer]:
             detail = f"no order of the operations explains {', '.join(guilty)}"
         yield text(24, 75, shortened(f"{violation.kind}: {detail}", 165), "mark", style=f"fill:{RED}")

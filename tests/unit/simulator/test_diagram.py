@@ -4,8 +4,10 @@ from collections import Counter
 from xml.etree import ElementTree
 
 import pytest
+from msgspec.structs import replace
 
 from comity.simulator.diagram import draw
+from comity.simulator.errors import Violation
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.layout import Window, thin, window_of
 from comity.simulator.recording import Frame, Recording, record
@@ -99,3 +101,10 @@ def test_heartbeats_are_left_out_before_anything_else() -> None:
     kinds = Counter(frame.kind for frame in thin(frames, 100, telling))
     assert kinds == {"append": 90, "vote": 10}
     assert thin(frames, 5_000, telling) == frames
+
+
+def test_of_a_traceback_the_heading_has_the_error(recording: Recording) -> None:
+    frames = '  File "own.py", line 3, in append\n    self.logg\n' * 8
+    detail = f"Traceback (most recent call last):\n{frames}ValueError: one line\nand another\n"
+    result = replace(recording.result, violation=Violation(kind="exception", detail=detail))
+    assert "exception: ValueError: one line and another" in draw(replace(recording, result=result))
