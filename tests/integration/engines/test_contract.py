@@ -10,9 +10,20 @@ from contextlib import closing, suppress
 
 import pytest
 
-from comity.protocols.engine.contract import ABSENT, ANSWER_BYTES, ANY, Engine, Fenced, Rejected, Row, Space
+from comity.protocols.engine.contract import (
+    ABSENT,
+    ANSWER_BYTES,
+    ANY,
+    Engine,
+    EngineError,
+    Fenced,
+    Rejected,
+    Row,
+    Space,
+    Unavailable,
+)
 from comity.server.engines import connect
-from comity.server.engines.postgresql import findings
+from comity.server.engines.postgresql import PostgreSQL, findings
 from comity.simulator.engine import SimulatedEngine
 
 GIVEN = os.environ.get("COMITY_ENGINE", "")
@@ -135,3 +146,12 @@ def test_the_settings_of_postgresql_are_told_for_what_they_mean(
     )
     assert found.loses == loses
     assert words in found.loss
+
+
+@pytest.mark.parametrize(("state", "meaning"), [("40001", Unavailable), ("40003", EngineError)])
+def test_postgresql_has_done_nothing_only_where_it_says_so(
+    urls: dict[str, str], state: str, meaning: type[EngineError]
+) -> None:
+    with closing(PostgreSQL(urls["postgresql"])) as engine, pytest.raises(EngineError) as raised:
+        engine._run(f"DO $$ BEGIN RAISE SQLSTATE '{state}'; END $$")
+    assert raised.type is meaning

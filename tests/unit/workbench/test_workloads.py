@@ -219,3 +219,10 @@ def test_a_counter_may_have_any_choice_of_the_unknown_additions_and_nothing_betw
     story = "add 1 -; add -5 ?; add 3 ?; add 3 ?; add -1 ?; final; read - "
     passing = {total for total in range(-10, 12) if not anomalies("pn-counter", f"{story}{total}")}
     assert passing == {1 + sum(some) for count in range(5) for some in combinations((-5, 3, 3, -1), count)}
+
+
+def test_what_a_program_has_said_cannot_command_a_terminal_and_heads_the_picture(tmp_path: Path) -> None:
+    result = played("unique-ids", lambda node, body: {"id": "\x9b2J"})
+    assert "\ufffd2J" in result.explanation
+    report.write(result, tmp_path)
+    assert "gave out the id" in (tmp_path / "why.svg").read_text("utf-8")
