@@ -267,3 +267,4 @@ def memory_limit_across_shards(db):
     yield
     fill_to_the_limit(db)
     assert "OOM" in str(db.connect().attempt("MSET @{a}extra v @{b}extra v")), "MSET was accepted"
+    assert db("EXISTS @{a}extra @{b}extra") == 0

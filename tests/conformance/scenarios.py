@@ -10,7 +10,7 @@ from tests.conformance import tables
 from tests.conformance.deployment import Deployment, UnsupportedError
 from tests.conformance.probes import IneffectiveError
 from tests.conformance.states import STATES
-from tests.conformance.tables import FEATURES, KNOWN_GAPS, MODES, REJECTED, REPORTED, WORKS
+from tests.conformance.tables import FEATURES, MODES, REJECTED, REPORTED, WORKS
 
 
 class Scenario(NamedTuple):
@@ -28,11 +28,6 @@ class Scenario(NamedTuple):
 
     def expected(self, feature):
         return tables.STATE_OUTCOMES.get((feature, self.state)) or FEATURES[feature].outcome(self.mode)
-
-    def gap(self, feature):
-        """The known gap that covers a feature in this scenario, or None."""
-        gaps = (gap for gap in KNOWN_GAPS if gap.feature == feature and self.shards in gap.shards)
-        return next((gap for gap in gaps if self.mode in gap.modes and self.state in gap.states), None)
 
 
 def all_scenarios():

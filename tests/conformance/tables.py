@@ -70,24 +70,3 @@ FEATURES = {
 
 STATE_OUTCOMES = {("notifications", "no-replica"): REPORTED}
 """Outcomes that depend on the state instead of the mode."""
-
-
-class Gap(NamedTuple):
-    """Cells that are known to fail. The tests require that each still fails, and the docs list them."""
-
-    feature: str
-    modes: tuple[str, ...]
-    shards: tuple[int, ...]
-    states: tuple[str, ...]
-    reason: str
-
-
-KNOWN_GAPS = (
-    Gap(
-        "memory-limit-across-shards",
-        LOGS,
-        (2,),
-        ("no-replica",),
-        "The node that coordinates such a write checks the limit only for the shards that it holds.",
-    ),
-)

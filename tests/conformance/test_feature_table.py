@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.conformance.tables import FEATURES, KNOWN_GAPS, MODES, REJECTED, REPORTED, WORKS
+from tests.conformance.tables import FEATURES, MODES, REJECTED, REPORTED, WORKS
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "features.md"
 
@@ -24,6 +24,8 @@ external backend (`engine`), which `KEYSPACE EXPLAIN` states.
 NOTES = """\
 - A node sends keyspace notifications only for the shards that it holds. If some node does not hold a shard, \
 that is reported in the same way.
+- A command that reads keys of one shard to write another, such as `RENAME`, `LMOVE` or a script, is \
+replicated as its result. Its notifications are `restore`, `set` or `del`, instead of the command's own.
 - Where a node cannot observe changes to a key, `CLIENT TRACKING` invalidates the key as soon as it is read.
 - The `volatile-*` eviction policies are supported in the same modes as `noeviction`. See \
 [how the limit applies](../how-to/run-applications.md#a-cache-that-stays-small).
@@ -51,11 +53,6 @@ def page():
     rows = [["Feature", *(f"`{mode}`" for mode in MODES)], ["---"] * (1 + len(MODES))]
     rows += [[feature.title, *map(feature.outcome, MODES)] for feature in FEATURES.values()]
     parts = [INTRODUCTION, "".join(f"| {' | '.join(row)} |\n" for row in rows), NOTES]
-    if KNOWN_GAPS:
-        gaps = (
-            f"- {FEATURES[gap.feature].title} ({', '.join(gap.modes)}): {gap.reason}\n" for gap in KNOWN_GAPS
-        )
-        parts += ["## Known gaps\n", "".join(gaps)]
     return "\n".join(parts)
 
 

@@ -49,6 +49,8 @@ _NAMES = {
     "hexpire": "HEXPIRE HPEXPIRE HEXPIREAT HPEXPIREAT",
     "zadd": "ZADD GEOADD",
     "zincr": "ZINCRBY",
+    # A cross-shard command is logged as the values that it produces, like a migrated key in Redis.
+    "restore": "COMITY.TAKE COMITY.PATCH",
 }
 NAMES = {command.encode(): event for event, commands in _NAMES.items() for command in commands.split()}
 

@@ -119,3 +119,17 @@ def test_every_node_tells_its_clients_what_happens_to_keys(
         assert [part.partition(b"\r\n")[0].decode() for part in said] == events
         cluster.hosts[node].clients.disconnected(client)
     assert cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", "")) == b"+OK\r\n"
+
+
+def test_cross_shard_write_notifies_without_internal_command_names() -> None:
+    cluster = Cluster(3)
+    cluster.elect()
+    cluster.call(1, ("KEYSPACE", "CREATE", "other", "REPLICATION", "raft"))
+    cluster.run(1000)
+    cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", "EA"), ("RPUSH", "list", 1))
+    cluster.run(500)
+    client = listening(cluster, 1, "PSUBSCRIBE", "__key*")
+    cluster.call(2, ("RENAME", "list", "other:list"))
+    cluster.run(200)
+    messages = cluster.received(1, client).split(b"__keyevent@0__:")[1:]
+    assert sorted(message.partition(b"\r\n")[0] for message in messages) == [b"del", b"restore"]

@@ -15,6 +15,7 @@ from comity.node.clients.additions import adds_data
 from comity.node.clients.clients import Clients
 from comity.node.clients.connection import Connection, Run
 from comity.node.clients.gate import Gate
+from comity.node.clients.oom_votes import reject_growth
 from comity.node.clients.removals import only_removes
 from comity.node.clients.routes import LOG, READ
 from comity.node.context import Context
@@ -23,6 +24,7 @@ from comity.node.served.directory import Directory
 from comity.node.served.importing import are_known, bring
 from comity.node.traces.spans import read_mark
 from comity.replica import LINEARIZABLE
+from comity.store.commands.voting import REFUSED
 
 REMEMBERED = 4096
 """Relays of a node remembered beyond the newest ones: none is so late, for links are connections."""
@@ -54,7 +56,8 @@ class Relays:
             raise msgspec.ValidationError("keys are not brought by such commands")
         if not self._seen.setdefault(peer, Seen()).is_new(relay):
             return
-        connection = self._connection(peer, number, relay)
+        relayed = Relayed(peer, number, relay)
+        connection = self._connection(relayed)
         served = self.directory.replicas.get(number)
         first = relay.commands[0][0] if relay.commands else b""
         if number in self.directory.lacking:
@@ -66,6 +69,7 @@ class Relays:
             refusal = BEHIND
         elif relay.importing:
             connection.queue.clear()
+            relayed.oom_votes = reject_growth(served, relay.commands)
             bring(served, connection, relay.commands)
             return
         elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
@@ -91,7 +95,8 @@ class Relays:
         for _ in relay.commands:
             self.clients.answer(connection, refusal)
 
-    def _connection(self, peer: int, number: int, relay: messages.Relay) -> Connection:
+    def _connection(self, relayed: Relayed) -> Connection:
+        number, relay = relayed.number, relayed.relay
         connection = Connection(-self.context.request(), "", self._unfed, self.context.now_ns)
         connection.protocol = relay.protocol
         connection.level = relay.level
@@ -107,7 +112,7 @@ class Relays:
         if relay.trace and (found := read_mark(relay.trace)) is not None:
             name = relay.commands[0][0][:64].decode("latin-1").upper() if relay.commands else "nothing"
             connection.trace = self.context.spans.begin(name, found[0], commands=len(relay.commands))
-        connection.answered = partial(self._answered, connection, Relayed(peer, number, relay))
+        connection.answered = partial(self._answered, connection, relayed)
         return connection
 
     def _answered(self, connection: Connection, relayed: Relayed) -> None:
@@ -118,6 +123,8 @@ class Relays:
         for reply in output:
             room = min(bounds.connection_output_bytes - relayed.size, bounds.waiting_bytes - self.kept_bytes)
             kept = reply if len(reply) <= room else TOO_MUCH
+            if reply == REFUSED:
+                kept = relayed.oom_votes.get(len(relayed.answers), kept)
             relayed.size += len(kept)
             self.kept_bytes += len(kept)
             relayed.answers.append(kept)
@@ -146,6 +153,8 @@ class Relayed(msgspec.Struct, eq=False):
     answers: list[bytes] = []
     size: int = 0
     """Bytes of the answers."""
+    oom_votes: dict[int, bytes] = {}
+    """By position, the replies to prepare requests that were rejected because the shard is full."""
 
 
 class Seen(msgspec.Struct, eq=False):

@@ -68,6 +68,15 @@ def encode_prepare(
     return [PREPARE, told, b"%d" % version, _encode(watches), _encode(commands)]
 
 
+def decode_prepare(args: list[bytes]) -> tuple[Name, list[int], list[list[bytes]]] | None:
+    """Return the transaction, participants and commands of a prepare request, or None if it is malformed."""
+    try:
+        (name, participants), commands = _decode_name(args[1]), _decode_commands(args[4])
+    except msgspec.MsgspecError:
+        return None
+    return name, participants, [each for each in commands if isinstance(each, list) and each]
+
+
 def encode_ask(name: Name, participants: Sequence[int]) -> list[bytes]:
     """Have a group say how it has voted."""
     return [b"COMITY.ASK", _encode((name, participants))]
