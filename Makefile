@@ -82,16 +82,16 @@ format: setup
 
 docs: setup
 	$(BIN)/comity demo --picture docs/images/demo.svg
-	$(BIN)/python docs/tour/build.py
-	$(BIN)/python docs/detectors/build.py
-	$(BIN)/python docs/measure/build.py
-	$(BIN)/python docs/cli/build.py
-	$(BIN)/python docs/dashboard/build.py
-	$(BIN)/python docs/monitoring/build.py
-	$(BIN)/python docs/keyspaces/build.py
-	$(BIN)/python docs/liars/build.py
-	$(BIN)/python -m docs.course.build
-	$(BIN)/python docs/proof/build.py
+	$(BIN)/python tools/docs/anomalies.py
+	$(BIN)/python tools/docs/failure_detectors.py
+	$(BIN)/python tools/docs/measurements.py
+	$(BIN)/python tools/docs/cli_reference.py
+	$(BIN)/python tools/docs/dashboard_pictures.py
+	$(BIN)/python tools/docs/monitoring.py
+	$(BIN)/python tools/docs/replication_modes.py
+	$(BIN)/python tools/docs/byzantine_table.py
+	$(BIN)/python -m tools.docs.course_picture
+	$(BIN)/python tools/docs/evidence.py
 	$(BIN)/comity simulate --replay docs/images/space-time.case.json --diagram docs/images/space-time.svg \
 		--window 880:1480 --title "Three nodes: the leader crashes, another is elected"
 	for bug in abd-no-write-back viewstamped-keeps-own-log; do \
@@ -101,12 +101,12 @@ docs: setup
 	$(BIN)/comity simulate --replication two-phase --seed 29 --diagram docs/images/two-phase.svg
 
 proof: setup
-	$(BIN)/comity simulate --all --seeds 1000 --json > docs/proof/seeds.json
-	$(BIN)/comity simulate --mutants --json > docs/proof/mutants.json
-	$(BIN)/python docs/proof/build.py
+	$(BIN)/comity simulate --all --seeds 1000 --json > tools/docs/seeds.json
+	$(BIN)/comity simulate --mutants --json > tools/docs/mutants.json
+	$(BIN)/python tools/docs/evidence.py
 
 targets: setup
-	$(BIN)/python docs/targets/build.py
+	$(BIN)/python tools/docs/external_systems.py
 
 bench: setup
 	$(BIN)/python -m benchmarks

@@ -1,4 +1,4 @@
-"""A solution of the exercise in docs/tutorial/laboratory.md, for Ben-Or's messages only.
+"""A solution of the exercise in docs/learning/laboratory.md, for Ben-Or's messages only.
 
     comity lab flp deterministic --adversary examples/adversary.py
 

@@ -98,7 +98,7 @@ def test_a_member_with_a_damaged_disk_is_replaced_as_its_refusal_says(tmp_path: 
 
 
 def replace(nodes: Nodes, lost: ServedNode, directory: Path) -> None:
-    """As docs/how-to/replace-a-node.md tells."""
+    """As docs/operating/replacing-a-node.md tells."""
     leader = nodes.leader()
     assert member(leader, "remove", str(lost.number)) == f"done: remove {lost.number}\n"
     redis, peer, admin = free_ports(3)

@@ -1,4 +1,4 @@
-"""The example that `docs/how-to/copy-the-data.md` tells people to use for copies."""
+"""The example that `docs/getting-started/importing-data.md` tells people to use for copies."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def begin(folder: Path, *words: str) -> subprocess.Popen[str]:
 def test_the_stops_are_those_of_the_page_and_no_others(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="0"):
         main(["tour", "--list"])
-    assert f"--list\n{capsys.readouterr().out}```" in (DOCS / "tutorial/tour.md").read_text()
+    assert f"--list\n{capsys.readouterr().out}```" in (DOCS / "learning/tour.md").read_text()
     assert all((DOCS / stop.page).is_file() for stop in STOPS.values())
     with pytest.raises(SystemExit, match="2"):
         main(["tour", "13"])

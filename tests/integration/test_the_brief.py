@@ -1,4 +1,4 @@
-"""docs/explanation/the-brief.md is true: its commands are run by bash as they stand, but for the ports."""
+"""Runs the commands of docs/learning/distributed-systems-concepts.md, changing only the ports."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from comity.console.local_data import LOCK, runner_of
 from comity.console.vacancy import taken
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs/explanation/the-brief.md"
+PAGE = ROOT / "docs/learning/distributed-systems-concepts.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 OPENING, *_parts = re.split(r"^### (\S+) .*", TEXT, flags=re.MULTILINE)
 SECTIONS = dict(zip(_parts[::2], _parts[1::2], strict=True))

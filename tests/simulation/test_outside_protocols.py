@@ -70,7 +70,7 @@ def test_a_new_protocol_passes_its_own_tests(contract: str) -> None:
 
 def test_the_code_of_the_guide_runs_as_printed() -> None:
     assert comity("new protocol relay") == 0
-    guide = (ROOT / "docs" / "how-to" / "write-your-own-core.md").read_text()
+    guide = (ROOT / "docs" / "verifying" / "writing-a-protocol.md").read_text()
     (block,) = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
     exec(block, {})
 

@@ -96,7 +96,7 @@ def _notes(seen: Sequence[Seen]) -> list[str]:
         if group.get("space") and group.get("trouble")
     ]
     if any(each.status.get("insecure") for each in seen if each.status is not None):
-        notes.append("insecure: whoever reaches a port may do everything; see how-to/secure.md")
+        notes.append("insecure: whoever reaches a port may do everything; see operating/security.md")
     wanted = [each.status["catalogue"].get("settings", {}) for each in seen if each.status is not None]
     errors = {name: found["error"] for settings in wanted for name, found in settings.items()}
     return notes + [f"keyspace {name!r} of the settings: {error}" for name, error in errors.items() if error]

@@ -12,7 +12,7 @@ from comity.replica import NodeId, Stream
 
 class HeartbeatDetector(BeatDetector):
     """Fixed limits. What it costs when the limits do not fit the network is measured in
-    docs/explanation/failure-detectors.md."""
+    docs/learning/failure-detectors.md."""
 
     def __init__(
         self,

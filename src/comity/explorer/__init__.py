@@ -1,4 +1,4 @@
-"""Every run of a small world. Its page is `docs/how-to/explore.md`; decision 033 says why it is sound.
+"""An explicit-state model checker for protocols. See `docs/verifying/model-checker.md`.
 
 `model` is what people write, and `models` has four of them; `cores` makes one of a real core, whose states
 `fingerprint` tells apart. `judge` knows what was promised. `reactions` asks a model each question once,

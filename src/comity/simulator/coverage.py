@@ -170,7 +170,7 @@ class Covered(msgspec.Struct):
 
 @cache
 def seeds_of_mutants() -> dict[str, dict[str, int]]:
-    """Protocol -> mutant -> how many seeds it took, as docs/proof/build.py has kept it."""
+    """Protocol -> mutant -> how many seeds it took, as tools/docs/evidence.py has kept it."""
     kept = files("comity.simulator.mutants").joinpath("seeds.json").read_bytes()
     return msgspec.json.decode(kept, type=dict[str, dict[str, int]])
 

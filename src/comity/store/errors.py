@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 REPLACE = "rebuild this node from the others with `comity rebuild`"
-"""What to do about a node whose disk has lost or damaged something: see docs/how-to/rebuild-a-node.md."""
+"""The next step for a node with lost or damaged data. See docs/operating/rebuilding-a-node.md."""
 
 
 class StoreError(Exception):

@@ -50,7 +50,7 @@ Differences from Redis:
   `UNLINK` are then carried out by each of them for its own keys: each key is read or deleted as its keyspace
   promises, and the whole is not atomic. `-INDETERMINATE` says that it was done on some keys. What changes all
   of its keys or none (`MSET`, `RENAME`, `MULTI`, scripts) is [a transaction over several
-  groups](../explanation/two-phase-commit.md), and takes longer; keys of one keyspace are in one shard where
+  groups](../concepts/transactions.md), and takes longer; keys of one keyspace are in one shard where
   they have the same part in braces, as `{7}:a` and `{7}:b`. Writes of one pipeline go to all shards at once,
   and so do reads: those on one key are done in their order.
 - `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` see the keys of all keyspaces, each at a moment of its own. A

@@ -91,7 +91,7 @@ def name(request: pytest.FixtureRequest, cluster: Cluster, urls: dict[str, str])
 
 def test_the_guide_names_the_commands_that_are_tried_and_they_are_more_than_sixty() -> None:
     tried = {step.split()[0] for story in STORIES.values() for step in story.split(";")}
-    guide = (Path(__file__).parents[3] / "docs/how-to/use-another-engine.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/operating/external-backends.md").read_text()
     assert len(tried) > 60
     assert tried <= set(guide.split())
 

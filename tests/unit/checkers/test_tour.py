@@ -30,7 +30,7 @@ STRONGEST = {
 
 @pytest.fixture(scope="module")
 def build() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("tour_build", ROOT / "docs" / "tour" / "build.py")
+    spec = importlib.util.spec_from_file_location("tour_build", ROOT / "tools" / "docs" / "anomalies.py")
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)

@@ -11,7 +11,7 @@ import pytest
 from comity.console.main import main
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs/tutorial/laboratory.md").read_text()
+PAGE = (ROOT / "docs/learning/laboratory.md").read_text()
 SHOWN = dict(re.findall(r"^\$ comity lab (.+)\n([^`]+)```", PAGE, re.MULTILINE))
 Capture = pytest.CaptureFixture[str]
 

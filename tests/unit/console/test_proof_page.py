@@ -25,7 +25,7 @@ def _build() -> ModuleType:
 
 def test_the_page_is_what_its_figures_give() -> None:
     found = json.loads((DOCS / "proof" / "kept.json").read_text())
-    assert (DOCS / "reference" / "proof.md").read_text() == _build().page(found)
+    assert (DOCS / "reference" / "test-evidence.md").read_text() == _build().page(found)
 
 
 def test_every_kind_of_keyspace_and_every_mutant_was_tried() -> None:

@@ -82,7 +82,7 @@ def test_a_mutant_that_survives_is_a_failure(run: Run) -> None:
 
 
 def test_the_model_of_the_guide_breaks_as_it_says_and_is_drawn(run: Run, tmp_path: Path) -> None:
-    guide = (ROOT / "docs/how-to/explore.md").read_text()
+    guide = (ROOT / "docs/verifying/model-checker.md").read_text()
     (tmp_path / "lock.py").write_text(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0])
     assert run(f"{tmp_path}/lock.py")[0] == 0
     code, found = run(f"{tmp_path}/lock.py --duplicates 1 --diagram {tmp_path}/lock.svg --json")

@@ -1,4 +1,4 @@
-"""docs/how-to/choose-a-guarantee.md: its tables are what the protocols promise; its links lead somewhere."""
+"""docs/concepts/replication-modes.md: its tables are what the protocols promise; its links lead somewhere."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.fixture(scope="module")
 def build() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("keyspaces_build", ROOT / "docs" / "keyspaces" / "build.py")
+    spec = importlib.util.spec_from_file_location(
+        "keyspaces_build", ROOT / "tools" / "docs" / "replication_modes.py"
+    )
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -35,7 +37,7 @@ def test_every_promise_has_a_row(build: ModuleType) -> None:
     assert {name for name, _ in build.KINDS.values()} == set(PROMISING) - {"engine"}  # It depends on which.
 
 
-@pytest.mark.parametrize("page", ["how-to/choose-a-guarantee.md", "explanation/the-dial.md"])
+@pytest.mark.parametrize("page", ["concepts/replication-modes.md", "concepts/consistency.md"])
 def test_every_link_leads_to_a_file(page: str) -> None:
     path = ROOT / "docs" / page
     links = re.findall(r"\]\(([^)#:]+)\)", path.read_text(encoding="utf-8"))
@@ -45,7 +47,7 @@ def test_every_link_leads_to_a_file(page: str) -> None:
 
 
 def test_every_promise_is_explained_with_a_link_to_the_readme_of_its_protocol() -> None:
-    text = (ROOT / "docs" / "explanation" / "the-dial.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "concepts" / "consistency.md").read_text(encoding="utf-8")
     for name in PROMISING:
         assert f"### {name}\n" in text
         assert f"protocols/{name.replace('-', '_')}/README.md" in text

@@ -1,4 +1,4 @@
-"""The answers printed in docs/tutorial/seven-guarantees.md are those that a cluster gives."""
+"""The answers printed in docs/learning/replication-modes-tutorial.md are those that a cluster gives."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import hiredis
 from tests.unit.node.small_cluster import Cluster
 
-PAGE = Path(__file__).parents[3] / "docs" / "tutorial" / "seven-guarantees.md"
+PAGE = Path(__file__).parents[3] / "docs" / "learning" / "replication-modes-tutorial.md"
 CLIENT = "redis-cli -p 700"
 KILLED = "## 5."
 """From here on nodes are killed, and what is printed depends on when."""

@@ -1,5 +1,5 @@
 """Whoever is not who he says gets in nowhere, and learns nothing. Each docstring is a line of the table of
-attacks in docs/explanation/threat-model.md."""
+attacks in docs/operating/threat-model.md."""
 
 from __future__ import annotations
 

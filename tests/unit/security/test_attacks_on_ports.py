@@ -1,5 +1,5 @@
 """Strangers on the ports of a node that speaks TLS. Each docstring is a line of the table of attacks in
-docs/explanation/threat-model.md."""
+docs/operating/threat-model.md."""
 
 from __future__ import annotations
 

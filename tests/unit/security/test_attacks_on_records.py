@@ -1,5 +1,5 @@
 """What is written down cannot be changed unseen, and a node does not open by mistake. Each docstring is a
-line of the table of attacks in docs/explanation/threat-model.md."""
+line of the table of attacks in docs/operating/threat-model.md."""
 
 from __future__ import annotations
 

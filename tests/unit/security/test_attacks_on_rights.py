@@ -1,5 +1,5 @@
 """What a user may not do stays undone, whatever way it is asked for. Each docstring is a line of the table of
-attacks in docs/explanation/threat-model.md."""
+attacks in docs/operating/threat-model.md."""
 
 from __future__ import annotations
 

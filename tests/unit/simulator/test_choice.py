@@ -72,7 +72,7 @@ def test_a_story_breaks_the_bug_that_it_was_written_for_and_nothing_else() -> No
 
 
 def test_every_sentence_is_documented_is_told_as_it_was_read_and_runs(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "reference" / "stories.md").read_text()
+    page = (ROOT / "docs" / "reference" / "schedules.md").read_text()
     lines = re.findall(r"^    ((?:at|from) .*)$", page, re.MULTILINE)
     for line in lines:
         read = story.read(line, 5, COMMANDS)

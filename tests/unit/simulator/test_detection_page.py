@@ -15,7 +15,9 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.fixture(scope="module")
 def build() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("detectors_build", ROOT / "docs" / "detectors" / "build.py")
+    spec = importlib.util.spec_from_file_location(
+        "detectors_build", ROOT / "tools" / "docs" / "failure_detectors.py"
+    )
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)

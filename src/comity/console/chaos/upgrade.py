@@ -47,7 +47,7 @@ def unpacked(source: str, directory: Path) -> Path:
     if not (target / "comity" / "formats" / "versions.py").exists():
         raise NoSuchVersion(
             f"--earlier {source} writes format 1 and cannot run beside later versions; upgrading it takes a "
-            "full stop, see docs/how-to/upgrade.md"
+            "full stop, see docs/operating/upgrades.md"
         )
     return target
 

@@ -2,7 +2,7 @@
 
 The lowest-numbered replica leads for ever. An entry is committed when every replica has it on disk. That is
 linearizable under every fault, but nothing is written while any replica is away. Majorities and a change of
-the leader are left to you: docs/how-to/write-your-own-core.md says what to mind then.
+the leader are left to you: docs/verifying/writing-a-protocol.md says what to mind then.
 """
 
 from typing import Any

@@ -2,7 +2,7 @@
 
 An operation fetches the copy of its key from home; a write then sends a copy with a higher tag there. That is
 linearizable under every fault, but nothing is replicated yet, and nothing is served while the home is away.
-Majorities are left to you: docs/how-to/write-your-own-core.md says what to mind then.
+Majorities are left to you: docs/verifying/writing-a-protocol.md says what to mind then.
 """
 
 from typing import Any

@@ -139,7 +139,7 @@ class Guide:
             if not sys.stdin.isatty():
                 self._say("With --unattended it waits for nobody.")
         else:
-            self._say("For a cluster that stays: comity up\nFor more ideas: docs/explanation/the-brief.md")
+            self._say("Next: comity up, or docs/learning/distributed-systems-concepts.md")
 
     def _visit(self, name: str) -> None:
         stop = STOPS[name]

@@ -38,7 +38,7 @@ FEW_READERS = f"{CREATE} tea --replication quorum --option r=1 --option w=2 --co
 STOPS = {
     "replication": Stop(
         "Three nodes that behave like one",
-        "explanation/guarantees.md",
+        "concepts/durability.md",
         "Three processes are running, each with files of its own. They share nothing but messages. "
         "Write something at node 1 (that is what @1 means), and ask node 3 for it.",
         Step("@1 SET city Lisbon"),
@@ -49,7 +49,7 @@ STOPS = {
     ),
     "tracing": Stop(
         "The journey of one write",
-        "how-to/see-a-cluster.md",
+        "operating/monitoring.md",
         "What happens before that OK? Follow a write through all nodes. Time runs to the right.",
         Step("comity trace SET weather sunny", r"(?=.*log write +1)(?=.*log write +2).*log write +3.*"),
         "The leader made it an entry of its log, and every node wrote that to its disk. The answer had to "
@@ -57,7 +57,7 @@ STOPS = {
     ),
     "raft": Stop(
         "Kill the leader",
-        "tutorial/first-cluster.md",
+        "getting-started/quick-start.md",
         "Leave a note, end the leader without warning, and go on writing.",
         Step("SET note before"),
         KILL,
@@ -72,7 +72,7 @@ STOPS = {
     ),
     "cap": Stop(
         "Pull a cable: be right, or answer",
-        "how-to/choose-a-guarantee.md",
+        "concepts/replication-modes.md",
         "A node that cannot reach the others must refuse, or risk a wrong answer. That is the CAP theorem. "
         "Here each keyspace chooses: keys that begin with likes: will spread by gossip, others stay in Raft.",
         Step(f"{CREATE} likes --replication gossip", CREATED),
@@ -92,7 +92,7 @@ STOPS = {
     ),
     "quorums": Stop(
         "Read the past, by one wrong number",
-        "explanation/the-dial.md",
+        "concepts/consistency.md",
         "One can do without a leader: write to W of the N nodes, and read from R. Will W=2 and R=1 do?",
         Step(f"{FEW_READERS} linearizable", r".*R\+W = 3 <= N = 3.*"),
         "comity will not promise what it cannot keep. Ask for less, and see what it meant.",
@@ -109,7 +109,7 @@ STOPS = {
     ),
     "clocks": Stop(
         "Which came first? Neither",
-        "explanation/clocks.md",
+        "learning/logical-clocks.md",
         "Machines do not agree on the time. Three simulated nodes talk, and three kinds of clock are asked "
         "about each pair of events.",
         Step("comity lab clocks", r".*wall +\S+ +[1-9].*lamport +\S+ +0 .*vector +\S+ +0 +\S+ +0\n.*"),
@@ -128,7 +128,7 @@ STOPS = {
     ),
     "retries": Stop(
         "Ask twice, pay once",
-        "how-to/fail-over.md",
+        "developing/clients-and-failover.md",
         "When no answer comes, you cannot know whether your payment was made. So give it a number: this is "
         "request 1 of the client 'till'.",
         Step(f"@leader {PAY}", "30"),
@@ -140,7 +140,7 @@ STOPS = {
     ),
     "transactions": Stop(
         "All or nothing, over two logs",
-        "explanation/two-phase-commit.md",
+        "concepts/transactions.md",
         "Money is in Raft, and parcels will be in a chain of replicas. A sale must change both, or neither.",
         Step(f"{CREATE} parcels --replication chain", CREATED),
         Step("MULTI"),
@@ -155,7 +155,7 @@ STOPS = {
     ),
     "shards": Stop(
         "Divide the work, and change your mind",
-        "how-to/change-a-keyspace.md",
+        "operating/scaling.md",
         "One leader can only do so much. Write some keys, then part them by their hashes into shards, "
         "each with a log of its own.",
         Step("MSET orders:1 tea orders:2 jam orders:3 ink orders:4 oil orders:5 rye"),
@@ -168,7 +168,7 @@ STOPS = {
     ),
     "security": Stop(
         "Rights that hold on every node",
-        "how-to/secure.md",
+        "operating/security.md",
         "Users are replicated like data. Make one at node 1 who may only read the menu; log in at node 3.",
         Step("@1 SET menu soup"),
         Step("@1 ACL SETUSER guest on >sesame ~menu +get"),
@@ -181,7 +181,7 @@ STOPS = {
     ),
     "flp": Stop(
         "What no protocol can do",
-        "tutorial/laboratory.md",
+        "learning/laboratory.md",
         "Three simulated nodes are to agree on one bit. None crashes and no message is lost, but an "
         "adversary chooses the order in which messages arrive.",
         Step(
@@ -194,7 +194,7 @@ STOPS = {
     ),
     "simulation": Stop(
         "Why believe any of it?",
-        "how-to/simulate.md",
+        "verifying/simulator.md",
         "You have tried a few faults. The simulator runs the same code in virtual time, through many more, "
         "and checks every answer. In this run one node of four even lies.",
         Step(

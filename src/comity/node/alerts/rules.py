@@ -240,7 +240,7 @@ RULES = (
         "node-away",
         "A member of the cluster does not answer.",
         "See whether its process runs, and its log. Keyspaces go on as long as most of their nodes work. If "
-        "it will not come back, [replace it](../how-to/replace-a-node.md).",
+        "it will not come back, [replace it](../operating/replacing-a-node.md).",
         "up{job='comity'} == 0",
         node_away,
     ),
@@ -282,7 +282,7 @@ RULES = (
         "certificate-ends",
         "The certificate of a node ends within two weeks, or has ended. Nobody listens to such a node.",
         "`comity certs renew` makes new ones, which are taken up while the nodes run "
-        "([how](../how-to/secure.md)).",
+        "([how](../operating/security.md)).",
         "comity_certificate_ends_seconds - time() < 14 * 86400",
         certificate_ends,
         0,
@@ -318,7 +318,7 @@ RULES = (
         "log-time-ahead",
         "The time of a log is more than five seconds ahead of the clocks, because most clocks were ahead or "
         "are behind now. Its keys do not expire until the clocks catch up.",
-        "Correct the clocks, then run `comity fix-clock` ([details](../how-to/fix-a-wrong-clock.md)).",
+        "Correct the clocks, then run `comity fix-clock` ([details](../operating/clocks.md)).",
         "max by (keyspace) (comity_log_ahead_seconds) > 0",
         log_time_ahead,
         0,
@@ -326,7 +326,7 @@ RULES = (
     Rule(
         "queue-full-soon",
         "More commands wait than four fifths of what may. Beyond that they are refused with `-TRYAGAIN`.",
-        "Ask less, or [divide the keyspace](../how-to/change-a-keyspace.md) over more nodes.",
+        "Ask less, or [divide the keyspace](../operating/scaling.md) over more nodes.",
         "comity_waiting_commands > 0.8 * scalar(max(comity_waiting_commands_most))",
         queue_full_soon,
         5,
@@ -343,7 +343,7 @@ RULES = (
     Rule(
         "hot-shard",
         "One shard has most of the work of a node that is busy all the time.",
-        "[Divide the keyspace](../how-to/change-a-keyspace.md) further.",
+        "[Divide the keyspace](../operating/scaling.md) further.",
         f"{_BUSY} > {BUSY}",
         hot_shard,
         60,
@@ -362,7 +362,7 @@ RULES = (
         "backup-old",
         "The newest moment that can be restored whole is more than half a minute old.",
         "`comity backup status` says why: its process is gone, the target takes nothing, or a keyspace "
-        "cannot be read ([what then](../how-to/back-up.md#when-something-is-wrong)).",
+        "cannot be read ([what then](../operating/backup.md#when-something-is-wrong)).",
         f"min(comity_backup_age_seconds) > {BACKUP_S}",
         backup_old,
         0,

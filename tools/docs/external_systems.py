@@ -1,0 +1,103 @@
+"""Write the table of `verifying/etcd-and-postgresql.md` from runs of `comity chaos --target`.
+
+    python tools/docs/external_systems.py        # every row, two minutes each; as root, for links are cut
+    python tools/docs/external_systems.py 3 4    # these rows
+
+Ends with 1 when a run contradicts the text of the page.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from comity.console.chaos.targets.anomalies import ANOMALIES
+
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "verifying" / "etcd-and-postgresql.md"
+COMMON = "--cut-links --minutes 2 --rate 100 --seed 1"
+
+
+class Row(NamedTuple):
+    """One run, and what the text says of it."""
+
+    target: str
+    settings: str
+    faults: str = ""
+    shows: str = ""
+    """The anomaly that it has; none for a run that is linearizable."""
+    never: tuple[str, ...] = ("lost",)
+
+
+APPLIED = "replication=remote_apply reads=standby"
+ROWS = (
+    Row("etcd", "reads=linearizable"),
+    Row("etcd", "reads=serializable", "", "stale", ("lost", "phantom")),
+    Row("postgresql", "replication=asynchronous", "kill,pause,cut,replication"),
+    Row("postgresql", "replication=asynchronous", "", "lost", ()),
+    Row("postgresql", "replication=synchronous", "pause,cut,replication,failover"),
+    Row("postgresql", "replication=synchronous", "", "phantom"),
+    Row("postgresql", "replication=synchronous timeout=cancel", "", "lost", ()),
+    Row("postgresql", "replication=synchronous reads=standby", "replication", "stale"),
+    Row("postgresql", APPLIED, "replication", "stale"),
+    Row("postgresql", f"{APPLIED} confirm=all", "replication", "backward", ("lost", "stale")),
+)
+
+
+def run(number: int, row: Row) -> dict[str, Any]:
+    """What the command finds."""
+    command = [sys.executable, "-m", "comity.console.main", "chaos", "--target", row.target, *COMMON.split()]
+    command += [f"--setting={setting}" for setting in row.settings.split()]
+    command += ["--faults", row.faults, "--history", f"results/target-{number}.jsonl", "--json"]
+    done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
+    if not done.stdout:
+        sys.exit(done.returncode)
+    return dict(json.loads(done.stdout))
+
+
+def line(number: int, row: Row, found: dict[str, Any]) -> str:
+    """A row of the table."""
+    cells = [
+        str(number),
+        found["target"]["version"],
+        " ".join(f"`{setting}`" for setting in row.settings.split()),
+        f"{sum(found['faults'].values())} of {row.faults.replace(',', ', ') or 'all'}",
+        f"{found['writes']['acknowledged']:,}",
+        *(f"**{count:,}**" if (count := found["anomalies"][name]) else "0" for name in ANOMALIES),
+        {"valid": "yes", "violation": "**no**"}.get(found["linearizable"]["status"], "undecided"),
+        f"{found['longest_unavailability_s']:.1f} s",
+    ]
+    return f"| {' | '.join(cells)} |"
+
+
+def contradictions(row: Row, found: dict[str, Any]) -> list[str]:
+    """What the run has shown and the text does not say."""
+    if not row.shows:
+        return [] if found["status"] == "valid" else [found["status"], *found["problems"]]
+    wrong = [f"there are {ANOMALIES[name]}" for name in row.never if found["anomalies"][name]]
+    wrong += [] if found["anomalies"][row.shows] else [f"there are no {ANOMALIES[row.shows]}"]
+    wrong += found["writes"]["unaccounted"] if "lost" in row.never else []
+    return wrong + [text for text in found["problems"] if not text.startswith(("ledger:", "register:"))]
+
+
+def main() -> int:
+    """Replace each row as soon as it has run."""
+    contradicted = False
+    for number in [int(word) for word in sys.argv[1:]] or range(1, len(ROWS) + 1):
+        row = ROWS[number - 1]
+        found = run(number, row)
+        told, wrong = line(number, row, found), contradictions(row, found)
+        PAGE.write_text(re.sub(rf"(?m)^\| {number} \|.*", told, PAGE.read_text()))
+        print(told, *wrong, sep="\n  against the text: ")
+        contradicted |= bool(wrong)
+        if found["kept"] and not wrong:
+            shutil.rmtree(found["kept"])
+    return int(contradicted)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
