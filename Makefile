@@ -9,32 +9,33 @@ PIP    := $(BIN)/python -m pip install -qq --disable-pip-version-check
 JOBS   ?= auto
 ARGS   ?=
 PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist worksteal
-# What a user needs, and what a developer needs beside it. Both go into one environment, in any order.
+# Stamp files for the runtime and the development dependencies, which share one virtual environment.
 FOR_USERS      := $(VENV)/.user
 FOR_DEVELOPERS := $(VENV)/.developer
 # Why this Python cannot run comity; empty if it can.
 UNSUPPORTED = $(shell $(PYTHON) tools/environment.py --check 2>&1)
 
-.PHONY: help up demo tour setup test test-all test-install lint format docs proof targets bench soak dist release lock clean again
+.PHONY: help up demo tour setup test test-all test-install lint format docs docs-serve docs-generate evidence proof targets bench soak dist release lock clean again
 
 help:
-	@echo "make up      three nodes on this machine, Redis ports 7001 to 7003, data in comity-data, until Ctrl-C"
-	@echo "make demo    three nodes, the leader killed, every acknowledged write checked (half a minute)"
-	@echo "make tour    twelve ideas in fifteen minutes, on three nodes that you may break"
-	@echo "make test    unit tests, one seed per replication mode, a smoke test (under 4 minutes on two cores)"
+	@echo "make up             start three nodes on Redis ports 7001 to 7003, with data in comity-data, until Ctrl-C"
+	@echo "make demo           kill a leader under load and check every acknowledged write (30 s)"
+	@echo "make tour           take a guided tour of a live cluster (15 minutes)"
+	@echo "make test           run the unit tests, one seed per replication mode, and a smoke test (under 4 minutes)"
 	@echo
-	@echo "make test-all      make test, then the slow tests: simulations, real processes, earlier releases"
-	@echo "make test-install  install the wheel and the git URL without the lock file, and use them"
-	@echo "make setup   what developers need, into $(VENV)"
-	@echo "make lint    ruff, mypy --strict, import-linter, circles of imports"
-	@echo "make docs    the pictures and generated parts of the docs"
-	@echo "make proof   every kind of keyspace in 1,000 seeds, every mutant, and the page that says so (an hour)"
-	@echo "make targets etcd and PostgreSQL under faults, and the page that says what held (25 minutes, as root)"
-	@echo "make bench   throughput and latency beside etcd, Redis and PySyncObj"
-	@echo "make soak    long campaigns: thousands of seeds, mutants, chaos on real processes"
-	@echo "make dist    the wheel and the source archive; make release VERSION=... also checks and tags"
+	@echo "make test-all       also run the slow tests: simulations, real processes, earlier releases"
+	@echo "make test-install   install the wheel and the git URL without the lock file, and use them"
+	@echo "make setup          install the development tools into $(VENV)"
+	@echo "make lint           run ruff, mypy --strict, import-linter and the import cycle check"
+	@echo "make docs           build the manual as a searchable site in site/; make docs-serve also serves it"
+	@echo "make docs-generate  regenerate the manual's tables and pictures"
+	@echo "make evidence       simulate every replication mode and mutant, and update the test evidence page (an hour)"
+	@echo "make targets        run chaos tests on etcd and PostgreSQL, and update their page (25 minutes, as root)"
+	@echo "make bench          compare throughput and latency with etcd, Redis and PySyncObj"
+	@echo "make soak           run the long tests: thousands of seeds, mutants, chaos on real processes"
+	@echo "make dist           build the wheel and source archive; make release VERSION=... also checks and tags"
 
-# The shell becomes comity, whose parent then is make: however make ends, no node stays behind.
+# exec makes comity a direct child of make, so the nodes stop however make exits.
 up: $(FOR_USERS)
 	@exec $(BIN)/comity up --stop-with-parent $$PPID $(ARGS)
 
@@ -46,17 +47,17 @@ tour: $(FOR_USERS)
 
 setup: $(FOR_DEVELOPERS)
 
-# An environment whose Python is gone is made again.
+# The environment is recreated if its interpreter no longer exists.
 $(FOR_USERS): pyproject.toml requirements.lock tools/environment.py $(if $(wildcard $(BIN)/python),,again)
 	$(if $(UNSUPPORTED),$(error $(UNSUPPORTED)))
-	@echo "Setting up comity in $(VENV): once, 100 MB ..."
+	@echo "Installing comity into $(VENV) (first run only, about 100 MB) ..."
 	@$(PYTHON) tools/environment.py $(VENV)
 	@$(PIP) -r requirements.lock
 	@$(PIP) --no-deps -e .
 	@touch $@
 
 $(FOR_DEVELOPERS): $(FOR_USERS) requirements-dev.lock
-	@echo "Setting up what developers need: once, 160 MB ..."
+	@echo "Installing the development tools (first run only) ..."
 	@$(PIP) -r requirements-dev.lock
 	@touch $@
 
@@ -81,6 +82,12 @@ format: setup
 	$(BIN)/ruff format .
 
 docs: setup
+	$(BIN)/mkdocs build
+
+docs-serve: setup
+	$(BIN)/mkdocs serve
+
+docs-generate: setup
 	$(BIN)/comity demo --picture docs/images/demo.svg
 	$(BIN)/python tools/docs/anomalies.py
 	$(BIN)/python tools/docs/failure_detectors.py
@@ -100,7 +107,9 @@ docs: setup
 	$(BIN)/comity simulate --replication two-phase-classic --seed 29 --diagram docs/images/two-phase-classic.svg
 	$(BIN)/comity simulate --replication two-phase --seed 29 --diagram docs/images/two-phase.svg
 
-proof: setup
+proof: evidence
+
+evidence: setup
 	$(BIN)/comity simulate --all --seeds 1000 --json > tools/docs/seeds.json
 	$(BIN)/comity simulate --mutants --json > tools/docs/mutants.json
 	$(BIN)/python tools/docs/evidence.py
@@ -130,7 +139,7 @@ soak: setup
 	$(BIN)/comity chaos --minutes 5
 	$(BIN)/comity chaos --all-keyspaces --minutes 5
 
-# The wheel is built from the source archive, which shows that the archive is whole.
+# The wheel is built from the source archive, which shows that the archive is complete.
 dist: $(FOR_USERS)
 	@$(PIP) build
 	rm -rf dist

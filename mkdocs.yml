@@ -1,0 +1,123 @@
+site_name: comity
+site_description: A replicated key-value store that speaks the Redis protocol
+strict: true
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.tabs]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+markdown_extensions:
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+not_in_nav: decisions/0*.md
+nav:
+  - Home: README.md
+  - Getting started:
+      - Installation: getting-started/installation.md
+      - Quick start: getting-started/quick-start.md
+      - Migrating from Redis: getting-started/migrating-from-redis.md
+      - Importing data: getting-started/importing-data.md
+  - Concepts:
+      - Keyspaces and replication modes: concepts/replication-modes.md
+      - Consistency: concepts/consistency.md
+      - Transactions: concepts/transactions.md
+      - Sharding: concepts/sharding.md
+      - Durability: concepts/durability.md
+      - Architecture: concepts/architecture.md
+      - Data storage: concepts/data-storage.md
+      - Byzantine fault tolerance: concepts/byzantine-fault-tolerance.md
+      - Glossary: concepts/glossary.md
+  - Developing:
+      - Clients and failover: developing/clients-and-failover.md
+      - Redis Cluster clients: developing/cluster-clients.md
+      - Frameworks: developing/frameworks.md
+      - Python client: developing/python-client.md
+      - Embedded mode: developing/embedded.md
+      - Scripts: developing/scripts.md
+      - Blocking commands: developing/blocking-commands.md
+      - Pub/Sub: developing/pubsub.md
+      - Caching and eviction: developing/caching.md
+      - Leases: developing/leases.md
+  - Operating:
+      - Deployment: operating/deployment.md
+      - Kubernetes, Docker and systemd: operating/kubernetes.md
+      - Production checklist: operating/production-checklist.md
+      - Security: operating/security.md
+      - TLS and mTLS: operating/tls.md
+      - Users and ACLs: operating/access-control.md
+      - Encryption at rest: operating/encryption-at-rest.md
+      - Threat model: operating/threat-model.md
+      - Monitoring: operating/monitoring.md
+      - Runtime configuration: operating/runtime-configuration.md
+      - Backup and point-in-time recovery: operating/backup.md
+      - Scaling: operating/scaling.md
+      - Replacing a node: operating/replacing-a-node.md
+      - Rebuilding a node: operating/rebuilding-a-node.md
+      - Disaster recovery: operating/disaster-recovery.md
+      - Rolling upgrades: operating/upgrades.md
+      - Clocks: operating/clocks.md
+      - Byzantine keyspaces: operating/byzantine-keyspaces.md
+      - External backends: operating/external-backends.md
+      - Troubleshooting: operating/troubleshooting.md
+  - Verifying:
+      - History checker: verifying/history-checker.md
+      - Recording histories: verifying/recording-histories.md
+      - Simulator: verifying/simulator.md
+      - Simulator design: verifying/simulator-design.md
+      - Simulated measurements: verifying/measurements.md
+      - Chaos testing: verifying/chaos-testing.md
+      - etcd and PostgreSQL: verifying/etcd-and-postgresql.md
+      - Model checker: verifying/model-checker.md
+      - Workbench: verifying/workbench.md
+      - Writing a protocol: verifying/writing-a-protocol.md
+  - Learning:
+      - Tour: learning/tour.md
+      - Replication modes tutorial: learning/replication-modes-tutorial.md
+      - Consistency anomalies: learning/consistency-anomalies.md
+      - Laboratory: learning/laboratory.md
+      - Course:
+          - course/README.md
+          - course/1-clocks.md
+          - course/2-broadcast.md
+          - course/3-crdts.md
+          - course/4-checker.md
+          - course/5-abd.md
+          - course/6-commit.md
+          - course/7-paxos.md
+          - course/8-byzantine.md
+          - course/grading.md
+      - Distributed-systems concepts: learning/distributed-systems-concepts.md
+      - Logical clocks: learning/logical-clocks.md
+      - Failure detectors: learning/failure-detectors.md
+  - Reference:
+      - Commands: reference/commands.md
+      - Features by replication mode: reference/features.md
+      - Valkey compatibility: reference/compatibility.md
+      - Command line: reference/cli.md
+      - Configuration: reference/configuration.md
+      - Python API: reference/python-api.md
+      - Errors: reference/errors.md
+      - Node errors: reference/node-errors.md
+      - Metrics: reference/metrics.md
+      - Alerts: reference/alerts.md
+      - Formats: reference/formats.md
+      - Public interfaces: reference/public-interfaces.md
+      - Consistency models: reference/consistency-models.md
+      - History files: reference/histories.md
+      - Schedules: reference/schedules.md
+      - Workbench protocol: reference/workbench.md
+      - Benchmarks: reference/benchmarks.md
+      - Test evidence: reference/test-evidence.md
+  - Contributing:
+      - Source guide: contributing/source-guide.md
+      - Design decisions: decisions/README.md
