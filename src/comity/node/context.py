@@ -52,6 +52,8 @@ class Context:
         """When this node was started, by the same clock as `now_ns`."""
         self.moment = 0
         """Counts turns, and whatever else changes which commands are refused: in one moment many may come."""
+        self.bootstrapping = False
+        """Whether the driver holds client commands back until this new node has met the other members."""
         self.serving = False
         """Whether the log is open: before, nothing is promised."""
         self.stopping = False

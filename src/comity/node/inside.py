@@ -54,6 +54,8 @@ class Inside:
             return f"stopped: {fatal}"
         if not self.context.serving:
             return "starting: the journal is not open yet"
+        if self.context.bootstrapping:
+            return "starting: waiting for the other initial members to connect"
         if self.context.stopping:
             return "stopping"
         if self.config.charters_only:

@@ -21,6 +21,7 @@ from comity.replica import ReplicaError, UnusableRecord
 from comity.security.ciphers import Cipher
 from comity.server.atrest import DataKeys, is_sealed, outer_key
 from comity.server.audit import AuditLog
+from comity.server.bootstrap_wait import hold_until_members_are_known
 from comity.server.certificates import NODE, Identity
 from comity.server.datadir import Beginning, DataDirectory, beginning
 from comity.server.errors import CorruptDataError, DataDirectoryError, SettingsError, StartError
@@ -71,6 +72,7 @@ class Node:
         self._open_tables = MOST_TABLES
         self._tls: Tls | None = None
         self._keys: DataKeys | None = None
+        self._bootstrap_wait: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
         self._bound: list[socket.socket] = []
 
@@ -132,6 +134,7 @@ class Node:
                 self.cluster_port = shell.clients.listen_to_cluster(settings.cluster_address)
             if settings.admin:
                 self._bound = bind(settings.admin, "admin", "--admin")
+        self._bootstrap_wait = hold_until_members_are_known(host)
         shell.start()
         if tables is not None:
             host.reclaimer.attach(tables)
@@ -300,6 +303,8 @@ class Node:
             self._tls.close()
         if self._watching is not None:
             self._watching.cancel()
+        if self._bootstrap_wait is not None:
+            self._bootstrap_wait.cancel()
         if self._admin is not None:
             self._admin.close()
         if self.shell is not None:

@@ -54,3 +54,14 @@ def test_other_versions_and_links_that_work_one_way_are_told() -> None:
     assert [each.level for each in cluster.versions(seen)] == ["warning"]
     problems = [each.text for each in cluster.links(seen) if each.level == "problem"]
     assert problems == ["node 1 does not reach node 2 at host2:1"]
+
+
+def test_node_with_an_empty_directory_is_advised_to_rebuild_and_not_to_open_ports() -> None:
+    addresses = {node: {"peer": f"host{node}:1", "admin": ""} for node in "12"}
+    healthy = {"addresses": addresses, "links": {"2": False}, "ready": True, "insecure": False}
+    health = "node 1 refuses this node: node 2 is back with an empty data directory"
+    emptied = {"addresses": addresses, "links": {"1": False}, "ready": False, "health": health}
+    seen = [Seen(1, "", healthy), Seen(2, "", emptied)]
+    findings = [*cluster.nodes(seen), *cluster.links(seen)]
+    (remedy,) = [each.remedy for each in findings if each.level == "problem"]
+    assert "comity rebuild 2" in remedy

@@ -131,6 +131,7 @@ def test_a_command_and_a_level_that_a_keyspace_does_not_give_are_named_with_the_
     assert said.startswith(b"+OK\r\n-ERR keyspace 'quorum' (quorum) is not causal: ")
     said = cluster.call(1, ("CLIENT", "ONCE", "c", "1", "KEYS", "gossip:*"))
     assert said.startswith(b"-ERR CLIENT is not possible in keyspace 'gossip' (gossip): ")
+    assert b"use a raft, chain or primary-backup keyspace" in said
 
 
 @pytest.mark.parametrize("name", KINDS)

@@ -10,11 +10,16 @@ from comity.console import http
 from comity.console.doctor.findings import FINE, PROBLEM, WARNING, Finding, judged
 from comity.console.nodes import STATUS_TIMEOUT_S, Seen
 from comity.console.port import connect
+from comity.node.peers import LOST_STATE
 from comity.version import __version__
 
 APART_MS = 500
 """Clocks that are kept in time are much closer."""
 ALL_OFF_MS = 5_000
+
+
+def _lost_state(node: Seen) -> bool:
+    return node.status is not None and f"node {node.node} {LOST_STATE}" in node.status.get("health", "")
 
 
 def nodes(seen: Sequence[Seen]) -> Iterator[Finding]:
@@ -28,7 +33,10 @@ def nodes(seen: Sequence[Seen]) -> Iterator[Finding]:
             yield Finding(PROBLEM, "nodes", f"node {each.node} does not answer at {each.redis}", remedy)
         elif not each.status["ready"]:
             text = f"node {each.node} does not serve: {each.status['health']}"
-            yield Finding(PROBLEM, "nodes", text, "start the nodes that are away, and see `comity logs`")
+            remedy = "start the nodes that are down, and see `comity logs`"
+            if _lost_state(each):
+                remedy = f"restart it on its original data directory, or run `comity rebuild {each.node}`"
+            yield Finding(PROBLEM, "nodes", text, remedy)
         elif each.status["insecure"]:
             text = f"whoever reaches node {each.node} may do everything"
             yield Finding(WARNING, "nodes", text, "`comity init` makes certificates and a first user")
@@ -42,6 +50,8 @@ def links(seen: Sequence[Seen]) -> Iterator[Finding]:
     found = []
     for each, status in answering:
         for other, _ in answering:
+            if _lost_state(each) or _lost_state(other):
+                continue  # The peers refuse this connection on purpose; `nodes` reports why.
             if other.node in each.addresses and status["links"].get(str(other.node)) is False:
                 address = each.addresses[other.node]["peer"]
                 text = f"node {each.node} does not reach node {other.node} at {address}"

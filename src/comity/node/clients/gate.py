@@ -283,7 +283,7 @@ class Gate:
         if served.sealed:
             served.refused, served.moment = (HELD,) * 5, PAST
             return
-        if not context.serving:
+        if not context.serving or context.bootstrapping:
             error = LOADING
         elif context.refusing and (served.leader != context.node or served.alone or served.viewed):
             error = STOPPING

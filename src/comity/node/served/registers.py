@@ -177,6 +177,8 @@ class Registers(Served):
             return None
         if route.name == "client" and args[2].startswith(BY_A_NODE):
             return INDETERMINATE  # A log may have done it before its keys came here.
+        if route.name == "client":
+            reason = "CLIENT ONCE needs a log; use a raft, chain or primary-backup keyspace"
         name = route.name.upper()
         place = f"keyspace '{self.name.partition(':')[0]}' ({self.protocol.name})"
         return resp.error(f"ERR {name} is not possible in {place}: {reason}")
