@@ -18,6 +18,15 @@ RENAMED: Final[Mapping[str, Mapping[str, str]]] = {
     "member": {"--admin": "--url"},
     "status": {"--admin": "--url"},
     "bench": {"--host": "--url", "--port": "--url"},
+    "serve": {"--invitation": "--join-token", "--key-file": "--cluster-key-file"},
+}
+RENAMED_SWITCHES: Final[Mapping[str, Mapping[str, str]]] = {
+    "up": {"--watch": "--probe", "--no-watch": "--no-probe"},
+}
+"""Renamed options that take no value."""
+RENAMED_COMMANDS: Final[Mapping[str, str]] = {"keys": "encryption-keys", "watch": "probe"}
+RENAMED_SUBCOMMANDS: Final[Mapping[str, Mapping[str, str]]] = {
+    "member": {"move": "update"},
 }
 
 
@@ -26,6 +35,8 @@ def rewritten(command: str, words: Sequence[str]) -> list[str]:
     names = RENAMED.get(command, {})
     options: list[str] = []
     rest = list(words)
+    if rest:
+        rest[0] = RENAMED_SUBCOMMANDS.get(command, {}).get(rest[0], rest[0])
     host, port = "", ""
     while rest:
         word = rest.pop(0)
@@ -33,7 +44,7 @@ def rewritten(command: str, words: Sequence[str]) -> list[str]:
             return [*options, *_server(host, port), word, *rest]
         name, equals, value = word.partition("=")
         if name not in names:
-            options.append(word)
+            options.append(RENAMED_SWITCHES.get(command, {}).get(word, word))
             if command == "measure" and word == "--json" and rest and _is_file(rest[0]):
                 options[-1] = "--output"
             continue

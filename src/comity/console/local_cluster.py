@@ -17,6 +17,7 @@ from comity.console.http import ask, order
 from comity.console.local_data import PORTS, number_at, places_in, running
 from comity.console.login import Login, current
 from comity.console.parent import Parent
+from comity.console.port import DEFAULT_DATA, DEFAULT_NODES
 from comity.console.vacancy import taken, vacant
 
 READY_TIMEOUT_S = 60.0
@@ -275,27 +276,28 @@ class LocalCluster:
         )
         if keyspaces:
             said += " keyspaces=" + ",".join(f"{name}={kind}" for name, kind in keyspaces.items())
-        if self.secrets is not None:
-            self._say_login(self.address(nodes[0]))  # First, for --detach passes nothing on after 'ready'.
+        self._say_login(nodes[0])  # First, for --detach passes nothing on after 'ready'.
         _print(f"ready {said} data={self.data}", sys.stdout)
-        url = f"redis://{self.address(nodes[0])}"
-        if (
-            self.secrets is None
-            and sys.stderr.isatty()
-            and self.base_port != DEFAULT_BASE_PORT
-            and os.environ.get("COMITY_URL") != url
-        ):
-            say(f"other commands find this cluster after: export COMITY_URL={url}")
 
-    def _say_login(self, address: str) -> None:
-        """How to connect where one has to log in."""
-        login = current()
+    def _say_login(self, node: int) -> None:
+        """Print how to connect to a node, and the address of its dashboard."""
+        address, admin = self.address(node), self.address(node, 200)
         host, _, port = address.rpartition(":")
+        if self.secrets is None:
+            say(f"connect with: redis-cli -h {host.strip('[]')} -p {port}")
+            say(f"dashboard: http://{admin}")
+            if address != DEFAULT_NODES[0] and self.data.resolve() != DEFAULT_DATA.resolve():
+                say(f"for other comity commands: export COMITY_URL=redis://{address}")
+            return
+        login = current()
         say(
             f"connect with: redis-cli --tls --cacert {login.ca} -h {host} -p {port} --user {login.user} "
-            f"--pass {login.password}\ncomity up: other commands find it after: export COMITY_CA={login.ca} "
-            f"COMITY_URL='rediss://{login.user}:{login.password}@{address}'\ncomity up: how it is: "
-            f"https://{self.address(next(iter(self.children)), 200)}, for the same user"
+            f"--pass {login.password}"
+        )
+        say(f"dashboard: https://{admin} (same user and password)")
+        say(
+            f"for other comity commands: export COMITY_CA={login.ca} "
+            f"COMITY_URL='rediss://{login.user}:{login.password}@{address}'"
         )
 
     # -- while it serves
@@ -307,7 +309,7 @@ class LocalCluster:
         environment = {**os.environ, "COMITY_URL": login.url(urls)}
         if login.ca:
             environment["COMITY_CA"] = login.ca
-        command = [sys.executable, "-m", "comity.console.main", "watch", "--keep", str(self.data / "broken")]
+        command = [sys.executable, "-m", "comity.console.main", "probe", "--keep", str(self.data / "broken")]
         with (self.data / "watch.log").open("ab") as log:
             self.watcher = subprocess.Popen(
                 [*command, "--stop-with-parent", str(os.getpid())],

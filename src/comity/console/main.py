@@ -7,75 +7,84 @@ import os
 import sys
 import traceback
 from collections.abc import Collection, Sequence
-from keyword import iskeyword
 from typing import Annotated, Any, Final, cast
 
 import typer
+from typer.core import TyperGroup
 
-from comity.console.earlier_names import rewritten
+from comity.console.earlier_names import RENAMED_COMMANDS, rewritten
 from comity.console.exits import CRASHED, INTERRUPTED, UNUSABLE
 
-COMMANDS: dict[str, tuple[str, str]] = {
-    "tour": ("comity.console.tour.command", "New here? Twelve ideas in fifteen minutes, on a live cluster."),
-    "up": ("comity.console.up", "Start a local cluster of real processes."),
-    "down": ("comity.console.down", "Stop the cluster of `comity up`."),
-    "serve": ("comity.console.serve", "Run one node."),
-    "init": ("comity.console.init", "Make certificates and a first user for a cluster."),
-    "certs": ("comity.console.certs", "Issue, renew, list or revoke certificates."),
-    "keys": ("comity.console.keys", "Change the keys with which a node's data are sealed."),
-    "audit": ("comity.console.audit", "Read audit logs, and see whether they were changed."),
-    "user": ("comity.console.user", "Add, list or remove users; set their passwords."),
-    "token": ("comity.console.token", "Issue or revoke tokens: passwords that end by themselves."),
-    "status": ("comity.console.status", "Show what the nodes of a cluster say of themselves."),
-    "top": ("comity.console.top", "Watch what nodes and keyspaces have to do, live."),
-    "logs": ("comity.console.logs", "Show what has happened at all nodes, in causal order."),
-    "trace": ("comity.console.trace", "Follow one Redis command through all nodes."),
-    "alerts": ("comity.console.alerts", "Show what somebody should see to, and what to do."),
-    "doctor": ("comity.console.doctor.command", "Check this machine and the cluster; say what to do."),
-    "watch": ("comity.console.watch", "Find out whether a running cluster keeps its promises."),
-    "member": ("comity.console.member", "Add, promote or remove a member, or move the leadership."),
-    "config": ("comity.console.config", "Show or change settings of a running cluster, or undo a change."),
-    "upgrade": ("comity.console.upgrade", "See how far an upgrade is, or finalize it."),
-    "fix-clock": ("comity.console.clock", "Make keys expire again after all clocks were ahead."),
-    "rebuild": ("comity.console.rebuild.command", "Rebuild a damaged node from the others."),
-    "kill": ("comity.console.kill", "Kill a node of `comity up`, to see what the others do."),
-    "keyspace": ("comity.console.keyspace", "Create, list, describe, alter or drop keyspaces."),
-    "charter": ("comity.console.charter", "Create or amend a Byzantine keyspace, or see who has lied."),
-    "shards": ("comity.console.shards", "Show every shard: who has it, and what moves."),
-    "explain": ("comity.console.explain", "Spell out what a keyspace promises."),
-    "measure": (
-        "comity.console.measure",
-        "Test in simulation what explain claims, over a topology.",
-    ),
-    "simulate": (
-        "comity.console.simulate",
-        "Run clusters in virtual time, under faults; shrink failures.",
-    ),
-    "chaos": (
-        "comity.console.chaos.command",
-        "Break a real cluster for a while, and check what clients saw.",
-    ),
-    "check": ("comity.console.check", "Say what a recorded history of any store guarantees."),
-    "explore": ("comity.console.explore", "Try every order of events in a small world."),
-    "new": ("comity.console.new", "Begin a protocol of your own, or a sheet of the course."),
-    "lab": ("comity.console.lab", "See what cannot be done, and the ways around it."),
-    "workbench": ("comity.console.workbench", "Test a program in any language under faults."),
-    "grade": ("comity.console.grade", "Grade a solution of a sheet of the course."),
-    "import": ("comity.console.importing", "Copy what a Redis holds into a cluster."),
-    "backup": ("comity.console.backup", "Back a cluster up continuously; see how it does, or verify it."),
-    "restore": ("comity.console.restore", "Make a cluster, or a keyspace, from any second of a back-up."),
-    "recover": ("comity.console.recover", "Go on with what survives, when most nodes are lost for good."),
-    "bench": ("comity.console.bench", "Put load on a Redis port and measure it."),
-    "debug": ("comity.console.debug", "Gather what a report of a fault needs."),
-    "demo": ("comity.console.demo", "Kill the leader of three nodes, and check every write."),
+SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
+    "Run": {
+        "up": ("comity.console.up", "Start a local cluster."),
+        "down": ("comity.console.down", "Stop the local cluster."),
+        "serve": ("comity.console.serve", "Run one node."),
+        "kill": ("comity.console.kill", "Kill a node of the local cluster to test failover."),
+    },
+    "Operate": {
+        "status": ("comity.console.status", "Show each node's role, health and replication lag."),
+        "top": ("comity.console.top", "Show live load per node and keyspace."),
+        "logs": ("comity.console.logs", "Show the events of all nodes in causal order."),
+        "trace": ("comity.console.trace", "Trace one Redis command across the cluster."),
+        "alerts": ("comity.console.alerts", "List or silence active alerts."),
+        "doctor": ("comity.console.doctor.command", "Diagnose problems on this machine and in the cluster."),
+        "member": ("comity.console.member", "List, add or remove members, or transfer leadership."),
+        "config": ("comity.console.config", "Show, change or roll back runtime settings."),
+        "upgrade": ("comity.console.upgrade", "Check or finalize a rolling upgrade."),
+        "rebuild": ("comity.console.rebuild.command", "Rebuild a damaged node from the other nodes."),
+        "recover": ("comity.console.recover", "Recover a cluster that has permanently lost quorum."),
+        "fix-clock": ("comity.console.clock", "Restore key expiration after a forward clock jump."),
+        "bench": ("comity.console.bench", "Measure the throughput and latency of a server."),
+        "debug": ("comity.console.debug", "Create a support bundle."),
+    },
+    "Secure": {
+        "init": ("comity.console.init", "Create a CA, node certificates and an admin user."),
+        "certs": ("comity.console.certs", "Issue, renew, list or revoke TLS certificates."),
+        "user": ("comity.console.user", "Manage ACL users and their passwords."),
+        "token": ("comity.console.token", "Issue or revoke expiring access tokens."),
+        "encryption-keys": ("comity.console.keys", "Rotate the keys for encryption at rest."),
+        "audit": ("comity.console.audit", "Read or verify audit logs."),
+        "charter": ("comity.console.charter", "Manage Byzantine fault-tolerant keyspaces."),
+    },
+    "Data": {
+        "keyspace": ("comity.console.keyspace", "Create, list, describe, alter or drop keyspaces."),
+        "shards": ("comity.console.shards", "List shards, their replicas and running migrations."),
+        "explain": ("comity.console.explain", "Describe the guarantees of a keyspace."),
+        "import": ("comity.console.importing", "Import data from a Redis server or an RDB file."),
+        "backup": ("comity.console.backup", "Run, inspect or verify a continuous backup."),
+        "restore": ("comity.console.restore", "Restore a cluster or keyspace to a point in time."),
+    },
+    "Verify": {
+        "probe": ("comity.console.watch", "Continuously check the consistency of a live cluster."),
+        "check": ("comity.console.check", "Check a recorded history against consistency models."),
+        "simulate": ("comity.console.simulate", "Test protocols in a deterministic fault simulation."),
+        "measure": ("comity.console.measure", "Measure latency and availability in simulation."),
+        "chaos": ("comity.console.chaos.command", "Inject faults into a real cluster and check the results."),
+        "explore": ("comity.console.explore", "Model-check a protocol on a small configuration."),
+        "workbench": ("comity.console.workbench", "Test your own program, in any language, under faults."),
+    },
+    "Learn": {
+        "tour": ("comity.console.tour.command", "Take a guided tour on a live cluster."),
+        "demo": ("comity.console.demo", "Demonstrate failover and verify that no write is lost."),
+        "lab": ("comity.console.lab", "Run classic distributed-systems experiments."),
+        "new": ("comity.console.new", "Create starter code for a protocol or course exercise."),
+        "grade": ("comity.console.grade", "Grade a solution to a course exercise."),
+    },
 }
+"""Help heading -> command name -> (module, summary)."""
+
+COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
+
+FUNCTIONS = {"fix-clock": "fix_clock", "import": "import_", "probe": "watch"}
+"""Commands whose function is not named after the command."""
 
 GROUPS = (
     "member",
     "keyspace",
     "charter",
     "certs",
-    "keys",
+    "encryption-keys",
     "audit",
     "user",
     "token",
@@ -98,6 +107,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     words = list(sys.argv[1:] if arguments is None else arguments)
     if words[:1] in (["help"], ["version"]):
         words = [*words[1:], f"--{words[0]}"]
+    if words:
+        words[0] = RENAMED_COMMANDS.get(words[0], words[0])
     if not words or words in ([group] for group in GROUPS):
         words.append("--help")
     if words[0] in COMMANDS:
@@ -114,21 +125,34 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except Exception:  # noqa: BLE001 - Python would end with 1, which says that a promise was broken
         traceback.print_exc()
         print(  # noqa: T201
-            f"comity {words[0]} failed by a fault of its own: please report the lines above", file=sys.stderr
+            f"comity {words[0]} crashed. This is a bug; please report it with the traceback above.",
+            file=sys.stderr,
         )
         raise SystemExit(CRASHED) from None
     raise SystemExit(code or 0)
 
 
+class _SectionedGroup(TyperGroup):
+    """Lists the commands under the headings of `SECTIONS`."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, COMMANDS))
+        for heading, section in SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), text) for name, (_, text) in section.items()])
+
+
 def application(wanted: Collection[str]) -> typer.Typer:
     """All commands, of which those that are not wanted have a name and a line of help only."""
     root = typer.Typer(
+        cls=_SectionedGroup,
         rich_markup_mode=None,
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     root.callback(
-        epilog="'comity COMMAND --help' says what a command takes. COMITY_URL says where the cluster is."
+        epilog="Run 'comity COMMAND --help' for options and examples. Commands connect to the local cluster "
+        "unless you pass --url or set COMITY_URL."
     )(_root)
     for name, (path, text) in COMMANDS.items():
         if name not in wanted:
@@ -138,9 +162,7 @@ def application(wanted: Collection[str]) -> typer.Typer:
         if name in GROUPS:
             root.add_typer(module.app, name=name, help=text)
         else:
-            root.command(name, short_help=text)(
-                getattr(module, name.replace("-", "_") + "_" * iskeyword(name))
-            )
+            root.command(name, short_help=text)(getattr(module, FUNCTIONS.get(name, name)))
     return root
 
 

@@ -1,7 +1,10 @@
 """`comity member`: membership changes and leader transfer, at the admin port of the node that leads."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
+import json
 import time
 from typing import Annotated, Any
 
@@ -10,17 +13,72 @@ import typer
 from comity.console.http import ask, order
 from comity.console.login import current
 from comity.console.nodes import NobodyAnswers, Seen, survey
-from comity.console.options import Keyspace, Url
+from comity.console.options import AsJson, Keyspace, Url
 from comity.console.port import ask as ask_cluster
 from comity.console.port import fail
+from comity.observe.tables import aligned
 
 ELECTION_S = 3.0
+COLUMNS = ("node", "role", "health", "peer", "redis", "admin")
+ROLES = {"learners": "learner", "outgoing": "voter", "voters": "voter"}
 
 app = typer.Typer(add_completion=False, help="Add, promote or remove a member, or move the leadership.")
 
 NodeNumber = Annotated[int, typer.Argument(min=1, help="The node's number.")]
 Peer = Annotated[str, typer.Argument(help="Its peer address, host:port.")]
 Redis = Annotated[str, typer.Argument(help="Its Redis address, host:port.")]
+
+
+@app.command("list")
+def list_(url: Url = "", as_json: AsJson = False) -> None:
+    """List the members with their roles, health and addresses.
+
+    \b
+    Example:
+      comity member list
+    """
+    try:
+        members = _members(survey(url))
+    except ValueError as error:
+        fail("member", str(error), 2)
+    except NobodyAnswers as error:
+        fail("member", str(error), 1)
+    if as_json:
+        typer.echo(json.dumps(members, indent=1))
+        return
+    rows = [[each[column] or "-" for column in COLUMNS] for each in members]
+    typer.echo("\n".join(aligned([COLUMNS, *rows])))
+
+
+def _members(seen: list[Seen]) -> list[dict[str, Any]]:
+    """The membership according to the most up-to-date node that responded."""
+
+    def freshness(each: Seen) -> tuple[int, bool, int]:
+        group = each.keyspaces.get("default", {})
+        return group.get("term", 0), group.get("leader") == each.node, group.get("applied", 0)
+
+    source = max((each for each in seen if each.status is not None), key=freshness)
+    group = source.keyspaces.get("default", {})
+    membership = group.get("members") or {}
+    roles = {node: role for kind, role in ROLES.items() for node in membership.get(kind, ())}
+    if group.get("leader") in roles:
+        roles[group["leader"]] = "leader"
+    by_node = {each.node: each for each in seen}
+    members = []
+    for node in sorted(roles or by_node):
+        each, addresses = by_node.get(node, Seen(node, "", None)), source.addresses.get(node, {})
+        health = "unreachable" if each.status is None else "healthy" if each.status["ready"] else "not ready"
+        members.append(
+            {
+                "node": node,
+                "role": roles.get(node, "unknown"),
+                "health": health,
+                "peer": addresses.get("peer", ""),
+                "redis": addresses.get("redis") or each.redis,
+                "admin": each.admin,
+            }
+        )
+    return members
 
 
 @app.command()
@@ -48,11 +106,11 @@ def add(
         )
     if invitation:
         typer.echo(
-            f"start it with: comity serve --node {node} --joining --invitation {invitation} --secrets ..."
+            f"start it with: comity serve --node {node} --joining --join-token {invitation} --secrets ..."
         )
 
 
-@app.command()
+@app.command("update")
 def move(node: NodeNumber, peer: Peer, redis: Redis, url: Url = "", keyspace: Keyspace = "default") -> None:
     """Tell the others that a member has other addresses now. It is the same node, with the same data."""
     leader = _leader(url, keyspace)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import Any, NoReturn
 
 import typer
@@ -14,6 +15,8 @@ from comity.security.redaction import redact_url
 
 DEFAULT_NODES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
 """Those of `comity up`."""
+DEFAULT_DATA = Path("comity-data")
+"""The default --data of `comity up`."""
 REDIS_PORT = 6379
 """Of an address without one, as every Redis client has it."""
 CONNECT_TIMEOUT_S = 2.0
@@ -45,7 +48,8 @@ def again(url: str) -> str:
 
 def nodes_at(url: str) -> list[str]:
     """The Redis addresses that a --url names, host:port; those of `comity up` for "". Raises `ValueError`."""
-    if not url.strip():
+    url = url.strip() or _local_url()
+    if not url:
         return list(DEFAULT_NODES)
     if url.startswith(ADMIN):
         return _behind_admin_ports(url.removeprefix(ADMIN))
@@ -61,6 +65,15 @@ def nodes_at(url: str) -> list[str]:
     if not addresses:
         raise ValueError(f"--url is {url!r}; it must be redis://HOST:PORT")
     return addresses
+
+
+def _local_url() -> str:
+    """The URL of a `comity up` that is running in the default data directory, "" if there is none."""
+    if not os.path.exists(DEFAULT_DATA):
+        return ""
+    from comity.console.local_data import runner_of, url_of
+
+    return url_of(DEFAULT_DATA) if runner_of(DEFAULT_DATA) else ""
 
 
 def _address(url: str, part: str) -> str:

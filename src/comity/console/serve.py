@@ -38,7 +38,10 @@ def serve(
         str | None, typer.Option(help="The first membership: 1=PEER/REDIS,2=PEER/REDIS,... (host:port each).")
     ] = None,
     key_file: Annotated[
-        str | None, typer.Option(help="A file with the cluster's key; without it the cluster makes its own.")
+        str | None,
+        typer.Option(
+            "--cluster-key-file", help="A file with the cluster's key; without it the cluster makes its own."
+        ),
     ] = None,
     secrets: Annotated[
         str | None,
@@ -58,7 +61,8 @@ def serve(
         typer.Option("--insecure", help="Let ports be open to other machines without TLS and users."),
     ] = None,
     invitation: Annotated[
-        str | None, typer.Option(help="With --joining, what `comity member add` has told for this node.")
+        str | None,
+        typer.Option("--join-token", help="With --joining, what `comity member add` has told for this node."),
     ] = None,
     encryption_key: Annotated[
         str | None,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -19,6 +20,12 @@ HEADINGS = ("node", "redis", "role", "term", "applied", "behind", "clients")
 
 def status(
     url: Url = "",
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            help="Use the cluster that `comity up --data` started in this directory. Overrides --url."
+        ),
+    ] = None,
     keyspace: Keyspace = "default",
     as_json: AsJson = False,
     watch: Annotated[float, typer.Option(min=0, help="Show it again every so many seconds.")] = 0.0,
@@ -27,6 +34,11 @@ def status(
 
     Exit code 1 when a node is away or not ready.
     """
+    if data is not None:
+        from comity.console.local_data import url_of
+
+        if not (url := url_of(data)):
+            fail("status", f"found no `comity up` cluster in {data}; check --data, or pass --url", 1)
     while True:
         try:
             seen = survey(url)

@@ -55,7 +55,7 @@ def up(
     ] = False,
     watch: Annotated[
         bool,
-        typer.Option("--watch/--no-watch", help="See whether it keeps its promises, as `comity watch` does."),
+        typer.Option("--probe/--no-probe", help="See whether it keeps its promises, as `comity watch` does."),
     ] = True,
     config: Config = None,
     restart: Annotated[

@@ -31,6 +31,8 @@ ENGINES = ("rocksdb", "memory")
 PREFIX = "COMITY_"
 NO_SETTINGS = frozenset({"COMITY_CONFIG", "COMITY_URL", "COMITY_CA", "COMITY_AUTHORITY"})
 """Which file to read; where the command line finds a cluster, and its certificates."""
+ALIASES = {"join_token": "invitation", "cluster_key_file": "key_file"}
+"""The documented name of a setting -> its field in `Settings`. Both names are accepted."""
 SERVED_RAFT: dict[str, Any] = {"eager_commit": False}
 """Where a served node differs from the protocol's defaults: a busy leader's next Append carries the
 commit index soon enough to followers whose clients wait for nothing."""
@@ -274,7 +276,7 @@ def load(
         ("the environment", _from_environment(environment)),
         ("the command line", {name: value for name, value in flags.items() if value is not None}),
     ):
-        for name, value in found.items():
+        for name, value in _by_field(found).items():
             if name == "keyspace" or (name == "keyspaces" and not isinstance(value, str)):
                 # [keyspaces.NAME] in a file, --keyspace on the command line: by name, the latter wins.
                 values["keyspace"] = {**values.get("keyspace", {}), **wishes_from(value, source)}
@@ -307,8 +309,14 @@ def load(
     return settings
 
 
+def _by_field(found: Mapping[str, Any]) -> dict[str, Any]:
+    """Resolve `ALIASES`. If one source has both names of a setting, the documented name wins."""
+    plain = {name: value for name, value in found.items() if name not in ALIASES}
+    return plain | {field: found[name] for name, field in ALIASES.items() if name in found}
+
+
 def _nearest(name: str) -> str:
-    close = difflib.get_close_matches(name, Settings.__struct_fields__, 1)
+    close = difflib.get_close_matches(name, [*Settings.__struct_fields__, *ALIASES], 1)
     return f"; did you mean {close[0]!r}?" if close else ""
 
 

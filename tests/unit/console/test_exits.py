@@ -20,7 +20,7 @@ def test_a_crash_is_not_taken_for_a_broken_promise(
     assert ended.value.code == exits.CRASHED
     said = capsys.readouterr().err
     assert "RuntimeError: a fault of our own" in said
-    assert said.splitlines()[-1].startswith("comity check failed by a fault of its own")
+    assert said.splitlines()[-1].startswith("comity check crashed. This is a bug")
 
 
 def test_of_several_answers_the_worst_is_told() -> None:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
+import subprocess
+import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -10,7 +13,7 @@ import pytest
 from typer.main import get_command
 
 from comity.console.earlier_names import RENAMED, rewritten
-from comity.console.main import COMMANDS, application, main
+from comity.console.main import COMMANDS, SECTIONS, application, main
 from comity.console.port import DEFAULT_NODES, again, nodes_at
 
 GONE = ("--level", "--node", "--admin")
@@ -42,8 +45,8 @@ def test_every_command_that_reports_has_json() -> None:
     reporting = {name for name, command in every_command() if any("--json" in p.opts for p in command.params)}
     silent = {"up", "down", "serve", "kill", "rebuild", "debug bundle", "new protocol", "new sheet"}
     silent |= {f"keyspace {word}" for word in ("alter", "create", "drop", "lead")}
-    changes = {f"member {word}" for word in ("add", "move", "promote", "remove", "transfer")}
-    changes |= {f"certs {word}" for word in ("issue", "renew", "revoke")} | {"init", "keys change"}
+    changes = {f"member {word}" for word in ("add", "update", "promote", "remove", "transfer")}
+    changes |= {f"certs {word}" for word in ("issue", "renew", "revoke")} | {"init", "encryption-keys change"}
     changes |= {f"config {word}" for word in ("reset", "set", "undo")} | {"upgrade finalize", "fix-clock"}
     changes |= {f"user {word}" for word in ("add", "password", "remove")} | {"token issue", "token revoke"}
     changes |= {f"charter {word}" for word in ("amend", "apply", "create")}
@@ -62,6 +65,9 @@ def test_every_command_that_reports_has_json() -> None:
         ("measure", "--all --json figures.json", "--all --output figures.json"),
         ("measure", "--json carts", "--json carts"),
         ("serve", "--node 1 --admin a:1", "--node 1 --admin a:1"),
+        ("serve", "--joining --invitation=t --key-file f", "--joining --join-token t --cluster-key-file f"),
+        ("up", "--no-watch --nodes 1 --watch", "--no-probe --nodes 1 --probe"),
+        ("member", "move 3 a:1 a:2", "update 3 a:1 a:2"),
         ("explain", "-- --level", "-- --level"),
         ("explain", "carts --level", "carts --consistency"),
     ],
@@ -132,6 +138,50 @@ def test_alone_or_asked_for_help_a_command_shows_it_in_80_columns(
     assert out.startswith("Usage: comity")
     assert max(map(len, out.splitlines())) <= 80
     assert "..." not in out.partition("Commands:")[2]
+
+
+def test_help_lists_every_command_once_under_six_headings(capsys: pytest.CaptureFixture[str]) -> None:
+    _, out, _ = said(capsys, "--help")
+    listed = out[out.index("\nRun:") :]
+    assert re.findall(r"^(\w+):$", listed, re.MULTILINE) == [
+        "Run",
+        "Operate",
+        "Secure",
+        "Data",
+        "Verify",
+        "Learn",
+    ]
+    assert re.findall(r"^  ([a-z-]+)  ", listed, re.MULTILINE) == [
+        name for each in SECTIONS.values() for name in each
+    ]
+
+
+def test_help_imports_no_command() -> None:
+    code = "import sys, atexit; from comity.console.main import main; "
+    code += "atexit.register(lambda: print(*sys.modules)); main(['--help'])"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert not {module for module, _ in COMMANDS.values()} & set(done.stdout.split())
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("keys", "encryption-keys"), ("watch", "probe"), ("member move", "member update")]
+)
+def test_old_command_names_are_hidden_aliases(capsys: pytest.CaptureFixture[str], old: str, new: str) -> None:
+    code, out, _ = said(capsys, *old.split(), "--help")
+    assert code == 0
+    assert out.startswith(f"Usage: comity {new} ")
+    *group, name = old.split()
+    assert f"\n  {name}  " not in said(capsys, *group, "--help")[1]
+
+
+@pytest.mark.parametrize("flag", ["--join-token", "--invitation"])
+def test_serve_takes_the_join_token_by_either_flag(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, flag: str
+) -> None:
+    given: dict[str, Any] = {}
+    monkeypatch.setattr("comity.console.serve._serve", lambda config, flags, *_: given.update(flags))
+    assert said(capsys, "serve", flag, "secret")[0] == 0
+    assert given["invitation"] == "secret"
 
 
 def test_where_the_cluster_is_may_come_from_the_environment(

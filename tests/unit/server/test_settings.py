@@ -137,3 +137,14 @@ def test_admin_hosts_come_from_a_flag_a_variable_or_a_file(tmp_path) -> None:
 def test_admin_hosts_that_are_not_host_names_are_rejected(host) -> None:
     with pytest.raises(SettingsError, match=r"^admin_hosts"):
         load(None, {"admin_hosts": host}, {})
+
+
+@pytest.mark.parametrize(("name", "field"), [("join_token", "invitation"), ("cluster_key_file", "key_file")])
+def test_a_renamed_setting_has_both_names(tmp_path: Path, name: str, field: str) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text(f'{name} = "new"\n{field} = "old"\n')
+    assert getattr(load(str(file), {}, {}), field) == "new"
+    for variable in (name, field):
+        environment = {f"COMITY_{variable.upper()}": "variable"}
+        assert getattr(load(str(file), {}, environment), field) == "variable"
+        assert getattr(load(str(file), {field: "flag"}, environment), field) == "flag"

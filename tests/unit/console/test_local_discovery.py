@@ -1,0 +1,44 @@
+"""Commands find the cluster of `comity up` through its data directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from comity.console import status
+from comity.console.local_data import running
+from comity.console.main import main
+from comity.console.nodes import Seen
+from comity.console.port import DEFAULT_DATA, DEFAULT_NODES, nodes_at
+
+URL = "redis://127.0.0.1:8001,127.0.0.1:8002"
+
+
+def test_the_default_is_the_cluster_running_in_this_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    DEFAULT_DATA.mkdir()
+    with running(DEFAULT_DATA, URL):
+        assert nodes_at("") == ["127.0.0.1:8001", "127.0.0.1:8002"]
+        assert nodes_at("redis://a:1") == ["a:1"]
+    assert nodes_at("") == list(DEFAULT_NODES)
+
+
+def test_status_finds_a_cluster_by_its_data_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    asked: list[str] = []
+
+    def survey(url: str) -> list[Seen]:
+        asked.append(url)
+        return []
+
+    monkeypatch.setattr(status, "survey", survey)
+    with pytest.raises(SystemExit, match="1"):
+        main(["status", "--data", str(tmp_path)])
+    assert "found no `comity up` cluster" in capsys.readouterr().err
+    with running(tmp_path, URL), pytest.raises(SystemExit, match="0"):
+        main(["status", "--data", str(tmp_path)])
+    assert asked == [URL]
