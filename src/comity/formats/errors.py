@@ -23,9 +23,8 @@ class CorruptLog(FormatError):
         self.offset = offset
         self.reason = reason
         super().__init__(
-            f"{name}: corrupt at byte {offset}: {reason}. "
-            "Acknowledged writes may be lost if this node goes on; "
-            "rebuild it from the others with `comity rebuild`, or restore the file"
+            f"{name}: corrupt at byte {offset}: {reason}. Acknowledged writes may be lost if this "
+            "node continues; rebuild it from the others with `comity rebuild`, or restore the file"
         )
 
 

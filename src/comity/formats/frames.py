@@ -108,7 +108,7 @@ class Joiner:
             part = _decode_part(body)
             whole = self._parts.add(part.offset, part.size, part.data)
         except (msgspec.DecodeError, FormatError) as error:
-            raise FrameError(f"a part of a message cannot be used: {error}") from error
+            raise FrameError(f"invalid message part: {error}") from error
         return [] if whole is None else [(group, part.kind, whole)]
 
 
@@ -125,7 +125,7 @@ class FrameParser:
     def feed(self, data: bytes) -> list[list[Message]]:
         """The frames completed by these bytes. Raises `FrameError`, and again ever after."""
         if self._failed:
-            raise FrameError("the stream was given up after an earlier error")
+            raise FrameError("the stream was closed after an earlier error")
         self._parts.append(data)
         self._have += len(data)
         if self._have < self._need:
@@ -150,7 +150,7 @@ class FrameParser:
                 )
                 body = whole[offset + HEADER_BYTES : end]
                 if crc32c(body) != checksum:
-                    raise FrameError("a frame's checksum does not hold")
+                    raise FrameError("frame checksum mismatch")
                 if body[:1] == _LONG_ARRAY:
                     raise FrameError(f"a frame has more than {MAX_MESSAGES} messages")
                 try:

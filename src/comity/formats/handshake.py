@@ -119,23 +119,26 @@ def prove(key: bytes, role: bytes, hello: Hello, challenge: Challenge) -> bytes:
 
 def decode_hello(frame: Sequence[Message]) -> Hello:
     """The hello in a first frame. Raises `FrameError` where it is not one."""
-    body = _only(frame, HELLO_KIND, "the peer did not say hello first; is this a comity peer port?")
+    body = _only(frame, HELLO_KIND, "the peer did not start with a handshake; is this a comity peer port?")
     version = _read(_opening, body, "hello").version
     if version != PROTOCOL_VERSION:
         raise FrameError(
-            f"the peer speaks version {version}, this node {PROTOCOL_VERSION}; upgrade the older"
+            f"the peer uses protocol version {version} and this node uses {PROTOCOL_VERSION}; "
+            "upgrade the older node"
         )
     return _read(_hello, body, "hello")
 
 
 def decode_challenge(frame: Sequence[Message]) -> Challenge:
     """The listener's answer to a hello. Raises `FrameError`: the reason where it refuses."""
-    return _read(_challenge, _only(frame, CHALLENGE_KIND, "the peer did not answer the hello"), "challenge")
+    return _read(
+        _challenge, _only(frame, CHALLENGE_KIND, "the peer did not answer the handshake"), "challenge"
+    )
 
 
 def decode_proof(frame: Sequence[Message]) -> bytes:
     """The other's proof, empty where it has no key. Raises `FrameError`: the reason where it refuses."""
-    return _read(_proof, _only(frame, PROOF_KIND, "the peer did not say who it is"), "proof")
+    return _read(_proof, _only(frame, PROOF_KIND, "the peer did not authenticate"), "proof")
 
 
 def decode_refusal(frame: Sequence[Message]) -> str:

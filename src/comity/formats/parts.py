@@ -26,12 +26,14 @@ class Parts:
         """
         if not self.missing:
             if size > self.most_bytes:
-                raise FormatError(f"{size} bytes in parts are over the limit of {self.most_bytes}")
+                raise FormatError(
+                    f"a multi-part message of {size} bytes is over the limit of {self.most_bytes}"
+                )
             self._received, self.missing = 0, size
         if offset != self._received or size != self._received + self.missing:
-            raise FormatError(f"a part at {offset} of {size} bytes does not follow the one before")
+            raise FormatError(f"the part at offset {offset} of a {size}-byte message is out of order")
         if not 0 < len(data) <= self.missing:
-            raise FormatError(f"a part of {len(data)} bytes, where {self.missing} are missing")
+            raise FormatError(f"a part has {len(data)} bytes, but only {self.missing} remain in the message")
         self._parts.append(data)
         self._received += len(data)
         self.missing -= len(data)

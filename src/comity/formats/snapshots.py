@@ -61,17 +61,17 @@ def _sealed(version: int, body: bytes) -> bytes:
 def decode_chunk(data: bytes) -> tuple[Pairs, Part | None]:
     """The pairs of a piece, or the part of a value that it is. Raises `CorruptSnapshot`."""
     if len(data) < _HEADER.size:
-        raise CorruptSnapshot(f"a snapshot piece of {len(data)} bytes is too short; ask for it again")
+        raise CorruptSnapshot(f"a snapshot chunk of {len(data)} bytes is too short")
     version, checksum = _HEADER.unpack_from(data)
     if not WHOLE <= version <= PART:
         raise CorruptSnapshot(
-            f"a snapshot piece has version {version}, and this node reads {WHOLE} and {PART}; "
+            f"a snapshot chunk has version {version}, and this node reads {WHOLE} and {PART}; "
             "upgrade the older node"
         )
     body = data[_HEADER.size :]
     if crc32c(body) != checksum:
-        raise CorruptSnapshot("a snapshot piece's checksum does not hold; ask for it again")
+        raise CorruptSnapshot("snapshot chunk checksum mismatch")
     try:
         return (_decode_pairs(body), None) if version == WHOLE else ([], _decode_part(body))
     except msgspec.DecodeError as error:
-        raise CorruptSnapshot(f"a snapshot piece cannot be read: {error}") from error
+        raise CorruptSnapshot(f"a snapshot chunk cannot be read: {error}") from error

@@ -39,7 +39,7 @@ WITH_REVISIONS = 6
 WITH_ENGINES = 7
 WITH_ENTRY_FORMATS = 8
 
-ONCE_FINAL = "is possible after `comity upgrade finalize`, once every node runs this version of comity"
+ONCE_FINAL = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """Said of what came with a format that is not in force."""
 
 
@@ -61,7 +61,7 @@ class Formats(NamedTuple):
         """Why a reader of these cannot read what has that one, and what to do about it; "" where it can."""
         if self.include(number):
             return ""
-        needed = "a newer version" if number > self.newest else "the version between the two"
+        needed = "a newer version" if number > self.newest else "an intermediate version"
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 

@@ -90,7 +90,7 @@ def first_sequence(name: str) -> int:
     """The inverse. Raises `CorruptLog` for a name that is not a segment's."""
     digits = name.removesuffix(SUFFIX)
     if len(digits) != 20 or not (digits.isascii() and digits.isdigit()) or not name.endswith(SUFFIX):
-        raise CorruptLog(name, 0, "the file name is not that of a log segment")
+        raise CorruptLog(name, 0, "the file name is not a valid log segment name")
     return int(digits)
 
 
@@ -107,7 +107,9 @@ def encode_frame(sequence: int, records: Sequence[LogRecord], seal: Convert | No
     end = bytes((_PLAIN + mask,))
     size = len(body) + 1
     if size > MAX_BODY_BYTES:
-        raise ValueError(f"a frame of {size} bytes; the log takes {MAX_BODY_BYTES}: write less at once")
+        raise ValueError(
+            f"a frame of {size} bytes exceeds the log's limit of {MAX_BODY_BYTES}: write less at once"
+        )
     head = _HEADER.pack(MAGIC, size, sequence, crc32c(end, crc32c(body)))
     return b"".join((head, _CRC.pack(crc32c(head)), body, end))
 
@@ -131,22 +133,22 @@ def scan(name: str, data: bytes, expected: int | None, is_last: bool, unseal: Co
     while offset < len(data):
         header = _header_at(data, offset)
         if header is None:
-            reason = "the header is cut short"
+            reason = "the header is truncated"
             if len(data) - offset >= HEADER_BYTES:
-                reason = "the header's checksum does not hold"
+                reason = "header checksum mismatch"
             torn = _header_torn(data, offset, sequence)
             _judge(name, data, offset, sequence, offset + 1, reason, torn, is_last)
             return Scan(frames, offset, len(data) - offset)
         length, at_sequence, checksum = header
         end = offset + HEADER_BYTES + length
         if length > MAX_BODY_BYTES:
-            raise CorruptLog(name, offset, f"a body of {length} bytes is larger than any that is written")
+            raise CorruptLog(name, offset, f"the body length {length} is over the limit")
         if at_sequence != sequence:
-            raise CorruptLog(name, offset, f"frame {at_sequence} stands where frame {sequence} belongs")
+            raise CorruptLog(name, offset, f"expected frame {sequence}, found frame {at_sequence}")
         body = data[offset + HEADER_BYTES : end]
         if len(body) < length or crc32c(body) != checksum:
             cut = len(body) < length
-            reason = "the body is cut short" if cut else "the body's checksum does not hold"
+            reason = "the body is truncated" if cut else "body checksum mismatch"
             torn = cut or _has_unwritten_block(data, offset + HEADER_BYTES, end)
             _judge(name, data, offset, sequence, end, reason, torn, is_last)
             return Scan(frames, offset, len(data) - offset)
@@ -168,17 +170,17 @@ def _header_at(data: bytes, offset: int) -> tuple[int, int, int] | None:
 def _records(name: str, offset: int, sequence: int, body: bytes, unseal: Convert | None) -> list[LogRecord]:
     try:
         if not body or body[-1] < _PLAIN:
-            raise msgspec.DecodeError("the last byte is not that of a body")
+            raise msgspec.DecodeError("invalid trailer byte")
         mask = body[-1] - _PLAIN
         plain = body[:-1].translate(_MASKS[mask]) if mask else memoryview(body)[:-1]
         if plain[:1] == bytes((_SEALED,)):
             if unseal is None:
-                raise ValueError("they are sealed, and this node was given no key")
+                raise ValueError("they are encrypted, and this node has no encryption key")
             plain = unseal(bytes(plain), _place(sequence))
         return _decode(plain)
     except ValueError as error:  # Those of msgspec are, too.
         raise CorruptLog(
-            name, offset, f"its checksum holds but its records cannot be read: {error}"
+            name, offset, f"the checksum is valid but the records cannot be read: {error}"
         ) from error
 
 

@@ -10,7 +10,7 @@ NOT_KEPT = b"-INDETERMINATE the command was carried out once, but its answer is 
 PARTLY = b"-INDETERMINATE the command was carried out on some keys; on others it was not or may yet be\r\n"
 OVERLOADED = b"-TRYAGAIN too many commands are waiting on this node: nothing was done; try again later\r\n"
 NO_MEMBER = b"-CLUSTERDOWN this node is not a member of the cluster: nothing was done; use another one\r\n"
-LOADING = b"-LOADING comity is starting: its journal is not open yet\r\n"
+LOADING = b"-LOADING comity is starting: its write-ahead log is not open yet\r\n"
 STOPPING = b"-TRYAGAIN this node is stopping: nothing was done; use another one\r\n"
 MOVED = b"-TRYAGAIN this keyspace is not what it was: nothing was done; try again\r\n"
 BEHIND = b"-TRYAGAIN this node has much to catch up with: nothing was done; ask another one\r\n"
@@ -18,10 +18,8 @@ BEHIND = b"-TRYAGAIN this node has much to catch up with: nothing was done; ask 
 HELD = b"-TRYAGAIN these keys are on their way to another group: nothing was done; try again\r\n"
 """Clients do not get it: their commands wait."""
 WAITED = (
-    b"-TRYAGAIN these keys are between two groups, or locked by a transaction, for too long: nothing was "
-    b"done; try again\r\n"
+    b"-TRYAGAIN timed out waiting for keys that are migrating or locked by a transaction: nothing "
+    b"was done; try again\r\n"
 )
-DEFECT = (
-    b"-ERR comity has a defect here: nothing was done; see the log of this node, and please report it\r\n"
-)
+DEFECT = b"-ERR internal error: nothing was done; see this node's log, and please report the bug\r\n"
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"

@@ -429,7 +429,7 @@ class Host:
         transfer = isinstance(operation, TransferLeadership)
         objection = self.keyspaces.objection(operation) if served is self.default else ""
         if served.viewed or (group in self.control.catalogue.keyspaces and not transfer):
-            objection = "the control group decides who replicates it; see KEYSPACE ALTER"
+            objection = "the metadata group manages the replicas of this keyspace; use KEYSPACE ALTER"
         if objection:
             done(Refused(REASON_INVALID, objection))
         else:

@@ -45,7 +45,10 @@ class Inside:
         """Whether this node can serve every keyspace, and why not."""
         trouble = self._trouble()
         if not trouble:
-            return True, "ready; insecure: whoever reaches a port may do everything" if self.open else "ready"
+            return (
+                True,
+                "ready; insecure: anyone who can reach a port has full access" if self.open else "ready",
+            )
         refusal = self.peers.refusal()
         return False, f"{trouble}; {refusal}" if refusal else trouble
 
@@ -53,24 +56,28 @@ class Inside:
         if fatal := self.fatal():
             return f"stopped: {fatal}"
         if not self.context.serving:
-            return "starting: the journal is not open yet"
+            return "starting: the write-ahead log is not open yet"
         if self.context.bootstrapping:
             return "starting: waiting for the other initial members to connect"
         if self.context.stopping:
             return "stopping"
         if self.config.charters_only:
-            return "this node serves signed orders for chartered keyspaces, and nothing else"
+            return "this node serves only signed requests for Byzantine keyspaces"
         if self.peers.removed:
-            return "this node is no member of the cluster: it was removed, or is still being added"
+            return "this node is not a member of the cluster: it was removed, or is still being added"
         if self.audit.trouble:
             return f"the audit log cannot be written: {self.audit.trouble}"
         for served in self.directory.replicas.values():
             reason = served.health() if served.number not in self.directory.remotes else ""
             if reason:
-                return f"keyspace {served.name} {reason}"
+                return f"keyspace {served.keyspace_name} {reason}"
         if not self.keyspaces.control.ready:
-            return "starting: this node does not know yet which keyspaces there are"
-        return "" if self.keyspaces.format.settled() else "starting: the nodes agree on a format"
+            return "starting: this node has not loaded the list of keyspaces yet"
+        return (
+            ""
+            if self.keyspaces.format.settled()
+            else "starting: the nodes are negotiating the cluster format version"
+        )
 
     def status(self) -> dict[str, Any]:
         """For /status and COMITY.STATUS."""

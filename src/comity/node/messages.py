@@ -438,4 +438,4 @@ def decode(kind: type[Message], body: bytes | memoryview) -> Message:
     try:
         return cast("Message", _decoders[kind].decode(body))
     except UnicodeDecodeError as error:
-        raise msgspec.DecodeError(f"a word is not text: {error}") from None
+        raise msgspec.DecodeError(f"a string is not valid UTF-8: {error}") from None

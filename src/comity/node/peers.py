@@ -233,9 +233,9 @@ class Peers:
         if not (replaced or stale):
             return ""
         return (
-            f"node {peer} {LOST_STATE}, or an old copy of it: what it has "
-            "acknowledged and voted for is forgotten. Give it its own directory, or rebuild it from the "
-            "others with `comity rebuild`"
+            f"node {peer} {LOST_STATE}, or an old copy of it, so it has lost acknowledged writes "
+            "and votes. Start it with its own data directory, or rebuild it from the others with "
+            "`comity rebuild`"
         )
 
     def refused(self, peer: NodeId, reason: str) -> None:
@@ -243,7 +243,7 @@ class Peers:
         self._refusals[peer] = (self.context.now_ns, reason)
         empty = self.config.directory and not self.directory.default.machine.applied
         if empty and reason.startswith(f"node {self.context.node} {LOST_STATE}"):
-            self.lost_state = f"node {peer} refuses this node: {reason}"
+            self.lost_state = f"node {peer} rejected this node: {reason}"
 
     def link_down(self, peer: NodeId, refused: bool) -> None:
         """The link to this peer is gone; refused: its port is closed, so its process is gone."""
@@ -364,10 +364,10 @@ class Peers:
             self.contradicted = str(error)
             self.context.note("peer message refused", peer=peer, group=served.name, error=error.what)
             self.fail(
-                f"node {peer} contradicts entries that this node has committed in keyspace {served.name} "
-                f"({error.what}). The other members may have lost their data. This node has kept its "
-                "entries: copy its data directory, then see `comity recover` to keep them, or "
-                "`comity rebuild` to discard them"
+                f"node {peer} contradicts entries that this node has committed in keyspace "
+                f"{served.keyspace_name} ({error.what}). The other members may have lost their "
+                "data. This node has kept its entries: copy its data directory, then see `comity "
+                "recover` to keep them, or `comity rebuild` to discard them"
             )
             return False
         finally:
@@ -407,7 +407,7 @@ class Peers:
         """Which peer does not listen to this node now, and why; "" for none."""
         for peer, (at_ns, reason) in sorted(self._refusals.items()):
             if self.context.now_ns - at_ns < REFUSAL_FRESH_NS:
-                return f"node {peer} refuses this node: {reason}"
+                return f"node {peer} rejected this node: {reason}"
         return self.lost_state
 
 

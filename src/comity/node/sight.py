@@ -159,7 +159,7 @@ class Sights:
         """A peer has answered."""
         sight = messages.decode(Sight, body)
         if any(len(counts) != COUNTS for counts in (sight.sync, *sight.latency.values())):
-            raise msgspec.ValidationError("latencies are counted in other buckets")
+            raise msgspec.ValidationError("the latency histogram has different buckets")
         self._seen[peer] = (self.context.now_ns, sight)
         self._hear(peer, sight.events)
 

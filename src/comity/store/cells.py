@@ -164,15 +164,15 @@ class CellStore:
                 continue
             if number != self.applied + 1:
                 raise StateError(
-                    f"group {self.group}: record {number} of its cells follows record {self.applied}, and "
-                    f"what lies between is missing; {REPLACE}"
+                    f"stored data is incomplete: record {number} follows record {self.applied}, and "
+                    f"the records between them are missing; {REPLACE}"
                 )
             try:
                 puts = _decode(data)
             except msgspec.MsgspecError as error:
                 raise StateError(
-                    f"group {self.group}: record {number} of its cells cannot be read ({error}); use the "
-                    f"version that wrote it, or {REPLACE}"
+                    f"stored record {number} cannot be read ({error}); use the version that wrote "
+                    f"it, or {REPLACE}"
                 ) from error
             for key, value in puts:
                 self._put(key, value)

@@ -32,8 +32,8 @@ ALL_SUCCEED = "response_policy:all_succeeded"
 RANGED = "request_policy:special"
 """Of a command on the keys from one up to another, if it has no other tip."""
 
-LARGE_VALUE = "the value is large: all of it is copied and written again"
-MANY_KEYS = "there are many keys: all of them are visited"
+LARGE_VALUE = "the value is large, because it is rewritten"
+MANY_KEYS = "there are many keys"
 
 
 FIRST_GROUPS = frozenset({"string", "generic", "server", "transactions", "connection", "comity"})

@@ -19,7 +19,7 @@ from comity.store.table import INTERNAL, TABLE, arity_fits, find, keys_of, unkno
 _EMPTY_COMMAND = b"-ERR empty command\r\n"
 _NOT_WITHIN = b"-ERR '%b' cannot be inside another command\r\n"
 _NOT_A_READ = b"-ERR '%b' is not a read\r\n"
-_TOO_MUCH = (
+TOO_MUCH_READ = (
     b"-TRYAGAIN more was asked for at once than is kept in memory: this was not read; ask again, with fewer "
     b"commands between two writes or in a transaction\r\n"
 )
@@ -119,7 +119,7 @@ def execute(ctx: Context, args: list[bytes]) -> bytes:
     if not entry[1] <= len(args) <= entry[2]:
         return _wrong_arity(args)
     if ctx.left <= 0 and not entry[3]:
-        return _TOO_MUCH
+        return TOO_MUCH_READ
     if entry[3] or ctx.once:
         return _carried_out(ctx, entry[0], args)
     counters = ctx.draw, ctx.made, ctx.visited

@@ -53,13 +53,13 @@ HELP = (
     "LIST",
     "    List the names of the commands.",
     "INFO [<command-name> ...]",
-    "    Describe commands for programs.",
+    "    Return the arity, flags and key positions of commands.",
     "DOCS [<command-name> ...]",
-    "    Describe commands for people.",
+    "    Return the documentation of commands.",
     "GETKEYS <full-command>",
-    "    Find the keys among the arguments of a command.",
+    "    Return the keys that a command accesses.",
     "GETKEYSANDFLAGS <full-command>",
-    "    Find the keys among the arguments of a command, and what happens to each.",
+    "    Return the keys that a command accesses, with their access flags.",
     "HELP",
     "    Print this help.",
 )
@@ -96,7 +96,7 @@ def _named(name: bytes) -> Command | None:
 def _names(args: list[bytes]) -> list[bytes]:
     """Those behind the sub-command: what is said of each is a hundred times as long."""
     if len(args) > 2 + MOST_NAMES:
-        raise CommandError(b"ERR %b takes %d names at the most" % (b" ".join(args[:2]).upper(), MOST_NAMES))
+        raise CommandError(b"ERR %b accepts at most %d names" % (b" ".join(args[:2]).upper(), MOST_NAMES))
     return args[2:]
 
 

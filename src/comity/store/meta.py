@@ -77,10 +77,10 @@ def decode_meta(data: bytes, group: int) -> Meta:
         meta = _decode(data)
     except msgspec.MsgspecError as error:
         raise StateError(
-            f"the state of group {group} cannot be read ({error}); use the version that wrote it, "
+            f"the stored state of a shard cannot be read ({error}); use the version that wrote it, "
             f"or {REPLACE}"
         ) from error
-    if objection := READ.objection(meta.version, f"the state of group {group}"):
+    if objection := READ.objection(meta.version, "the stored state of a shard"):
         raise StateError(objection)
     return meta
 

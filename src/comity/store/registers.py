@@ -44,8 +44,8 @@ MAX_REGISTER_BYTES = 16 << 20
 """Unlike commands in a log, a register travels as a whole with every change."""
 
 TOO_LARGE = (
-    b"-ERR the value would have more than %d bytes, the most where keys are replicated one by one; use "
-    b"a keyspace replicated by raft, chain or primary-backup\r\n" % MAX_REGISTER_BYTES
+    b"-ERR the value would exceed %d bytes, the limit in a leaderless keyspace; use a raft, chain "
+    b"or primary-backup keyspace\r\n" % MAX_REGISTER_BYTES
 )
 
 _OFFSET_DIGITS = 10

@@ -26,18 +26,18 @@ OVERWRITES = frozenset({b"SET", b"SETEX", b"PSETEX", b"MSET", b"DEL", b"UNLINK"}
 _OPTIONS_THAT_LOOK = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
 
 READS_FIRST = (
-    "it decides by what is there, and of two at once one would be lost; use a keyspace replicated by raft, "
-    "paxos, chain or primary-backup"
+    "it depends on the current value, so one of two concurrent updates would be lost; use a raft, "
+    "paxos, chain or primary-backup keyspace"
 )
-NO_KEY = "it concerns no key"
+NO_KEY = "it has no key argument"
 
 MAX_KEY_BYTES = 4096
 """The longest key that a client can create where keys are replicated one by one. Format 1 had no such limit,
 so longer keys may exist."""
 
 KEY_TOO_LONG = (
-    b"-ERR a key has more than %d bytes, the most where keys are replicated one by one; use a keyspace "
-    b"replicated by raft, chain or primary-backup\r\n" % MAX_KEY_BYTES
+    b"-ERR the key exceeds %d bytes, the limit in a leaderless keyspace; use a raft, chain or "
+    b"primary-backup keyspace\r\n" % MAX_KEY_BYTES
 )
 
 

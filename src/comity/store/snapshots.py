@@ -263,7 +263,7 @@ class SnapshotReceiver:
     def _join(self, part: Part) -> list[tuple[bytes, bytes]]:
         """The key and its whole value, once this is the last part of it."""
         if self._parts.missing and part.key != self._cut:
-            raise SnapshotError("a part of a value does not follow the one before")
+            raise SnapshotError("the parts of a value arrived out of order")
         self._cut = part.key
         value = self._parts.add(part.offset, part.size, part.data)
         return [] if value is None else [(part.key, value)]

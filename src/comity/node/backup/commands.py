@@ -93,7 +93,7 @@ class BackupCommands(Commands):
         if not self._run:
             return None
         silent_ms = (self.context.now_ns - self._told_ns) // MILLISECOND_NS
-        trouble = "its process is not heard of" if silent_ms > 10_000 else self._told.trouble
+        trouble = "the backup process is not responding" if silent_ms > 10_000 else self._told.trouble
         age_ms = min(self._told.age_ms + silent_ms, NEVER)
         return msgspec.structs.replace(self._told, age_ms=age_ms, trouble=trouble)
 
@@ -103,11 +103,13 @@ class BackupCommands(Commands):
         try:
             request = messages.decode_request(args[1])
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            return resp.error("ERR COMITY.BACKUP takes nothing, or what `comity backup` sends")
+            return resp.error("ERR syntax error: use COMITY.BACKUP without arguments, or run `comity backup`")
         if connection.command == "exec" or not self.control.ready:
-            return resp.error("ERR COMITY.BACKUP is not possible in a transaction, nor while a node starts")
+            return resp.error(
+                "ERR COMITY.BACKUP is not allowed in a transaction or while the node is starting"
+            )
         if connection is not self._partner and not isinstance(request, messages.Greet):
-            return resp.error("ERR this connection is not that of the back-up")
+            return resp.error("ERR this connection does not own the running backup")
         self.clients.read_bytes += READ_BYTES_PER_TURN  # Others come first now.
         answer = self._answers[type(request)](connection, request)
         return None if answer is LATER else resp.bulk(messages.encode(answer))
@@ -121,7 +123,7 @@ class BackupCommands(Commands):
     def _held(self, number: int, *, keyed: bool) -> Served:
         served = self.directory.replicas.get(number)
         if served is None or served.keyed != keyed or served.installing:
-            raise CommandError(b"ERR this node has no such group now")
+            raise CommandError(b"ERR this node no longer has a replica of that shard")
         return served
 
     def wake(self) -> None:
@@ -193,7 +195,7 @@ class BackupCommands(Commands):
     def _lend(self, connection: Connection, request: messages.Lend) -> object:
         context, machine = self.context, self._held(request.group, keyed=False).machine
         if self._lending:
-            raise CommandError(b"ERR a piece of a snapshot is being read")
+            raise CommandError(b"ERR another snapshot chunk is being read; wait for its reply")
         if machine.flushed < request.index <= machine.applied:
             self.jobs.flush_soon()
             self.jobs.consider()

@@ -32,8 +32,7 @@ NOT_LOGGED_IN = Denial(AUTH, b"", "NOAUTH Authentication required.")
 DOUBTFUL = Denial(
     AUTH,
     b"",
-    "CLUSTERDOWN this node hears nothing of the others, and cannot know who may do what: nothing was done; "
-    "use another one",
+    "CLUSTERDOWN this node cannot reach the cluster to check permissions: nothing was done; use another node",
 )
 STRANGER_BYTES, STRANGER_ARGUMENTS = 16 << 10, 10
 """The longest request of who is not logged in."""

@@ -33,8 +33,8 @@ MOST_REFUSED = 20
 """Lines a second about what was refused to one address."""
 HEAD_NS = SECOND_NS
 REFUSED = (
-    b"-MISCONF the audit log cannot be written, and this node is to do nothing unseen: nothing was done; see "
-    b"comity-audit-failure\r\n"
+    b"-MISCONF the audit log cannot be written: nothing was done; free disk space, or see the "
+    b"setting comity-audit-failure\r\n"
 )
 
 
@@ -117,7 +117,7 @@ class Audit:
             return
         if self._lost:
             lost, self._lost = self._lost, 0
-            self._add(LOST, b"", "", f"{lost} lines, for the disk took none", allowed=False)
+            self._add(LOST, b"", "", f"{lost} lines could not be written to disk", allowed=False)
         self._waiting += 1
         self._news = self._news or kind != HEAD
         name = _shown(user)

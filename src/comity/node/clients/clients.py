@@ -13,6 +13,7 @@ from comity.node.clients.onlookers import Onlookers
 from comity.node.clients.pause import Pause
 from comity.node.clients.routes import LOG, Route
 from comity.node.clients.silence import Silence
+from comity.node.clients.wording import reworded, reworded_within
 from comity.node.context import Context
 from comity.node.errors import DEFECT, HELD, MOVED, OVERLOADED
 from comity.node.traces.requests import Requests
@@ -274,6 +275,8 @@ class Clients:
                 refused.rejected += 1
             elif route := self.find(connection.command.encode()):
                 route.failed += 1
+            if connection.number in self.connections:
+                reply = reworded(reply)
         tracking = connection.tracking
         if tracking is not None and connection.queued is None and not connection.command.startswith("client"):
             tracking.said = None  # It was about this command.
@@ -359,18 +362,23 @@ class Clients:
             connection = run.connection
             connection.outstanding -= run.count
             connection.commands += run.count
-            took_ns = now - run.arrived_ns
-            if run.route is not route:
-                route = run.route
-                histogram = metrics.histogram(route.name)
-            histogram.observe(took_ns, run.count)
-            if failed and given[0][:1] == b"-":
-                run.route.failed += 1
-                if not run.behind:
-                    self.traced.failed(connection, run.route.name, run.arrived_ns, given[0])
-            if took_ns >= slow_ns and not connection.part:
-                self.onlookers.took(run, took_ns)
-                self.traced.slow(run)
+            if (
+                failed or run.finish is not None or run.route.nests
+            ) and connection.number in self.connections:
+                given = list(map(reworded_within if run.route.nests else reworded, given))
+            if not connection.importing:  # Commands that nodes send each other are not client traffic.
+                took_ns = now - run.arrived_ns
+                if run.route is not route:
+                    route = run.route
+                    histogram = metrics.histogram(route.name)
+                histogram.observe(took_ns, run.count)
+                if failed and given[0][:1] == b"-":
+                    run.route.failed += 1
+                    if not run.behind:
+                        self.traced.failed(connection, run.route.name, run.arrived_ns, given[0])
+                if took_ns >= slow_ns and not connection.part:
+                    self.onlookers.took(run, took_ns)
+                    self.traced.slow(run)
             if not connection.closed:
                 connection.output += given if not connection.silent else _heard(connection, given)
                 if connection.behind:
@@ -392,7 +400,8 @@ class Clients:
         self.context.metrics.local_reads += len(commands)
         self.read_bytes += sum(map(len, replies))
         connection.commands += len(replies)
-        self._count_errors(replies)
+        if self._count_errors(replies) and connection.number in self.connections:
+            replies = list(map(reworded, replies))
         connection.output += replies if not connection.silent else _heard(connection, replies)
         if connection.tracking is not None:
             self.keep(connection, commands[: len(replies)], 0)

@@ -353,10 +353,11 @@ def check_once(routes: Routes, args: list[bytes]) -> bytes | None:
 
 def no_such_level(served: Served, level: str) -> bytes:
     """The error where a keyspace is asked for a consistency that it does not give."""
-    reason = served.refusals.get(level, "its protocol cannot give it")
+    reason = served.refusals.get(level, "its replication mode does not support this level")
     given = ", ".join(served.levels)
     return resp.error(
-        f"ERR keyspace '{served.name}' ({served.protocol.name}) is not {level}: {reason}; it gives {given}"
+        f"ERR keyspace '{served.keyspace_name}' ({served.protocol.name}) is not {level}: {reason}; "
+        f"supported levels: {given}"
     )
 
 

@@ -18,7 +18,7 @@ from comity.node.context import Context
 from comity.node.settings import networks
 from comity.replica import NEVER
 
-NOT_ALLOWED = b"-NOPERM your address may not connect here: see comity-allow\r\n"
+NOT_ALLOWED = b"-NOPERM connections from your address are not allowed: see the setting comity-allow\r\n"
 TOO_MANY = b"-ERR max number of clients reached for your address: see comity-connections-per-address\r\n"
 
 

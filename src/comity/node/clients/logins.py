@@ -29,7 +29,7 @@ from comity.security.rights import Rights
 
 WRONG = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
 TOO_OFTEN = b"-WRONGPASS too many wrong passwords for this user from your address: wait %d s\r\n"
-BUSY = b"-TRYAGAIN too many passwords are being checked: nothing was done; try again\r\n"
+BUSY = b"-TRYAGAIN too many logins are in progress: nothing was done; try again\r\n"
 FREE = 20
 """So many wrong passwords in a row cost no time,"""
 FIRST_PAUSE_NS, LONGEST_PAUSE_NS = SECOND_NS, 60 * SECOND_NS

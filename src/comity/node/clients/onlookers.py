@@ -10,6 +10,7 @@ from comity.node.clients.connection import Connection, Run
 from comity.node.context import Context
 from comity.node.latency import COMMAND, NEVER_NS
 from comity.protocols.engine.options import has_password
+from comity.store.table import INTERNAL
 
 MOST_WORDS = 32
 MOST_BYTES = 128
@@ -18,6 +19,8 @@ SHOWN_BYTES = 4096
 """Of each word, by MONITOR."""
 SECRET = frozenset({b"AUTH", b"HELLO", b"ACL", b"COMITY.TOKEN"})
 """Commands whose arguments may be passwords; and CONFIG SET requirepass."""
+_NODE_CLIENT_ID = b"node:"
+"""The prefix of the client IDs under which a node proxies writes exactly once."""
 _PLAIN = {9: b"\\t", 10: b"\\n", 13: b"\\r", 7: b"\\a", 8: b"\\b", 34: b'\\"', 92: b"\\\\"}
 _QUOTED = [
     _PLAIN.get(byte) or (bytes((byte,)) if 32 <= byte < 127 else b"\\x%02x" % byte) for byte in range(256)
@@ -65,7 +68,7 @@ class Onlookers:
         """Commands are about to be carried out."""
         if "admin" not in run.route.command.flags:
             for words in run.commands:
-                self.show_words(run.connection.address, words)
+                self.show_words(run.connection.address, _as_sent(run, words))
 
     def show_words(self, who: str, words: list[bytes]) -> None:
         """Show one command to everybody who looks on."""
@@ -81,7 +84,7 @@ class Onlookers:
             return  # That is what it was asked to do.
         self.context.spikes.note(COMMAND, took_ns, self.context.wall_ms)
         if took_ns >= self._slow_ns and self.slow.maxlen and run.commands:
-            words, more = _open(run.commands[0]), run.count - 1
+            words, more = _open(_as_sent(run, run.commands[0])), run.count - 1
             shown = [_shortened(word) for word in words[: MOST_WORDS - 1]]
             if len(words) >= MOST_WORDS:
                 shown.append(b"... (%d more arguments)" % (len(words) - MOST_WORDS + 1))
@@ -91,6 +94,15 @@ class Onlookers:
             slow = Slow(self._number, wall_s, took_ns // 1000, shown, connection.address, connection.name)
             self.slow.appendleft(slow)
             self._number += 1
+
+
+def _as_sent(run: Run, words: list[bytes]) -> list[bytes]:
+    """Return the client's command, where a node has wrapped it or replaced it with an internal form."""
+    if len(words) > 4 and words[:2] == [b"CLIENT", b"ONCE"] and words[2].startswith(_NODE_CLIENT_ID):
+        words = words[4:]
+    if words[0] in INTERNAL:
+        return [run.route.command.name]
+    return words[:1] if words[0] == b"EXEC" else words
 
 
 def _open(words: list[bytes]) -> list[bytes]:

@@ -53,7 +53,7 @@ class Relays:
         """Carry out commands for another node's client; the answers go back once all are there."""
         relay = messages.decode(messages.Relay, body)
         if relay.importing and not are_known(relay.commands):
-            raise msgspec.ValidationError("keys are not brought by such commands")
+            raise msgspec.ValidationError("a migration cannot contain these commands")
         if not self._seen.setdefault(peer, Seen()).is_new(relay):
             return
         relayed = Relayed(peer, number, relay)

@@ -30,6 +30,7 @@ class Route:
         "least",
         "most",
         "name",
+        "nests",
         "only_first",
         "ranged",
         "rejected",
@@ -49,6 +50,8 @@ class Route:
         self.only_first = command.first_key > 0 and alone and not self.ranged
         self.waits = "blocking" in command.flags
         self.scripted = "script" in command.flags
+        self.nests = command.name == b"EXEC"
+        """Whether its reply contains the replies of other commands."""
         self.calls = 0
         self.rejected = 0
         """How often it was not begun."""

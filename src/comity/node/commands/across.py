@@ -48,20 +48,20 @@ MOST_AGAIN_NS = 32 * MILLISECOND_NS
 """A transaction that met another one is begun again after about so long."""
 
 CHARTERED = (
-    b"-CROSSSLOT keyspace '%b' (%b) takes no other keyspace's word for the outcome of a "
-    b"transaction: nothing was "
-    b"done; use its keys by themselves\r\n"
+    b"-CROSSSLOT keyspace '%b' (%b) does not support transactions with other keyspaces: nothing was "
+    b"done; send its commands separately\r\n"
 )
 LOSES = (
-    b"-ERR keyspace '%b' (%b) may lose what it has acknowledged, and takes part in no transaction with "
-    b"others: nothing was done\r\n"
+    b"-ERR keyspace '%b' (%b) can lose acknowledged writes, so it can be in no transaction with "
+    b"other keyspaces or shards: nothing was done; send its commands separately\r\n"
 )
 NO_LOG = (
-    b"-ERR keyspace '%b' (%b) has no log, and takes part in no transaction with others: nothing was done; "
-    b"have it replicated by raft, chain or primary-backup\r\n"
+    b"-ERR keyspace '%b' (%b) is leaderless, so it can be in no transaction with other keyspaces or "
+    b"shards: nothing was done; use a raft, chain or primary-backup keyspace\r\n"
 )
 CONTENDED = (
-    b"-TRYAGAIN other transactions have the same keys all the time: nothing was done; try again later\r\n"
+    b"-TRYAGAIN the transaction kept conflicting with other transactions: nothing was done; try "
+    b"again later\r\n"
 )
 
 OBJECTIONS = frozenset({voting.CHANGED, voting.LOCKED, moving.MOVED, voting.REFUSED, voting.FORGOTTEN})
@@ -112,7 +112,7 @@ class Across(Commands):
         for each in served:
             if (refusal := self.gate.refusal(each, write=True, removes=removes)) is not None:
                 return refusal
-            name = each.name.partition(":")[0].encode(), each.protocol.name.encode()
+            name = each.keyspace_name.encode(), each.protocol.name.encode()
             if not each.logged:
                 return NO_LOG % name
             if each in self.directory.chartered.values():

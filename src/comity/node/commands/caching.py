@@ -90,7 +90,7 @@ def _joined(held: tuple[bytes, ...], more: tuple[bytes, ...]) -> tuple[bytes, ..
     """All prefixes of a client, of which none begins like another."""
     fresh = [prefix for prefix in dict.fromkeys(more or (() if held else (b"",))) if prefix not in held]
     if len(held) + len(fresh) > MOST_PREFIXES:
-        raise CommandError(b"ERR a client has at most %d prefixes" % MOST_PREFIXES)
+        raise CommandError(b"ERR a client can track at most %d prefixes" % MOST_PREFIXES)
     for at, prefix in enumerate(fresh):
         for other in (*held, *fresh[at + 1 :]):
             if prefix.startswith(other) or other.startswith(prefix):

@@ -29,7 +29,7 @@ class ClockCommands(Commands):
     def _reset(self, connection: Connection, args: list[bytes]) -> bytes:
         context = self.context
         if len(args) > 2 or not all(word.isdigit() and len(word) <= MOST_DIGITS for word in args[1:]):
-            return resp.error("ERR COMITY.RESETCLOCK takes nothing, or a number of seconds")
+            return resp.error("ERR syntax error: use COMITY.RESETCLOCK [seconds]")
         if context.format < WITH_ENTRY_FORMATS:
             return resp.error("ERR resetting the clock needs format 8: run `comity upgrade finalize` first")
         if not self.clock.has_majority:

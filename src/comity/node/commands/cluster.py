@@ -185,7 +185,7 @@ class ClusterCommands(Commands):
                 continue
             context = served.machine.context
             if context.keys > MOST_KEYS:
-                raise CommandError(b"ERR there are too many keys to look for those of a slot: use SCAN")
+                raise CommandError(b"ERR this node has too many keys to search by slot: use SCAN")
             for place, _ in context.live():
                 key = place[HASH_BYTES:]
                 if slot_of(key) == slot and self.directory.of_key(key) is served:

@@ -22,7 +22,7 @@ from comity.store.commands.arguments import integer
 MOST_PATTERNS = 100
 PATTERN_BYTES = 256
 """CONFIG GET takes no longer pattern: compiled ones are kept, and settings have short names."""
-IN_TRANSACTION = resp.error("ERR CONFIG SET cannot be part of a transaction: all nodes have to agree on it")
+IN_TRANSACTION = resp.error("ERR CONFIG SET is not allowed in a transaction, because it changes all nodes")
 
 
 @dataclass(eq=False)
@@ -61,7 +61,7 @@ class ConfigCommands(Commands):
 
     def _get(self, connection: Connection, args: list[bytes]) -> bytes:
         if len(args) > 2 + MOST_PATTERNS:
-            return resp.error(f"ERR CONFIG GET takes {MOST_PATTERNS} patterns at the most")
+            return resp.error(f"ERR CONFIG GET accepts at most {MOST_PATTERNS} patterns")
         settings, matching = self._all(), dict[str, str]()
         for pattern in [word.decode("latin-1").lower() for word in args[2:] if len(word) <= PATTERN_BYTES]:
             matching |= {
@@ -136,7 +136,10 @@ class ConfigCommands(Commands):
         except KeyspaceError as error:
             return resp.error(f"ERR {error}")
         if not differing(catalogue, undone.node, undone.before):
-            return resp.error(f"ERR all is as it was before change {undone.number} already; name another")
+            return resp.error(
+                "ERR nothing to undo: the settings already have the values from before change "
+                f"{undone.number}"
+            )
         pairs = [
             (name.encode(), None if text is None else text.encode()) for name, text in undone.before.items()
         ]
@@ -164,7 +167,7 @@ class ConfigCommands(Commands):
                     return resp.error(
                         f"ERR Unknown option or number of arguments for CONFIG SET - '{shown(word)}'"
                     )
-                why = str(error) or "can't set immutable config: it is given when a node starts"
+                why = str(error) or "can't set immutable config: set it when the node starts"
                 return resp.error(
                     f"ERR CONFIG SET failed (possibly related to argument '{shown(word)}') - {why}"
                 )
@@ -180,7 +183,7 @@ class ConfigCommands(Commands):
         if node == ALL_NODES:
             return
         if not setting_of(name).of_node:
-            raise SettingError("it is the same on all nodes; set it for the cluster")
+            raise SettingError("this setting has no per-node override; use CONFIG SET")
         control = self.decisions.control
         members = sorted(control.members.everyone())
         left_behind = text is None and node in control.catalogue.exceptions
@@ -204,7 +207,7 @@ class ConfigCommands(Commands):
         return self.decisions.change(
             connection,
             lambda catalogue: revised(catalogue, revision, unrecorded),
-            "the change of settings",
+            "the configuration change",
             lambda catalogue: not differing(catalogue, node, wanted),
             since=max([least, *(setting_of(name).since for name in wanted)]),
         )

@@ -59,7 +59,7 @@ class Decisions:
                 self.control.change(edit, what, holds, told, begun, refused)
 
             def failed(error: Exception) -> None:
-                done(resp.error(f"ERR the engine at {url} cannot be used, and nothing was done: {error}"))
+                done(resp.error(f"ERR cannot use the external backend at {url}: nothing was done: {error}"))
 
             if url:
                 self.context.errand(url, lambda engine: engine.inspect(), change, failed)

@@ -23,7 +23,7 @@ MOST_BYTES = 1 << 20
 """Of all libraries: they are part of the catalogue, which is written as a whole."""
 MOST_LIBRARIES = 100
 """Each node loads all of them at once, and does nothing else meanwhile."""
-TOO_MANY = f"all libraries together have at most {MOST_BYTES:,} bytes, and are at most {MOST_LIBRARIES}"
+TOO_MANY = f"the limit is {MOST_LIBRARIES} libraries and {MOST_BYTES:,} bytes of code in total"
 
 
 @dataclass(eq=False)
@@ -145,7 +145,7 @@ class FunctionCommands(Commands):
                 flushes and catalogue.libraries.keys() - codes.keys()
             )
 
-        what = "the change of libraries"
+        what = "the library change"
         return self.decisions.change(connection, edit, what, holds, answer, since=WITH_ELEMENTS)
 
     def _delete(self, connection: Connection, args: list[bytes]) -> bytes | None:
@@ -160,7 +160,7 @@ class FunctionCommands(Commands):
         return self.decisions.change(
             connection,
             edit,
-            f"the end of library '{name}'",
+            f"the deletion of library '{name}'",
             lambda catalogue: name not in catalogue.libraries,
             since=WITH_ELEMENTS,
         )

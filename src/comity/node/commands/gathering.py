@@ -38,7 +38,8 @@ PUBLISHING = frozenset({b"PUBLISH", b"SPUBLISH"})
 MOST_ROUNDS = 100
 """So often are further keys brought for one command."""
 TOO_MANY_ROUNDS = (
-    b"-ERR this looks at ever more keys of several keyspaces or shards: nothing was done; name them first\r\n"
+    b"-ERR the command accesses too many undeclared keys in other keyspaces or shards: nothing was "
+    b"done; pass the keys as arguments\r\n"
 )
 
 

@@ -14,13 +14,13 @@ def text_of(data: bytes) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError:
-        raise KeyspaceError(f"{data!r} is not text") from None
+        raise KeyspaceError(f"{data!r} is not valid UTF-8") from None
 
 
 def name_of(args: Sequence[bytes]) -> str:
     """The keyspace that a command is about."""
     if len(args) < 3:
-        raise KeyspaceError("the name of a keyspace is missing; see KEYSPACE HELP")
+        raise KeyspaceError("the keyspace name is missing; see KEYSPACE HELP")
     return text_of(args[2])
 
 

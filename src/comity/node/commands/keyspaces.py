@@ -40,23 +40,23 @@ from comity.replica import LINEARIZABLE
 HELP = (
     "KEYSPACE <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CREATE <name> [REPLICATION <protocol>] [CONSISTENCY <level>] [REPLICAS <count>]",
-    "       [PARTITION hash|range] [SHARDS <count>] [NODES <number>,...|any]",
-    "       [URL <of an engine>] [OPTION <name> <value>]...",
-    "    Keys that begin with '<name>:' are replicated in this way from now on.",
+    "       [PARTITION hash|range] [SHARDS <count>] [NODES <node-id>,...|any]",
+    "       [URL <external-backend>] [OPTION <name> <value>]...",
+    "    Create a keyspace for the keys that start with '<name>:'.",
     "LIST",
-    "    List the keyspaces: name, protocol, level, state.",
+    "    List the keyspaces: name, replication mode, consistency level, state.",
     "INFO <name>",
     "    Describe a keyspace, as JSON.",
     "EXPLAIN <name> [TEXT|JSON]",
-    "    Spell out what a keyspace promises.",
-    "ALTER <name> [the same words as CREATE] [FORCE]",
-    "    Change how a keyspace is replicated, what it promises, or on how many nodes and",
-    "    shards it is, while it is read and written. With FORCE nobody is waited for who is",
-    "    away and may have what no other node has: that is lost.",
-    "LEAD <name> <node>",
-    "    Have a node lead a keyspace, or one of its shards, where it holds it.",
+    "    Explain the guarantees of a keyspace.",
+    "ALTER <name> [<options of CREATE>] [FORCE]",
+    "    Change the replication mode, consistency level, replicas or shards",
+    "    while the keyspace stays online. FORCE skips unreachable nodes;",
+    "    writes held only by them are lost.",
+    "LEAD <name> <node-id>",
+    "    Make a node the leader of the keyspace's shards that it replicates.",
     "DROP <name> DELETE|KEEP",
-    "    Delete a keyspace with its keys, or have these belong to 'default' from now on.",
+    "    Drop a keyspace. DELETE removes its keys; KEEP moves them to 'default'.",
     "HELP",
     "    Print this help.",
 )
@@ -104,7 +104,8 @@ class KeyspaceCommands(Commands):
         changes = args[1].upper() in (b"CREATE", b"ALTER", b"LEAD", b"DROP")
         if changes and len(args) > 2 and args[2] in self.directory.chartered:
             return resp.error(
-                f"ERR keyspace '{shown(args[2])}' has a charter: see `comity charter amend --help`"
+                f"ERR keyspace '{shown(args[2])}' is Byzantine, and its charter defines it: see "
+                "`comity charter amend --help`"
             )
         looked, connection.looked = connection.looked, False
         try:
@@ -139,7 +140,7 @@ class KeyspaceCommands(Commands):
         words, options = options_of(args)
         replicas = count_of(words["REPLICAS"], "REPLICAS") if "REPLICAS" in words else 0
         if "REPLICAS" in words and not replicas:
-            raise KeyspaceError("0 replicas hold nothing; choose 1 or more")
+            raise KeyspaceError("REPLICAS must be at least 1")
         wish = Wish(
             name=name,
             replication=words.get("REPLICATION", "raft"),
@@ -204,7 +205,8 @@ class KeyspaceCommands(Commands):
         voters = self.control.members.voters
         if strangers := [node for node in homes if node not in voters]:
             raise KeyspaceError(
-                f"node {strangers[0]} is no member that votes; there are: {', '.join(map(str, voters))}"
+                f"node {strangers[0]} is not a voting member; the voting members are "
+                f"{', '.join(map(str, voters))}"
             )
         return homes
 
@@ -216,7 +218,8 @@ class KeyspaceCommands(Commands):
         protocol = catalogued(self.protocols, replication)
         if name == definition.DEFAULT and (replication != "raft" or options):
             raise KeyspaceError(
-                "the keyspace 'default' is always replicated by raft; create others beside it"
+                "the keyspace 'default' is always replicated by raft; create another keyspace to "
+                "use a different mode"
             )
         if replication == before.replication:
             options = {key: str(value) for key, value in before.options.items()} | options
@@ -232,8 +235,8 @@ class KeyspaceCommands(Commands):
         if partition == RANGE == before.partition and 1 < shards != before.shards:
             if name in self.control.catalogue.wishes:
                 raise KeyspaceError(
-                    f"the keys of {name!r} are on their way; where to divide them is known once that is "
-                    f"over, see KEYSPACE INFO {name}"
+                    f"keyspace {name!r} cannot be split by range during a migration; try again when "
+                    f"KEYSPACE INFO {name} shows that the migration has finished"
                 )
             placed = self.control.catalogue.placed().get(name, moves.CONTROL)
             places = starts(self.directory, name, placed, min(shards, MOST_SHARDS))
@@ -267,7 +270,7 @@ class KeyspaceCommands(Commands):
                 return begun(wished, name, self.keyspaces.governor.nodes, self.control.driver)
 
             url = chosen["url"] if replication == ENGINE else ""
-            return self._begin(connection, name, edit, f"the change of keyspace '{name}'", url=url)
+            return self._begin(connection, name, edit, f"the change to keyspace '{name}'", url=url)
         return self._alter_in_place(connection, name, after)
 
     def _alter_in_place(self, connection: Connection, name: str, after: Wanted) -> bytes | None:
@@ -308,31 +311,38 @@ class KeyspaceCommands(Commands):
                 for group in now
             )
 
-        return self.decisions.change(connection, edit, f"the change of keyspace '{name}'", holds)
+        return self.decisions.change(connection, edit, f"the change to keyspace '{name}'", holds)
 
     def _lead(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """KEYSPACE LEAD name node: the first of a group's nodes leads it, see `placement`."""
         name = name_of(args)
         if len(args) != 4:
-            raise KeyspaceError(f"say which node: KEYSPACE LEAD {name} 2")
+            raise KeyspaceError(f"specify a node ID, for example KEYSPACE LEAD {name} 2")
         node, catalogue = count_of(text_of(args[3]), "LEAD"), self.control.catalogue
         one = catalogue.keyspaces.get(name)
         groups = catalogue.groups_of(name) or ([one] if one is not None else [])
         if not groups and name == definition.DEFAULT:
             raise KeyspaceError(
-                "'default' is with the control group, which comity member transfer hands over"
+                "'default' is stored in the metadata group; change its leader with `comity member transfer`"
             )
         if not groups:
             raise KeyspaceError(f"there is no keyspace '{name}'; see KEYSPACE LIST")
         kind = groups[0].replication
         if is_viewed(find_protocol(self.protocols, kind)):
             ordered, first = is_log(self.protocols[kind]), groups[0].view.nodes[0]
-            told = f"node {first} is the first of those left" if ordered else "all its nodes take commands"
-            raise KeyspaceError(f"nobody can be chosen to lead a {kind} keyspace: {told}")
+            told = (
+                f"node {first} leads because it is the first remaining replica"
+                if ordered
+                else "it is leaderless"
+            )
+            raise KeyspaceError(f"cannot choose the leader of a {kind} keyspace: {told}")
         held = [group.name for group in groups if node in group.nodes]
         if not held:
             holders = sorted({node for group in groups for node in group.nodes})
-            raise KeyspaceError(f"node {node} does not hold it; {', '.join(map(str, holders))} do")
+            raise KeyspaceError(
+                f"node {node} has no replica of this keyspace; its replicas are on nodes "
+                f"{', '.join(map(str, holders))}"
+            )
 
         def edit(catalogue: Catalogue) -> Catalogue:
             for group in left(catalogue):
@@ -348,18 +358,21 @@ class KeyspaceCommands(Commands):
         def holds(catalogue: Catalogue) -> bool:
             return not left(catalogue)
 
-        return self.decisions.change(connection, edit, f"who leads keyspace '{name}'", holds)
+        return self.decisions.change(connection, edit, f"the leader change of keyspace '{name}'", holds)
 
     def _drop(self, connection: Connection, args: list[bytes]) -> bytes | None:
         name = name_of(args)
         if name == definition.DEFAULT:
-            raise KeyspaceError("the keyspace 'default' cannot be dropped: it holds what belongs to no other")
+            raise KeyspaceError(
+                "the keyspace 'default' cannot be dropped: it stores all keys that belong to no other "
+                "keyspace"
+            )
         before = self._wanted(name)
         word = text_of(args[3]).upper() if len(args) > 3 else ""
         if len(args) != 4 or word not in ("DELETE", "KEEP"):
             raise KeyspaceError(
-                f"say what becomes of the keys: KEYSPACE DROP {name} DELETE, or KEEP, which has them belong "
-                "to 'default'"
+                "specify DELETE (remove the keys) or KEEP (move them to 'default'), for example "
+                f"KEYSPACE DROP {name} DELETE"
             )
         is_kept = word == "KEEP"
         if (
@@ -370,7 +383,7 @@ class KeyspaceCommands(Commands):
             return self.decisions.change(
                 connection,
                 lambda catalogue: moves.kept(catalogue, name),
-                f"the end of keyspace '{name}'",
+                f"the removal of keyspace '{name}'",
                 lambda catalogue: not catalogue.has(name),
                 since=WITH_SHARDS,
             )
@@ -385,7 +398,7 @@ class KeyspaceCommands(Commands):
             wished = moves.wish(catalogue, name, after)
             return begun(wished, name, self.keyspaces.governor.nodes, self.control.driver)
 
-        return self._begin(connection, name, edit, f"the end of keyspace '{name}'", ends=not is_kept)
+        return self._begin(connection, name, edit, f"the removal of keyspace '{name}'", ends=not is_kept)
 
     def _help(self, connection: Connection, args: list[bytes]) -> bytes:
         return resp.array([resp.simple(line) for line in HELP])
@@ -397,7 +410,7 @@ def _shards_of(words: Mapping[str, str], otherwise: int) -> int:
         return otherwise
     count = count_of(words["SHARDS"], "SHARDS")
     if count < 1:
-        raise KeyspaceError("a keyspace has one shard at least")
+        raise KeyspaceError("SHARDS must be at least 1")
     return count
 
 
@@ -405,8 +418,8 @@ def _check_room(name: str, replicas: int, homes: Collection[int], voters: Collec
     """Raise `KeyspaceError` where new groups could not have as many replicas."""
     count = len(homes or voters)
     if not 1 <= replicas <= count:
-        there = "NODES names" if homes else "the cluster has"
+        there = "NODES lists" if homes else "the cluster has"
         raise KeyspaceError(
-            f"{replicas} replicas of {name!r} need as many nodes, and {there} {count}: say REPLICAS 1 to "
-            f"{count} with it, or add nodes first"
+            f"{replicas} replicas of {name!r} need {replicas} nodes, but {there} {count}: set "
+            f"REPLICAS to at most {count}, or add nodes first"
         )

@@ -95,15 +95,16 @@ class LookingCommands(Commands):
         spikes = self.context.spikes
         if not self.context.settings.number("latency-monitor-threshold"):
             text = (
-                "Nothing is remembered: choose from how many milliseconds on it should be, for example\n"
-                "CONFIG SET latency-monitor-threshold 100\n"
+                "Latency monitoring is disabled. To enable it, set a threshold in "
+                "milliseconds:\nCONFIG SET latency-monitor-threshold 100\n"
             )
         elif not spikes.events:
-            text = "Nothing took longer than `latency-monitor-threshold`.\n"
+            text = "No event exceeded `latency-monitor-threshold`.\n"
         else:
             text = "".join(
-                f"{event}: slow in {len(series)} seconds (the last {KEPT} such seconds are kept), on average "
-                f"{sum(took for _, took in series) // len(series)} ms, at worst {spikes.worst[event]} ms\n"
+                f"{event}: {len(series)} latency spikes (the last {KEPT} are kept), average "
+                f"{sum(took for _, took in series) // len(series)} ms, worst {spikes.worst[event]} "
+                "ms\n"
                 for event, series in spikes.events.items()
             )
         return resp.verbatim(text.encode(), connection.protocol)

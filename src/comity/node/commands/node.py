@@ -57,7 +57,7 @@ class NodeCommands(Commands):
         status = self.status()
         form = args[1].upper() if len(args) == 2 else b"JSON"
         if len(args) > 2 or form not in (b"TEXT", b"JSON"):
-            return resp.error("ERR COMITY.STATUS takes nothing, or TEXT or JSON")
+            return resp.error("ERR syntax error: use COMITY.STATUS [TEXT|JSON]")
         if form == b"TEXT":
             return resp.page(status_text(status), connection.protocol)
         return resp.bulk(json.dumps(status, indent=1).encode())
@@ -75,14 +75,14 @@ class NodeCommands(Commands):
         try:
             self.sights.judge(msgspec.json.decode(args[1], type=Verdict))
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            return resp.error(f"ERR no verdict: {error}")
+            return resp.error(f"ERR invalid probe result: {error}")
         return resp.OK
 
 
 def _since(args: list[bytes], tell: Callable[[int], bytes]) -> bytes:
     """Tell what came after the time that is given, the time of an event."""
     if len(args) > 2 or not (args[1:] == [] or (args[1].isdigit() and len(args[1]) < MOST_DIGITS)):
-        return resp.error(f"ERR {args[0].decode().upper()} takes nothing, or the time of an event")
+        return resp.error(f"ERR syntax error: use {args[0].decode().upper()} [timestamp]")
     return resp.bulk(tell(int(args[1]) if len(args) > 1 else 0))
 
 
@@ -93,15 +93,15 @@ def status_text(status: dict[str, Any]) -> str:
     }
     rows: list[tuple[object, ...]] = [("keyspace", "replication", "role", "leader", "term", "applied")]
     for name, group in {**status["elsewhere"], **status["groups"]}.items():
-        role = group.get("role", "not here")
+        role = group.get("role", "no replica")
         figures = (group.get(what) or "-" for what in ("leader", "term", "applied"))
-        rows.append((name, group["protocol"], role, *figures))
+        rows.append((name.partition(":")[0], group["protocol"], role, *figures))
     return "\n".join(
         [
             f"node {status['node']} of cluster {status['cluster']}, comity {status['version']}",
             f"health    {status['health']}",
-            f"linked to {', '.join(links[True]) or 'nobody'}",
-            *([f"not to    {', '.join(links[False])}"] if links[False] else []),
+            f"connected {', '.join(links[True]) or 'none'}",
+            *([f"no link   {', '.join(links[False])}"] if links[False] else []),
             f"clients   {status['connections']}",
             "",
             *aligned(rows),

@@ -32,7 +32,7 @@ ONLY_THESE = (
     b"this context\r\n"
 )
 CHANNEL_BYTES = 4096
-TOO_LONG = b"-ERR the name of a channel has at most %d bytes\r\n" % CHANNEL_BYTES
+TOO_LONG = b"-ERR a channel name can have at most %d bytes\r\n" % CHANNEL_BYTES
 MOST_CHANNELS = 10_000
 """Of one connection."""
 
@@ -82,7 +82,7 @@ class Publishing(Commands):
     def _listener(self, kind: str, listeners: Listeners) -> Handler:
         def listen(connection: Connection, args: list[bytes]) -> bytes | None:
             if len(connection.listens) + len(args) > MOST_CHANNELS:
-                return resp.error(f"ERR a connection listens to at most {MOST_CHANNELS} channels")
+                return resp.error(f"ERR a connection can subscribe to at most {MOST_CHANNELS} channels")
             if max(map(len, args[1:])) > CHANNEL_BYTES:
                 return TOO_LONG
             if listeners is self.patterns:

@@ -36,15 +36,16 @@ from comity.store.table import arity_fits, find, keys_of
 
 NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
 NO_LOG = (
-    b"-ERR keyspace '%b' has no scripts: its keys are replicated one by one; use one replicated by raft, "
-    b"chain or primary-backup\r\n"
+    b"-ERR keyspace '%b' is leaderless and does not support scripts: nothing was done; use a raft, "
+    b"chain or primary-backup keyspace\r\n"
 )
 BUSY_KEYS = (
-    b"-TRYAGAIN others have changed the keys of this script each time it ran: nothing of it was done; send "
-    b"it again\r\n"
+    b"-TRYAGAIN the script kept conflicting with concurrent writes to its keys: nothing was done; "
+    b"try again\r\n"
 )
 ELSEWHERE = (
-    b"-CROSSSLOT this key is not in '%b', as those are that the script was given: name it among them\r\n"
+    b"-CROSSSLOT the script accessed an undeclared key outside its shard of keyspace '%b': pass the "
+    b"key in KEYS\r\n"
 )
 
 HERE_TOO = frozenset({b"ECHO", b"PING", b"SELECT", b"TIME"})
@@ -54,7 +55,7 @@ NOWHERE_YET = {b"WAIT": b":0\r\n", b"WAITAOF": b"*2\r\n:0\r\n:0\r\n"}
 
 UNKNOWN = b"-ERR Unknown command called from script\r\n"
 WRONG_NUMBER = b"-ERR Wrong number of args calling command from script\r\n"
-WRITES_TOO_MUCH = b"-ERR a script writes at most %d bytes; do it in parts\r\n"
+WRITES_TOO_MUCH = b"-ERR a script can write at most %d bytes; split the work into several calls\r\n"
 NOT_BUSY = b"-NOTBUSY No scripts in execution right now.\r\n"
 MOST_SCRIPT_BYTES = 1 << 20
 SCRIPT_BYTES = 64 << 20
@@ -148,11 +149,7 @@ class Scripts(Commands):
     def refusal(self, served: Served) -> bytes | None:
         """Why nothing can be tried on a keyspace now."""
         refusal = self.gate.refusal(served, write=True)
-        return (
-            refusal
-            if refusal is not None or served.logged
-            else NO_LOG % served.name.partition(":")[0].encode()
-        )
+        return refusal if refusal is not None or served.logged else NO_LOG % served.keyspace_name.encode()
 
     def _asked(self, args: list[bytes]) -> Asked:
         """The script or function that is meant, and what for. Raises `ScriptError`."""
@@ -221,7 +218,7 @@ class Scripts(Commands):
             if only is None and served is not self.directory.several:
                 of_key = self.directory.of_key
                 if any(of_key(key) is not served for key in keys_of(command, words)):
-                    return ELSEWHERE % served.name.encode()
+                    return ELSEWHERE % served.keyspace_name.encode()
             return trial.call(words, command)
 
         def may(words: list[bytes]) -> bool | None:
@@ -417,7 +414,7 @@ class Scripts(Commands):
         sha = sha_of(text)
         if sha not in self.programs:
             if len(text) > MOST_SCRIPT_BYTES:
-                raise ScriptError(b"ERR a script has at most %d bytes" % MOST_SCRIPT_BYTES)
+                raise ScriptError(b"ERR a script can have at most %d bytes" % MOST_SCRIPT_BYTES)
             self.lua.check(sha, text)
             self._keep(sha, text)
             said = messages.encode(messages.Script(text))

@@ -119,7 +119,7 @@ class SentinelCommands(Commands):
         members = self.places.voters()
         usable = sum(map(self.places.is_up, members))
         if usable <= len(members) // 2:
-            return resp.error(f"NOQUORUM {usable} usable nodes of {len(members)}: nothing can be decided")
+            return resp.error(f"NOQUORUM {usable} usable nodes of {len(members)}: a majority is required")
         return resp.simple(f"OK {usable} usable Sentinels. Quorum and failover authorization can be reached")
 
     # -- what is told

@@ -43,11 +43,11 @@ class SessionCommands(Commands):
         if len(inner) > 3 and inner[0].upper() == b"QUORUM":
             found = _quorums(inner[1], inner[2])
             if found is None:
-                return resp.error(f"ERR a quorum is a number of replicas, 0 to {MOST_REPLICAS}")
+                return resp.error(f"ERR a quorum must be a number of replicas from 0 to {MOST_REPLICAS}")
             inner, quorums = inner[3:], found
         route = self.gate.routes.find(inner[0])
         if route is None or route.kind == HERE:
-            return resp.error("ERR COMITY.AT takes a command on keys")
+            return resp.error("ERR COMITY.AT requires a command that accesses keys")
         before = (connection.level, connection.read_quorum, connection.write_quorum)
         rest, connection.queue = connection.queue, deque([inner])
         waiting, connection.queue_bytes = connection.queue_bytes, sum(map(len, inner))
@@ -72,7 +72,7 @@ class SessionCommands(Commands):
             return resp.error("ERR wrong number of arguments for 'comity.quorum' command")
         found = _quorums(args[1], args[2])
         if found is None:
-            return resp.error(f"ERR a quorum is a number of replicas, 0 to {MOST_REPLICAS}")
+            return resp.error(f"ERR a quorum must be a number of replicas from 0 to {MOST_REPLICAS}")
         connection.read_quorum, connection.write_quorum = found
         return resp.OK
 
@@ -84,8 +84,8 @@ class SessionCommands(Commands):
         found = getattr(served.core, "siblings", None)
         if found is None:
             return resp.error(
-                f"ERR keyspace '{served.name}' ({served.protocol.name}) has one value for a key; siblings "
-                "are kept by quorum keyspaces with the option conflicts siblings, at the nodes that hold them"
+                f"ERR keyspace '{served.keyspace_name}' ({served.protocol.name}) has no siblings on "
+                "this node; use a replica of a quorum keyspace with OPTION conflicts siblings"
             )
         values, _ = found(args[1])
         return resp.array([resp.bulk(client_data(value)) for value in values])
@@ -116,7 +116,7 @@ class SessionCommands(Commands):
             data = base64.b64decode(args[1], altchars=b"-_", validate=True)
             tokens = msgspec.msgpack.decode(data, type=dict[int, bytes])
         except (binascii.Error, msgspec.MsgspecError):
-            return resp.error("ERR that is no session token; COMITY.SESSION without arguments gives one")
+            return resp.error("ERR invalid session token; get one with COMITY.SESSION")
         joined = connection.tokens.copy()
         for number, token in tokens.items():
             known = self.directory.replicas.get(number) or self.directory.remotes.get(number)
@@ -126,12 +126,13 @@ class SessionCommands(Commands):
                     joined[number] = token  # Its keyspace may be known soon.
                 continue
             if known.logged and len(token) != TOKEN_INDEX_BYTES:
-                return resp.error("ERR that session token is not of this cluster")
+                return resp.error("ERR the session token belongs to another cluster")
             joins = known.logged or known.core is not None or known.protocol.join_tokens is not None
             if not joins and before not in (b"", token):
                 return resp.error(
-                    f"ERR this connection has seen something of keyspace '{known.name}', which other nodes "
-                    "hold: give the token to a new connection, or to one of those nodes"
+                    "ERR this connection already has a session in keyspace "
+                    f"'{known.keyspace_name}', which this node does not replicate: give the token "
+                    "to a new connection, or connect to a replica"
                 )
             joined[number] = known.join_tokens(before, token)
         connection.tokens = joined

@@ -58,7 +58,8 @@ class SignedCommands(Commands):
         if len(args) == 3 and not asked:
             if amended(core.charter, args[2]) is core.charter:
                 return resp.error(
-                    f"ERR this is not version {core.charter.version + 1}, signed by the operator"
+                    f"ERR the amendment must be charter version {core.charter.version + 1}, signed "
+                    "by the operator"
                 )
             core.ask(AMENDMENT, args[2])
             self.context.stirred[log.key] = None

@@ -26,7 +26,7 @@ class TraceCommands(Commands):
         found = read_mark(args[1].decode("latin-1"))
         if found is None:
             return resp.error(
-                "ERR that is no traceparent, such as 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+                "ERR invalid traceparent; example: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
             )
         parent, traced = found
         if traced:
@@ -37,6 +37,6 @@ class TraceCommands(Commands):
         """COMITY.SPANS trace: its steps at all nodes, as JSON."""
         name = args[1].decode("latin-1")
         if not is_trace(name):
-            return resp.error("ERR a trace has a name of 32 hexadecimal digits")
+            return resp.error("ERR a trace ID must have 32 hexadecimal digits")
         self.together.ask(name)
         return resp.bulk(json.dumps(self.together.trace(name)).encode())

@@ -55,21 +55,21 @@ ARGUMENT_BYTES = 50
 QUEUED = b"+QUEUED\r\n"
 ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
 NO_LOG = (
-    b"-ERR keyspace '%b' has no transactions: its keys are replicated one by one; use one replicated by "
-    b"raft, chain or primary-backup\r\n"
+    b"-ERR keyspace '%b' is leaderless and does not support transactions: nothing was done; use a "
+    b"raft, chain or primary-backup keyspace\r\n"
 )
 SCRIPTS_ELSEWHERE = (
-    b"-ERR this node does not hold the keyspace, and sends no transaction with scripts in it to others: use "
-    b"one that does, see KEYSPACE INFO\r\n"
+    b"-ERR a transaction that contains scripts must run on a replica of the keyspace: nothing was "
+    b"done; KEYSPACE INFO lists the replicas\r\n"
 )
 ALL_KEYS = (
-    b"-CROSSSLOT a command about all keys is in no transaction with keys of other keyspaces or shards: "
-    b"nothing was done; send it by itself\r\n"
+    b"-CROSSSLOT a command on all keys can be in no transaction that spans keyspaces or shards: "
+    b"nothing was done; send it separately\r\n"
 )
-UNANSWERED = b"-ERR '%b' has no answer in a transaction\r\n"
+UNANSWERED = b"-ERR '%b' is not supported in a transaction\r\n"
 NOT_ONCE = (
-    b"-ERR '%b' cannot be in a transaction with CLIENT ONCE, for it looks at several keyspaces or shards, "
-    b"or is a script: nothing was done\r\n"
+    b"-ERR '%b' cannot be in a transaction with CLIENT ONCE, because it is a script or accesses "
+    b"several keyspaces or shards: nothing was done\r\n"
 )
 TOO_LARGE = b"-ERR transaction is too large: at most %d commands and %d bytes may be queued\r\n"
 
@@ -296,11 +296,7 @@ class Transactions(Commands):
 
     def _refusal(self, served: Served, write: bool, removes: bool = False) -> bytes | None:
         refusal = self.gate.refusal(served, write, removes)
-        return (
-            refusal
-            if refusal is not None or served.logged
-            else NO_LOG % served.name.partition(":")[0].encode()
-        )
+        return refusal if refusal is not None or served.logged else NO_LOG % served.keyspace_name.encode()
 
     def _known(self, connection: Connection, commands: Queued) -> list[list[bytes] | bytes] | None:
         """The queued commands, with the reply in place of those that need no log; None where the replies are

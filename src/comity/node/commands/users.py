@@ -31,8 +31,8 @@ MOST_BYTES = 1 << 20
 MOST_REVOKED = 10_000
 MOST_BITS = 4096
 NO_FILE = (
-    b"-ERR This instance is not configured to use an ACL file: the cluster keeps its users itself, on all "
-    b"nodes, as ACL SETUSER makes them\r\n"
+    b"-ERR This instance is not configured to use an ACL file: ACL SETUSER stores users in the "
+    b"cluster, on all nodes\r\n"
 )
 NO_PASSWORD = (
     b"-ERR AUTH <password> called without any password configured for the default user. Are you sure your "
@@ -41,7 +41,8 @@ NO_PASSWORD = (
 
 
 NOBODY_LEFT = (
-    b"-ERR then nobody could change users any more: give somebody else the right to ACL SETUSER first\r\n"
+    b"-ERR this would leave no user who can run ACL SETUSER: nothing was changed; grant that "
+    b"permission to another user first\r\n"
 )
 
 
@@ -172,7 +173,7 @@ class UserCommands(Commands):
         except RuleError as error:
             return replies.error(f"ERR {error}".encode("utf-8", "replace"))
         if len(found) > MOST_USERS or sum(map(len, found.values())) > MOST_BYTES:
-            return resp.error(f"ERR there are at most {MOST_USERS} users, with {MOST_BYTES} bytes of rules")
+            return resp.error(f"ERR the limit is {MOST_USERS} users and {MOST_BYTES} bytes of rules")
         if not _governed(found):
             return NOBODY_LEFT
         return self._change(connection, wanted, f"user '{shown(name)}'", resp.OK, {name: found[name]})
@@ -189,7 +190,7 @@ class UserCommands(Commands):
 
         if not _governed(wanted(self.decisions.control.catalogue)):
             return NOBODY_LEFT
-        return self._change(connection, wanted, "the end of users", resp.integer(len(gone)), {}, gone)
+        return self._change(connection, wanted, "the deletion of users", resp.integer(len(gone)), {}, gone)
 
     def _known(self, catalogue: Catalogue) -> dict[bytes, bytes]:
         """The users that a change begins with."""
@@ -242,7 +243,7 @@ class UserCommands(Commands):
         if name not in self.access.users:
             return resp.error(f"ERR there is no user '{shown(name)}'")
         if not 0 < seconds * 1000 <= tokens.MOST_LIFE_MS:
-            return resp.error(f"ERR a token lasts 1 to {tokens.MOST_LIFE_MS // 1000} seconds")
+            return resp.error(f"ERR a token's lifetime must be 1 to {tokens.MOST_LIFE_MS // 1000} seconds")
         number, drawn = self.context.draw(8).hex(), self.context.draw(32).hex()
         key = self.decisions.control.catalogue.token_key or drawn
         now_ms = self.context.wall_ms
@@ -252,7 +253,7 @@ class UserCommands(Commands):
 
         def edit(catalogue: Catalogue) -> Catalogue:
             if catalogue.token_key:
-                raise KeyspaceError("another node was faster to draw the key for tokens; try again")
+                raise KeyspaceError("another node created the token signing key at the same time; try again")
             return with_tokens(catalogue, key, catalogue.revoked)
 
         return self._decide(connection, edit, lambda catalogue: catalogue.token_key == key, answer)
@@ -260,13 +261,13 @@ class UserCommands(Commands):
     def _revoke(self, connection: Connection, args: list[bytes]) -> bytes | None:
         number, now_ms = shown(args[2]), self.context.wall_ms
         if len(number) != 16 or not set(number) <= set("0123456789abcdef"):
-            return resp.error("ERR that is no number of a token: COMITY.TOKEN ISSUE replies with it")
+            return resp.error("ERR invalid token ID; use the ID that COMITY.TOKEN ISSUE returned")
 
         def edit(catalogue: Catalogue) -> Catalogue:
             kept = {each: ends_ms for each, ends_ms in catalogue.revoked.items() if ends_ms > now_ms}
             if len(kept) >= MOST_REVOKED:
                 raise KeyspaceError(
-                    f"at most {MOST_REVOKED} tokens are revoked at a time; delete the user instead"
+                    f"at most {MOST_REVOKED} tokens can be revoked at a time; delete the user instead"
                 )
             # Nobody knows when it ends: no token lasts longer.
             return with_tokens(catalogue, catalogue.token_key, {**kept, number: now_ms + tokens.MOST_LIFE_MS})
@@ -275,7 +276,7 @@ class UserCommands(Commands):
 
     def _invite(self, connection: Connection, args: list[bytes]) -> bytes | None:
         node, invitation = (
-            positive(args[2], b"ERR that is no number of a node", least=1),
+            positive(args[2], b"ERR invalid node ID", least=1),
             self.context.draw(16).hex(),
         )
         kept = hashed(invitation)
@@ -287,7 +288,7 @@ class UserCommands(Commands):
             return catalogue.invited.get(node) == kept
 
         answer = resp.bulk(invitation.encode())
-        return self.decisions.change(connection, edit, "the invitation", holds, answer, since=WITH_ELEMENTS)
+        return self.decisions.change(connection, edit, "the join token", holds, answer, since=WITH_ELEMENTS)
 
     def _decide(
         self, connection: Connection, edit: Edit, so: Callable[[Catalogue], bool], answer: bytes

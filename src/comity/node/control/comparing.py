@@ -48,5 +48,5 @@ class Comparison:
         for key in keys:
             self._missed[key] = self._missed.get(key, 0) + 1
             if self._missed[key] >= TRIES:
-                return f"{key[:64]!r} was brought {TRIES} times, and reads otherwise there"
+                return f"key {key[:64]!r} still differs at the destination after {TRIES} copies"
         return ""

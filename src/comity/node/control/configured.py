@@ -60,7 +60,9 @@ class ConfiguredKeyspaces:
     def closed(self) -> str:
         """Why keys of keyspaces that are missing are refused."""
         names = ", ".join(name.decode() for name in self.missing)
-        return f"TRYAGAIN the settings name keyspaces that are not created yet: {names}; see comity status"
+        return (
+            f"TRYAGAIN keyspaces in this node's configuration are not created yet: {names}; see comity status"
+        )
 
     def settle(self) -> None:
         """Compare with the catalogue of now, which is not an old one."""

@@ -21,6 +21,7 @@ from comity.keyspaces.definition import DEFAULT, Catalogue, Move
 from comity.keyspaces.moves import CLEARING, COPYING, SEALED
 from comity.node import messages
 from comity.node.clients.connection import Connection
+from comity.node.clients.wording import reworded
 from comity.node.config import MILLISECOND_NS
 from comity.node.context import Context
 from comity.node.control.client_export import ClientExport
@@ -262,9 +263,9 @@ class Driver:
     def _make_space(self, number: int) -> None:
         def failed(error: EngineError) -> None:
             if isinstance(error, Rejected):
-                self.impossible = f"the engine: {error}"
+                self.impossible = f"external backend: {error}"
             else:
-                self.trouble = f"the engine: {error}"
+                self.trouble = f"external backend: {error}"
 
         def made(_: object) -> None:
             self.refused[number] = self.due_ns = 0
@@ -402,11 +403,11 @@ class Driver:
             self.source.again(sent.keys)
             passes = (b"-TRYAGAIN", b"-CLUSTERDOWN", *([b"-INDETERMINATE"] if _keeps_order(served) else []))
             if served.number in self.spaces and failed[0].startswith(b"-ERR"):
-                self.impossible = failed[0][5:].strip().decode("utf-8", "replace")
+                self.impossible = reworded(failed[0])[5:].strip().decode("utf-8", "replace")
             elif served.number in self.spaces and failed[0].startswith(b"-CLUSTERDOWN the engine"):
-                self.trouble = failed[0][13:].strip().decode("utf-8", "replace")
+                self.trouble = reworded(failed[0])[13:].strip().decode("utf-8", "replace")
             elif strange := [reply for reply in failed if not reply.startswith(passes)]:
-                self.trouble = strange[0][1:].strip().decode("utf-8", "replace")
+                self.trouble = reworded(strange[0])[1:].strip().decode("utf-8", "replace")
         served.seen_by(connection)
         if token := connection.tokens.get(served.number):
             before = self.floors.get(served.number, b"")

@@ -98,9 +98,9 @@ class EngineSource(Source):
             self._free_ns = self.context.now_ns + AGAIN_NS
             self.served.core.trouble = str(error)
             if isinstance(error, Rejected):
-                self.impossible = f"the engine: {error}"
+                self.impossible = f"external backend: {error}"
             elif isinstance(error, Fenced):
-                self.trouble = f"the engine: {error}"
+                self.trouble = f"external backend: {error}"
 
         self._free_ns = NEVER
         self.served.call(call, done, failed)
@@ -134,7 +134,9 @@ class EngineSource(Source):
                 reply = semantics.read(semantics.payload(2, [[GIVE, key]], key), row.value)
                 self._read.append((key, given(reply)))
             except (ValueError, msgspec.MsgspecError):
-                self.impossible = f"the row of {key[:64]!r} is not comity's: SET that key"
+                self.impossible = (
+                    f"the row of {key[:64]!r} was not written by comity: overwrite that key with SET"
+                )
 
     def again(self, keys: list[bytes]) -> None:
         """These have to be handed out once more."""

@@ -124,10 +124,14 @@ class ClusterFormat:
             return catalogue
         peers = self.peers
         if not self.control.ready:
-            raise KeyspaceError("nothing was finalized: this node does not know the members yet; ask another")
+            raise KeyspaceError(
+                "nothing was finalized: this node does not know the members yet; use another node"
+            )
         for node in self.control.members.everyone():
             if node != self.context.node and (node not in peers.up or node not in peers.read):
-                raise KeyspaceError(f"nothing was finalized: node {node} is away; start it, or remove it")
+                raise KeyspaceError(
+                    f"nothing was finalized: node {node} is unreachable; start it, or remove it"
+                )
             if not peers.read[node].include(self.newest):
                 raise KeyspaceError(
                     f"nothing was finalized: node {node} reads {peers.read[node]}; upgrade it"

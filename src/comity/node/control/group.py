@@ -132,7 +132,12 @@ class ControlGroup:
         """Change the catalogue. done is called with the reply: once the change holds, or when it cannot be,
         or when the deadline has passed, with what is known. begun, refused: see `Change`."""
         if len(self.waiting) >= WAITING_CHANGES:
-            done(resp.error(f"TRYAGAIN {WAITING_CHANGES} changes are under way: nothing was done"))
+            done(
+                resp.error(
+                    f"TRYAGAIN {WAITING_CHANGES} metadata changes are in progress: nothing was done; try "
+                    "again later"
+                )
+            )
             return
         now_ns = self.context.now_ns
         due_ns = now_ns + self.context.bounds.request_deadline_ns
@@ -195,8 +200,8 @@ class ControlGroup:
                 self._end(
                     change,
                     resp.error(
-                        f"INDETERMINATE {change.what} is not in force yet and may still come{words}; "
-                        "see KEYSPACE LIST"
+                        f"INDETERMINATE {change.what} has not taken effect yet, but still "
+                        f"may{words}; see KEYSPACE LIST"
                     ),
                 )
 

@@ -37,12 +37,14 @@ class Invitations:
             if hmac.compare_digest(kept.encode(), (JOINED + directory).encode()):
                 return ""
             return (
-                f"node {node} has joined already, with another data directory: remove it, and add a new one"
+                f"node {node} has already joined with a different data directory: remove it and add "
+                "a new node"
             )
         if not hmac.compare_digest(kept, hashed(invitation)):
-            shows = "shows another invitation than its own" if invitation else "does not show its invitation"
+            shows = "presented the wrong join token" if invitation else "presented no join token"
             return (
-                f"node {node} {shows}: start it with --invitation; COMITY.TOKEN INVITE {node} makes a new one"
+                f"node {node} {shows}: start it with --join-token; COMITY.TOKEN INVITE {node} "
+                "creates a new token"
             )
         self._joined(node, directory)
         return ""
@@ -58,5 +60,5 @@ class Invitations:
 
         if self.control.leads:
             self.control.change(
-                edit, "the invitation", lambda now: now.invited.get(node) == joined, lambda _: None
+                edit, "the join token", lambda now: now.invited.get(node) == joined, lambda _: None
             )

@@ -52,10 +52,10 @@ STEADY_NS = 10_000 * MILLISECOND_NS
 NO_NUMBERS = (0xFFFF_FFFE, 0xFFFF_FFFD, 0xFFFF_FFFC)
 """No group has these."""
 SEVERAL = (
-    "CROSSSLOT Keys in request don't belong to the same keyspace or shard, which this command needs: nothing "
-    "was done; those of one keyspace are together where they have the same part in braces, as o:{7}a, o:{7}b"
+    "CROSSSLOT Keys in request don't belong to the same keyspace or shard: nothing was done; use "
+    "one keyspace and a hash tag, as in o:{7}a and o:{7}b"
 )
-STARTING = "LOADING this node does not know yet which keyspaces there are"
+STARTING = "LOADING this node has not loaded the list of keyspaces yet"
 
 
 @dataclass(eq=False)
@@ -241,7 +241,10 @@ class Keyspaces:
         catalogue, changed = self._reader.read(data)
         for served in self.directory.chartered.values():
             if catalogue.names_group(served.number):
-                self.fail(f"the control group lays hands on keyspace {served.name}, which has a charter")
+                self.fail(
+                    f"the metadata group tried to change the Byzantine keyspace {served.name}, which "
+                    "only its charter may change"
+                )
                 return
         before, self.control.catalogue = self.control.catalogue, catalogue
         self.control.version = self.context.version = version
@@ -365,7 +368,8 @@ class Keyspaces:
             known = node in self.directory.default.core.members.everyone() or node in catalogue.invited
             if catalogue.guarded and not known:
                 return (
-                    f"node {node} is not invited: comity member add does that, or COMITY.TOKEN INVITE {node}"
+                    f"node {node} has no join token: create one with `comity member add` or "
+                    f"COMITY.TOKEN INVITE {node}"
                 )
             return self.peers.forgetful.get(node, "")
         if isinstance(operation, RemoveMember):
@@ -383,15 +387,15 @@ class Keyspaces:
 
     def _needed(self, keyspace: Keyspace, leaving: Sequence[int]) -> str:
         """Why a keyspace cannot do without members that are to leave and work, "" if it can."""
-        view = keyspace.view
+        view, owner = keyspace.view, keyspace.keyspace
         protocol = self.directory.serving(keyspace.number).protocol
         working = self.peers.up | {self.context.node}
         if not any(node in working for node in leaving if node in (*view.nodes, *view.outgoing)):
             return ""
         if not is_viewed(protocol) and (view.joining or view.outgoing):
             return (
-                f"keyspace '{keyspace.name}' is moving, and those who hold it now are needed for that: try "
-                f"again once KEYSPACE INFO {keyspace.name} shows nobody as joining or outgoing"
+                f"keyspace '{owner}' is migrating and needs its current replicas: try again when "
+                f"KEYSPACE INFO {owner} shows no joining or outgoing nodes"
             )
         members = self.directory.default.core.members.everyone()
         for nodes in (view.nodes, view.outgoing):
@@ -401,8 +405,8 @@ class Keyspaces:
             if nodes and not enough and any(node in leaving for node in nodes):
                 holders = ", ".join(map(str, nodes))
                 return (
-                    f"keyspace '{keyspace.name}' is held by {holders}, and the others that work would be too "
-                    f"few: give it more replicas first (KEYSPACE ALTER {keyspace.name} REPLICAS), or drop it"
+                    f"keyspace '{owner}' has replicas on nodes {holders}, and too few healthy ones "
+                    f"would remain: add replicas first (KEYSPACE ALTER {owner} REPLICAS), or drop it"
                 )
         return ""
 
@@ -446,7 +450,9 @@ class Keyspaces:
         if not self._member:
             return NO_MEMBER[1:-2].decode()
         if keyspace.state != ACTIVE:
-            return f"TRYAGAIN keyspace '{keyspace.name}' is being created or dropped by an earlier version"
+            return (
+                f"TRYAGAIN keyspace '{keyspace.keyspace}' is being created or dropped by an earlier version"
+            )
         return ""
 
     def _follow_views(self) -> None:

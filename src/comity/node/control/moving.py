@@ -200,7 +200,7 @@ class Moving:
         self._note(name, "sealed", absent=absent)
         if absent and move.wanted.force:
             nodes = ", ".join(map(str, absent))
-            told = f"{name}: moved without node {nodes}: what nobody else had is lost"
+            told = f"{name}: migrated without node {nodes}: writes held only there are lost"
             catalogue = decided(catalogue, self.context.wall_ms, told)
         return moves.sealed(catalogue, name, absent, fenced)
 
@@ -237,12 +237,12 @@ class Moving:
         for source, (node, incarnation) in move.drivers.items():
             report = self.reports.get(node)
             if not self.present(node) or (report is not None and report.incarnation > incarnation):
-                return f"node {node} is gone, or was"
+                return f"node {node} is down or has restarted"
             if source in told and told[source].trouble:
                 return told[source].trouble
             leader = self._leader(source, node)
             if leader and leader[0] != node:
-                return f"node {node} sees no more what happens there, and node {leader[0]} does"
+                return f"leadership moved from node {node} to node {leader[0]}"
         return ""
 
     def _drivers(self, move: Move) -> dict[int, tuple[int, int]]:

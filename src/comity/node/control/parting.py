@@ -83,11 +83,11 @@ def _too_much(shards: Shards, loads: Mapping[int, Load], most: int) -> tuple[Par
             continue
         size = max(load.bytes.get(group, 0) for load in loads.values())
         if most and size > most:
-            return Part((group,), (middle,)), f"a shard of {size:,} bytes is parted"
+            return Part((group,), (middle,)), f"split a shard of {size:,} bytes"
         for node, load in loads.items():
             mine, all_of_them = load.commands.get(group, 0), sum(load.commands.values())
             if load.busy * mine > 1000 * BUSY * all_of_them:
-                return Part((group,), (middle,)), f"a shard that kept node {node} busy is parted"
+                return Part((group,), (middle,)), f"split a shard that overloaded node {node}"
     return None
 
 
@@ -97,5 +97,5 @@ def _too_little(
     sizes = {group: max(load.bytes.get(group, 0) for load in loads.values()) for group in shards.groups}
     for pair in pairwise(shards.groups):
         if set(pair) <= set(quiet) and SMALL * sum(sizes[group] for group in pair) <= most:
-            return Part(pair), "two shards with little to do are joined"
+            return Part(pair), "merged two lightly loaded shards"
     return None

@@ -207,7 +207,7 @@ class RegisterSource(Source):
         holder = self.holders.get(node)
         if holder is None or told.move != self.move or told.number != holder.number or told.lost:
             if holder is not None and told.lost:
-                self.trouble = f"node {node} has forgotten which keys were written"
+                self.trouble = f"node {node} lost track of the keys written during the migration"
             return
         if holder.heard == told.number:
             return

@@ -108,7 +108,7 @@ class LogSource(Source):
     def next(self, most: int) -> Leaving:
         """Some keys that are left, as they are now."""
         if self.departure.emptied:
-            self.trouble = "all keys were deleted or replaced meanwhile"
+            self.trouble = "all keys were deleted or replaced during the migration"
             return []
         found = self.departure.next(most)
         self.brought += len(found)

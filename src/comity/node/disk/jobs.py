@@ -141,7 +141,7 @@ class StateJobs:
         self._again_ns, self._retry_ns = 0, RETRY_NS
 
     def _fail(self, error: str) -> None:
-        self.fail(f"the state engine failed: {error}")
+        self.fail(f"the storage engine failed: {error}")
         self.context.note("state engine failed", error=error)
 
     def _put_off(self, error: EngineError) -> None:

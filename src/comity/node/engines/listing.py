@@ -20,7 +20,7 @@ from comity.store.registers import type_of
 PAGE = 1000
 MOST_BYTES = 16 << 20
 HASHES = 1 << 64
-TOO_MANY = resp.error("ERR the engine has too many keys to go through at once: use SCAN")
+TOO_MANY = resp.error("ERR the external backend has too many keys to list at once: use SCAN")
 
 
 class Listing:

@@ -50,7 +50,7 @@ class CharteredLog(ReplicatedLog):
             return super().refusal()
         there = ", ".join(replica.redis for replica in self.core.newest.replicas.values())
         return resp.error(
-            f"CLUSTERDOWN this node is no replica of '{self.name}': nothing was done; use {there}"
+            f"CLUSTERDOWN this node is not a replica of '{self.name}': nothing was done; use {there}"
         )
 
     def unwritable(self) -> bytes | None:
@@ -58,8 +58,8 @@ class CharteredLog(ReplicatedLog):
         if self.core.votes and self.core.charter.replicas[self.context.node].open:
             return None
         return resp.error(
-            f"NOPERM keyspace '{self.name}' takes signed writes only: use comity.Client(trust='quorum'), or "
-            "comity serve --gateway --charter"
+            f"NOPERM keyspace '{self.name}' accepts only signed writes: use "
+            "comity.Client(trust='quorum'), or comity serve --gateway --charter"
         )
 
     def overfull(self) -> bytes | None:
@@ -70,11 +70,11 @@ class CharteredLog(ReplicatedLog):
         """Carry out commands of this node's own clients; it signs nothing for other nodes."""
         most = self.core.options.block_bytes - BATCH_BYTES
         if (run.connection.relayed >= 0 and not run.connection.part) or run.connection.importing:
-            error = f"ERR keyspace '{self.name}' has a charter, and takes no commands from other nodes"
+            error = f"ERR keyspace '{self.name}' is Byzantine and does not accept proxied commands"
         elif run.mode != READ and run.size > BATCH_BYTES and max(map(_size, run.commands)) > most:
             error = (
-                f"ERR a command for '{self.name}' has {most} bytes at the most (block_bytes): nothing "
-                "was done"
+                f"ERR a command for '{self.name}' can have at most {most} bytes (block_bytes): "
+                "nothing was done"
             )
         else:
             super().take(run)
@@ -170,8 +170,8 @@ class CharteredLog(ReplicatedLog):
         charter = self.core.charter
         reached = len(charter.replicas.keys() & {*self.peers.up, self.context.node})
         if self.core.votes and reached < charter.quorum:
-            return f"needs {charter.quorum} replicas, and {reached} can be reached"
-        return "is taking over a snapshot" if self.core.borrower.believed is not None else ""
+            return f"needs {charter.quorum} replicas, but only {reached} can be reached"
+        return "is installing a snapshot" if self.core.borrower.believed is not None else ""
 
 
 def contents_of(payload: bytes) -> tuple[int, list[Batch], list[Request]]:

@@ -21,8 +21,9 @@ def starts(directory: Directory, name: str, shards: Shards, count: int) -> tuple
         order = replica.machine.context.order if replica is not None and replica.logged else None
         if order is None:
             raise KeyspaceError(
-                f"this node does not have all keys of {name!r} in their order: ask one that does, or have "
-                f"them in one shard first (KEYSPACE INFO {name} names the nodes)"
+                f"this node cannot choose split points, because it lacks some keys of {name!r}: use "
+                f"a node that replicates every shard (see KEYSPACE INFO {name}), or merge the "
+                "shards first"
             )
         orders.append(order)
     total = sum(map(len, orders))

@@ -69,7 +69,7 @@ class KeyWalk:
                 return None
             return resp.array([resp.bulk(b"%d" % following), resp.array(self._found)])
         if self._bytes > ANSWER_BYTES:
-            return resp.error(f"ERR the keys have more than {ANSWER_BYTES} bytes; use SCAN")
+            return resp.error(f"ERR the reply would exceed {ANSWER_BYTES} bytes; use SCAN")
         return resp.array(self._found) if following == END else None
 
     def _random(self, keys: list[ListedKey], following: int) -> bytes | None:

@@ -438,10 +438,13 @@ class ReplicatedLog(Served):
         if not self.core.members.voters:
             own = self.peers.addresses()[self.context.node]
             where = f"{own['peer'] or 'PEER_HOST:PORT'} {own['redis']}".strip()
-            return f"waits to be added to the cluster: comity member add {self.context.node} {where}"
+            return (
+                "is waiting for this node to be added to the cluster: comity member add "
+                f"{self.context.node} {where}"
+            )
         if not self.core.leader:
-            return "has no leader that this node knows of"
-        return "is taking over a snapshot" if self.installing else ""
+            return "has no known leader"
+        return "is installing a snapshot" if self.installing else ""
 
     @property
     def view(self) -> View | None:

@@ -75,12 +75,14 @@ ONE_BY_ONE = {"mget": b"GET", "mset": b"SET"}
 SEVERAL = SUMS | ONE_BY_ONE.keys()
 """Commands on several keys that mean something key by key."""
 
-TOO_MUCH = "ERR these keys have more than %d bytes, the most in one answer: ask for fewer at a time"
+TOO_MUCH = "ERR the reply would exceed %d bytes: request fewer keys at a time"
 NOT_READ = (
-    b"-TRYAGAIN too many large answers wait on this node: nothing was done; ask for fewer at a time\r\n"
+    b"-TRYAGAIN too many large replies are pending on this node: nothing was done; request fewer "
+    b"keys at a time\r\n"
 )
 NOT_TOLD = (
-    b"-INDETERMINATE the command was carried out; too many large answers wait on this node for its own\r\n"
+    b"-INDETERMINATE the command was executed, but its reply was dropped because too many large "
+    b"replies are pending on this node\r\n"
 )
 
 
@@ -167,9 +169,9 @@ class Registers(Served):
         reason = self.semantics.refusal(self.protocol.atomic, args)
         if reason is None and len(keys) != 1:
             if route.name not in SEVERAL:
-                reason = "it takes several keys, and here each key is replicated on its own"
+                reason = "it accesses several keys, and this mode replicates each key separately"
             elif run.level == LINEARIZABLE:
-                reason = "on several keys it would not be atomic; send one for each key"
+                reason = "it would not be atomic on several keys; send one command per key"
             elif route.name == "mget":
                 most = self.bounds.waiting_bytes
                 return None if self._makes(route, args, keys) <= most else resp.error(TOO_MUCH % most)
@@ -179,9 +181,9 @@ class Registers(Served):
             return INDETERMINATE  # A log may have done it before its keys came here.
         if route.name == "client":
             reason = "CLIENT ONCE needs a log; use a raft, chain or primary-backup keyspace"
-        name = route.name.upper()
-        place = f"keyspace '{self.name.partition(':')[0]}' ({self.protocol.name})"
-        return resp.error(f"ERR {name} is not possible in {place}: {reason}")
+        name = "copying this value" if "internal" in route.command.flags else route.name.upper()
+        place = f"keyspace '{self.keyspace_name}' ({self.protocol.name})"
+        return resp.error(f"ERR {name} is not supported in {place}: {reason}")
 
     def _holds(self, key: bytes) -> bool:
         """Whether the key exists on this replica."""

@@ -45,9 +45,7 @@ AHEAD = 16
 AT_ONCE = 8
 """So many parts of a command are under way: each may have a long answer."""
 
-TOO_MUCH = (
-    b"-ERR the answers of all shards together are too long for this node: ask for fewer keys at a time\r\n"
-)
+TOO_MUCH = b"-ERR the combined reply of all shards is too large: request fewer keys at a time\r\n"
 LATER = b""
 """Stands for an answer to a read that comes again."""
 NOTHING = (b"$-1\r\n", b"_\r\n")

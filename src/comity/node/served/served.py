@@ -67,6 +67,8 @@ class Served(abc.ABC):
         self.key = number
         """Turns are planned under this key. One number may have two: of a replica and of a `Remote`."""
         self.name = name
+        self.keyspace_name = name.partition(":")[0]
+        """The name to show to users. `name` can end with a group number, as in `orders:24`."""
         self.protocol = protocol
         self.logged = is_log(protocol)
         """Whether a log orders everything that happens in it, here or elsewhere."""
@@ -273,7 +275,11 @@ class Served(abc.ABC):
 
     def administer(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
         """Change who replicates it, or who leads; done is called in some later turn."""
-        done(Refused(REASON_INVALID, "the control group decides who replicates it; see KEYSPACE ALTER"))
+        done(
+            Refused(
+                REASON_INVALID, "the metadata group manages the replicas of this keyspace; use KEYSPACE ALTER"
+            )
+        )
 
     def hand_over(self) -> None:
         """Give leadership to whoever can take it."""

@@ -8,46 +8,48 @@ from comity.store.command import command, elsewhere, subcommand
 _ADMIN = "admin noscript dangerous loading stale"
 _ALL = "noscript loading stale"
 _ACL = (
-    subcommand("ACL CAT [category]", -2, _ALL, "6.0.0", "List the categories, or the commands in one"),
+    subcommand("ACL CAT [category]", -2, _ALL, "6.0.0",
+               "List the ACL categories, or the commands in one category"),
     subcommand("ACL DELUSER username...", -3, _ADMIN, "6.0.0",
          "Remove users on all nodes, and close their connections"),
     subcommand("ACL DRYRUN username command [arg]...", -4, _ADMIN, "7.0.0",
-         "Tell whether a user may give a command, and do not carry it out"),
-    subcommand("ACL GENPASS [bits]", -2, _ALL, "6.0.0", "Draw a password that nobody can guess"),
+         "Check whether a user may run a command, without running it"),
+    subcommand("ACL GENPASS [bits]", -2, _ALL, "6.0.0", "Generate a random password"),
     subcommand("ACL GETUSER username", 3, _ADMIN, "6.0.0", "Describe a user"),
     subcommand("ACL LIST", 2, _ADMIN, "6.0.0", "List the users with their rules"),
-    subcommand("ACL LOAD", 2, _ADMIN, "6.0.0", "Refused: there is no file, the cluster keeps its users"),
+    subcommand("ACL LOAD", 2, _ADMIN, "6.0.0",
+               "Not supported: users are stored in the cluster, not in a file"),
     subcommand("ACL LOG [count|RESET]", -2, _ADMIN, "6.0.0",
-         "Reply with what was refused lately at this node for want of rights"),
-    subcommand("ACL SAVE", 2, _ADMIN, "6.0.0", "Accepted: users are kept when they are set"),
+         "List the requests that this node recently denied"),
+    subcommand("ACL SAVE", 2, _ADMIN, "6.0.0", "No effect: ACL SETUSER already persists users"),
     subcommand("ACL SETUSER username [rule]...", -3, _ADMIN, "6.0.0",
-         "Make a user, or change one, on all nodes; it holds on each when this is answered"),
+         "Create or modify a user; the change applies on all nodes before the reply"),
     subcommand("ACL USERS", 2, _ADMIN, "6.0.0", "List the names of the users"),
-    subcommand("ACL WHOAMI", 2, _ALL, "6.0.0", "Reply with the name of this connection's user"),
-    subcommand("ACL HELP", 2, _ALL, "6.0.0", "List the sub-commands"),
+    subcommand("ACL WHOAMI", 2, _ALL, "6.0.0", "Return the name of this connection's user"),
+    subcommand("ACL HELP", 2, _ALL, "6.0.0", "List the subcommands"),
 )
 _TOKEN = (
     subcommand("COMITY.TOKEN ISSUE username seconds", 4, _ADMIN, "7.0.0",
-         "Reply with a password for a user that ends after so long, and with its number"),
+         "Create an expiring access token for a user, and return it with its ID"),
     subcommand("COMITY.TOKEN REVOKE number", 3, _ADMIN, "7.0.0",
-         "Have a token be worth nothing any more, on any node, and close the connections that came with it"),
+         "Revoke an access token on all nodes, and close the connections that used it"),
     subcommand("COMITY.TOKEN INVITE node", 3, _ADMIN, "7.0.0",
-         "Reply with the words with which a new node joins, once"),
-    subcommand("COMITY.TOKEN HELP", 2, _ALL, "7.0.0", "List the sub-commands"),
+         "Create a single-use join token for a new node"),
+    subcommand("COMITY.TOKEN HELP", 2, _ALL, "7.0.0", "List the subcommands"),
 )
 
 COMMANDS = (
     command(
         "AUTH [username] password", -2, f"connection {_ALL} fast no_auth allow_busy", elsewhere,
-        "connection", "1.0.0", "Log in, with a password or a token",
+        "connection", "1.0.0", "Authenticate with a password or an access token",
     ),
     command(
-        "ACL", -2, "connection", elsewhere, "server", "6.0.0", "What concerns users and their rights",
-        complexity="that of the sub-command", subcommands=_ACL,
+        "ACL", -2, "connection", elsewhere, "server", "6.0.0", "Manage users and permissions",
+        complexity="depends on the subcommand", subcommands=_ACL,
     ),
     command(
         "COMITY.TOKEN", -2, "connection", elsewhere, "comity", "7.0.0",
-        "What concerns tokens: passwords that end by themselves", complexity="that of the sub-command",
+        "Manage access tokens and join tokens", complexity="depends on the subcommand",
         subcommands=_TOKEN,
     ),
 )

@@ -109,12 +109,13 @@ def restore(ctx: Context, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "DUMP key", 2, "readonly elements", dump, "generic", "2.6.0",
-        "Reply with a value as Redis keeps it in files", key=ONE_KEY, access=READ,
+        "Return a value serialized in Redis's format", key=ONE_KEY, access=READ,
         complexity="O(N) in the size of the value", tips="nondeterministic_output",
     ),
     command(
         "RESTORE key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]", -4,
-        "write denyoom dangerous elements", restore, "generic", "2.6.0", "Keep what DUMP has given",
+        "write denyoom dangerous elements", restore, "generic", "2.6.0",
+        "Create a key from the output of DUMP",
         key=ONE_KEY, access=("OW update",), complexity="O(N) in the size of the value",
     ),
 )

@@ -118,43 +118,43 @@ def persist(ctx: Context, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "EXPIRE key seconds [NX|XX|GT|LT]", -3, "write fast", expire, "generic", "1.0.0",
-        "Have a key expire in some seconds", key=ONE_KEY, access=UPDATE, slow_on=LARGE_VALUE,
+        "Set a key's time to live, in seconds", key=ONE_KEY, access=UPDATE, slow_on=LARGE_VALUE,
     ),
     command(
         "PEXPIRE key milliseconds [NX|XX|GT|LT]", -3, "write fast", pexpire, "generic", "2.6.0",
-        "Have a key expire in some milliseconds", key=ONE_KEY, access=UPDATE, slow_on=LARGE_VALUE,
+        "Set a key's time to live, in milliseconds", key=ONE_KEY, access=UPDATE, slow_on=LARGE_VALUE,
     ),
     command(
         "EXPIREAT key unix-time-seconds [NX|XX|GT|LT]", -3, "write fast", expireat, "generic",
-        "1.2.0", "Have a key expire at a time in seconds", key=ONE_KEY, access=UPDATE,
+        "1.2.0", "Set a key's expiration time, in Unix seconds", key=ONE_KEY, access=UPDATE,
         slow_on=LARGE_VALUE,
     ),
     command(
         "PEXPIREAT key unix-time-milliseconds [NX|XX|GT|LT]", -3, "write fast", pexpireat,
-        "generic", "2.6.0", "Have a key expire at a time in milliseconds", key=ONE_KEY, access=UPDATE,
+        "generic", "2.6.0", "Set a key's expiration time, in Unix milliseconds", key=ONE_KEY, access=UPDATE,
         slow_on=LARGE_VALUE,
     ),
     command(
         "TTL key", 2, "readonly fast timed", ttl, "generic", "1.0.0",
-        "Reply with the seconds until a key expires; -1 if never, -2 if it does not exist",
+        "Return a key's time to live in seconds; -1 if it has none, -2 if the key does not exist",
         key=ONE_KEY, access=READ, tips="nondeterministic_output",
     ),
     command(
         "PTTL key", 2, "readonly fast timed", pttl, "generic", "2.6.0",
-        "Reply with the milliseconds until a key expires; -1 if never, -2 if it does not exist",
+        "Return a key's time to live in milliseconds; -1 if it has none, -2 if the key does not exist",
         key=ONE_KEY, access=READ, tips="nondeterministic_output",
     ),
     command(
         "EXPIRETIME key", 2, "readonly fast", expiretime, "generic", "7.0.0",
-        "Reply with the time a key expires at, in seconds", key=ONE_KEY, access=READ,
+        "Return a key's expiration time, in Unix seconds", key=ONE_KEY, access=READ,
     ),
     command(
         "PEXPIRETIME key", 2, "readonly fast", pexpiretime, "generic", "7.0.0",
-        "Reply with the time a key expires at, in milliseconds", key=ONE_KEY, access=READ,
+        "Return a key's expiration time, in Unix milliseconds", key=ONE_KEY, access=READ,
     ),
     command(
         "PERSIST key", 2, "write fast", persist, "generic", "2.2.0",
-        "Have a key never expire", key=ONE_KEY, access=UPDATE, slow_on=LARGE_VALUE,
+        "Remove a key's expiration time", key=ONE_KEY, access=UPDATE, slow_on=LARGE_VALUE,
     ),
 )
 # fmt: on

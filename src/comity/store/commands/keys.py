@@ -240,7 +240,7 @@ COMMANDS = (
     ),
     command(
         "TYPE key", 2, "readonly fast", type_, "generic", "1.0.0",
-        "Reply with the type of a value", key=ONE_KEY, access=LOOK,
+        "Return the type of a value", key=ONE_KEY, access=LOOK,
     ),
     command(
         "TOUCH key...", -2, "readonly fast", exists, "generic", "3.2.1",
@@ -249,12 +249,12 @@ COMMANDS = (
     ),
     command(
         "RENAME key newkey", 3, "write", rename, "generic", "1.0.0",
-        "Give a value another key, replacing what is there", key=TWO_KEYS,
+        "Rename a key, overwriting the destination", key=TWO_KEYS,
         access=("RW access delete", "OW update"), slow_on=LARGE_VALUE,
     ),
     command(
         "RENAMENX key newkey", 3, "write fast", renamenx, "generic", "1.0.0",
-        "Give a value another key that does not exist", key=TWO_KEYS,
+        "Rename a key if the destination does not exist", key=TWO_KEYS,
         access=("RW access delete", "OW insert"), slow_on=LARGE_VALUE,
     ),
     command(
@@ -264,7 +264,7 @@ COMMANDS = (
         slow_on=LARGE_VALUE,
     ),
     command(
-        "RANDOMKEY", 1, "readonly", randomkey, "generic", "1.0.0", "Reply with some key",
+        "RANDOMKEY", 1, "readonly", randomkey, "generic", "1.0.0", "Return a random key",
         tips=f"{EACH_SHARD} nondeterministic_output",
     ),
     command(
@@ -274,7 +274,7 @@ COMMANDS = (
     ),
     command(
         "SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]", -2, "readonly", scan, "generic",
-        "2.8.0", "List keys, a few at a time", complexity="O(N) in COUNT",
+        "2.8.0", "Iterate over the keys", complexity="O(N) in COUNT",
         slow_on="COUNT is large", tips="nondeterministic_output request_policy:special",
     ),
     command(
@@ -283,12 +283,12 @@ COMMANDS = (
     ),
     command(
         "FLUSHALL [ASYNC|SYNC]", -1, "write dangerous", flushall, "server", "1.0.0",
-        "Delete all keys; the space is reclaimed afterwards in either mode",
+        "Delete all keys of the default keyspace; space is reclaimed in the background",
         tips=f"{EACH_SHARD} {ALL_SUCCEED}",
     ),
     command(
         "FLUSHDB [ASYNC|SYNC]", -1, "write dangerous", flushall, "server", "1.0.0",
-        "The same as FLUSHALL: there is one database", tips=f"{EACH_SHARD} {ALL_SUCCEED}",
+        "Same as FLUSHALL, because there is only one database", tips=f"{EACH_SHARD} {ALL_SUCCEED}",
     ),
 )
 # fmt: on

@@ -78,7 +78,8 @@ def element_by_element(args: list[bytes]) -> list[list[bytes]]:
         number for number, keys, _ in part.trees if kind is HASH and keys
     ):
         raise CommandError(
-            b"ERR '%b' is a %b, or has fields that expire, which is not possible there" % (key, kind.name)
+            b"ERR '%b' is a %b, or has fields that expire, which the new replication mode does not support"
+            % (key, kind.name)
         )
     commands = [[b"DEL", key]] if part.first else []
     # All in one command: each takes a lattice as long as its whole value.

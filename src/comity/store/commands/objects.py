@@ -62,11 +62,12 @@ def memory(ctx: Context, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "OBJECT subcommand key", -2, "readonly elements", object_, "generic", "2.2.3",
-        "Tell how Redis would keep a value", key=(2, 2, 1), access=READ, tips="nondeterministic_output",
+        "Inspect a value, such as the encoding that Redis would use", key=(2, 2, 1), access=READ,
+        tips="nondeterministic_output",
     ),
     command(
         "MEMORY subcommand key [SAMPLES count]", -2, "readonly elements", memory, "generic", "4.0.0",
-        "Tell about how much memory a key takes", key=(2, 2, 1), access=LOOK,
+        "Estimate the memory usage of a key", key=(2, 2, 1), access=LOOK,
     ),
 )
 # fmt: on

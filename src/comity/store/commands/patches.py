@@ -28,7 +28,7 @@ PATCH = b"COMITY.PATCH"
 LARGE_BYTES = 32 << 10
 """A lighter value always travels whole."""
 
-WRONG_BASE = b"TRYAGAIN the value is not the one that these changes were made to: nothing was done"
+WRONG_BASE = b"TRYAGAIN the value changed while the command was running: nothing was done; try again"
 
 
 class Patch(msgspec.Struct, array_like=True):

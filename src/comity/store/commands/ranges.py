@@ -84,8 +84,8 @@ def range_(ctx: Context, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "COMITY.RANGE key until [LIMIT count] [REV]", -3, "readonly noscript shards", range_, "comity",
-        "7.0.0", "List the keys from one up to another in their own order, and say where to go on",
-        key=ONE_KEY, access=LOOK, complexity="O(log(N)+M), N keys in the keyspace and M looked at",
+        "7.0.0", "List a range of keys in byte order, with a cursor for the next call",
+        key=ONE_KEY, access=LOOK, complexity="O(log(N)+M), N keys in the keyspace and M scanned",
         tips=RANGED,
     ),
 )

@@ -126,7 +126,7 @@ COMMANDS = (
         complexity="O(N log N) in the elements",
     ),
     command(
-        f"SORT_RO {_SYNTAX}", -2, "readonly elements", sort, "generic", "7.0.0", "SORT that keeps nothing",
+        f"SORT_RO {_SYNTAX}", -2, "readonly elements", sort, "generic", "7.0.0", "Read-only variant of SORT",
         key=ONE_KEY, access=READ, complexity="O(N log N) in the elements",
     ),
 )

@@ -356,14 +356,14 @@ def _decimal(text: bytes) -> long_double.Value | None:
 # fmt: off
 COMMANDS = (
     command(
-        "GET key", 2, "readonly fast", get, "string", "1.0.0", "Reply with the value of a key",
+        "GET key", 2, "readonly fast", get, "string", "1.0.0", "Return the value of a key",
         key=ONE_KEY, access=READ,
     ),
     command(
         "SET key value [NX|XX] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|"
         "PXAT unix-time-milliseconds|KEEPTTL]",
         -3, "write denyoom", set_, "string", "1.0.0",
-        "Set a key to a value, on conditions and with a time to live if wanted",
+        "Set the value of a key, with an optional condition and time to live",
         key=ONE_KEY, access=("RW access update variable_flags",),
     ),
     command(
@@ -372,84 +372,84 @@ COMMANDS = (
     ),
     command(
         "SETEX key seconds value", 4, "write denyoom", setex, "string", "2.0.0",
-        "Set a key to a value that expires in some seconds", key=ONE_KEY, access=OVERWRITE,
+        "Set a value and its time to live in seconds", key=ONE_KEY, access=OVERWRITE,
     ),
     command(
         "PSETEX key milliseconds value", 4, "write denyoom", psetex, "string", "2.6.0",
-        "Set a key to a value that expires in some milliseconds", key=ONE_KEY, access=OVERWRITE,
+        "Set a value and its time to live in milliseconds", key=ONE_KEY, access=OVERWRITE,
     ),
     command(
         "GETSET key value", 3, "write denyoom fast", getset, "string", "1.0.0",
-        "Set a key to a value and reply with the old one", key=ONE_KEY, access=CHANGE,
+        "Set the value of a key and return the old value", key=ONE_KEY, access=CHANGE,
     ),
     command(
         "GETDEL key", 2, "write fast", getdel, "string", "6.2.0",
-        "Reply with the value of a key and delete the key", key=ONE_KEY, access=("RW access delete",),
+        "Return the value of a key and delete the key", key=ONE_KEY, access=("RW access delete",),
     ),
     command(
         "GETEX key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]",
         -2, "write fast", getex, "string", "6.2.0",
-        "Reply with the value of a key and change when it expires", key=ONE_KEY, access=CHANGE,
+        "Return the value of a key and change its expiration time", key=ONE_KEY, access=CHANGE,
         slow_on=LARGE_VALUE + ", when the time to live changes",
     ),
     command(
         "MGET key...", -2, "readonly fast", mget, "string", "1.0.0",
-        "Reply with the values of several keys", key=ALL_KEYS, access=READ,
+        "Return the values of several keys", key=ALL_KEYS, access=READ,
         complexity="O(N) in the number of keys", tips=BY_KEY,
     ),
     command(
         "MSET {key value}...", -3, "write denyoom", mset, "string", "1.0.1",
-        "Set several keys, all at once", key=PAIRS, access=OVERWRITE,
+        "Set several keys atomically", key=PAIRS, access=OVERWRITE,
         complexity="O(N) in the number of keys", tips=f"{BY_KEY} {ALL_SUCCEED}",
     ),
     command(
         "MSETNX {key value}...", -3, "write denyoom", msetnx, "string", "1.0.1",
-        "Set several keys, all at once, if none of them exists", key=PAIRS, access=INSERT,
+        "Set several keys atomically if none of them exists", key=PAIRS, access=INSERT,
         complexity="O(N) in the number of keys", tips=f"{BY_KEY} response_policy:agg_min",
     ),
     command(
         "APPEND key value", 3, "write denyoom fast", append, "string", "2.0.0",
-        "Add to the end of a value", key=ONE_KEY, access=("RW insert",),
+        "Append to a string", key=ONE_KEY, access=("RW insert",),
         complexity="O(N) in the length of the whole value", slow_on=LARGE_VALUE,
     ),
     command(
         "STRLEN key", 2, "readonly fast", strlen, "string", "2.2.0",
-        "Reply with the length of a value in bytes", key=ONE_KEY, access=LOOK,
+        "Return the length of a value in bytes", key=ONE_KEY, access=LOOK,
     ),
     command(
         "GETRANGE key start end", 4, "readonly", getrange, "string", "2.4.0",
-        "Reply with a part of a value", key=ONE_KEY, access=READ,
+        "Return a substring", key=ONE_KEY, access=READ,
         complexity="O(N) in the length of the part",
     ),
     command(
         "SUBSTR key start end", 4, "readonly", getrange, "string", "1.0.0",
-        "The old name of GETRANGE", key=ONE_KEY, access=READ,
+        "Deprecated alias of GETRANGE", key=ONE_KEY, access=READ,
         complexity="O(N) in the length of the part",
     ),
     command(
         "SETRANGE key offset value", 4, "write denyoom", setrange, "string", "2.2.0",
-        "Overwrite a part of a value", key=ONE_KEY, access=UPDATE,
+        "Overwrite part of a string", key=ONE_KEY, access=UPDATE,
         complexity="O(N) in the length of the whole value", slow_on=LARGE_VALUE,
     ),
     command(
         "INCR key", 2, "write denyoom fast", incr, "string", "1.0.0",
-        "Add one to a number", key=ONE_KEY, access=CHANGE,
+        "Increment an integer by one", key=ONE_KEY, access=CHANGE,
     ),
     command(
         "DECR key", 2, "write denyoom fast", decr, "string", "1.0.0",
-        "Subtract one from a number", key=ONE_KEY, access=CHANGE,
+        "Decrement an integer by one", key=ONE_KEY, access=CHANGE,
     ),
     command(
         "INCRBY key increment", 3, "write denyoom fast", incrby, "string", "1.0.0",
-        "Add to a number", key=ONE_KEY, access=CHANGE,
+        "Increment an integer", key=ONE_KEY, access=CHANGE,
     ),
     command(
         "DECRBY key decrement", 3, "write denyoom fast", decrby, "string", "1.0.0",
-        "Subtract from a number", key=ONE_KEY, access=CHANGE,
+        "Decrement an integer", key=ONE_KEY, access=CHANGE,
     ),
     command(
         "INCRBYFLOAT key increment", 3, "write denyoom fast", incrbyfloat, "string", "2.6.0",
-        "Add to a decimal number, with 64 bits of precision", key=ONE_KEY, access=CHANGE,
+        "Increment a floating-point number", key=ONE_KEY, access=CHANGE,
     ),
 )
 # fmt: on

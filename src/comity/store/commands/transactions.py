@@ -119,20 +119,20 @@ COMMANDS = (
     ),
     command(
         "EXEC", 1, "connection noscript loading stale skip_slowlog", exec_,
-        "transactions", "1.2.0", "Carry out a transaction, unless a watched key changed",
-        complexity="that of its commands", slow_on="its commands are",
+        "transactions", "1.2.0", "Execute a transaction, unless a watched key has changed",
+        complexity="depends on the queued commands", slow_on="the queued commands are slow",
     ),
     command(
-        "DISCARD", 1, _TRANSACTION, elsewhere, "transactions", "2.0.0", "Forget a transaction",
+        "DISCARD", 1, _TRANSACTION, elsewhere, "transactions", "2.0.0", "Discard a transaction",
     ),
     command(
         "WATCH key...", -2, _TRANSACTION, watch, "transactions", "2.2.0",
-        "Have the next transaction fail if one of these keys changes before it", key=ALL_KEYS,
+        "Abort the next transaction if one of these keys changes first", key=ALL_KEYS,
         access=LOOK, complexity="O(N) in the number of keys",
     ),
     command(
         "UNWATCH", 1, _TRANSACTION, unwatch, "transactions", "2.2.0",
-        "Forget which keys are watched",
+        "Stop watching all keys",
     ),
 )
 # fmt: on

@@ -46,7 +46,7 @@ class _Measure(Reader):
         """Go past so many bytes."""
         self.at += size
         if self.at > len(self.data):
-            raise FormatError("it ends too early")
+            raise FormatError("the file is truncated")
 
     def number(self) -> int:
         """A length."""
@@ -117,7 +117,7 @@ class _Measure(Reader):
         elif form in _FORMS:
             _FORMS[form](self)
         else:
-            raise FormatError(f"a value of form {form}, which is not read here")
+            raise FormatError(f"unsupported RDB value type {form}")
 
 
 _FORMS: dict[int, Callable[[_Measure], None]] = {
@@ -137,7 +137,7 @@ _FORMS: dict[int, Callable[[_Measure], None]] = {
 def entries(data: bytes) -> Iterator[Entry]:
     """All that a file has, in its order. data: bytes, or what is like them. Raises `FormatError`."""
     if not MAGIC.fullmatch(data[:HEAD_BYTES]):
-        raise FormatError("it does not begin as a file of Redis does")
+        raise FormatError("not an RDB file")
     reader = _Measure(data)
     reader.at = HEAD_BYTES
     database = expires_ms = 0

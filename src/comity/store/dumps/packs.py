@@ -23,7 +23,7 @@ def listpack(data: bytes) -> list[bytes]:
             found.append(element)
             at += size + _behind(size)
     except IndexError:
-        raise FormatError("a listpack that ends too early") from None
+        raise FormatError("truncated listpack") from None
     return found
 
 
@@ -46,13 +46,13 @@ def _listpack_element(data: bytes, at: int) -> tuple[bytes, int]:
         return _string(data, at + 5, size), 5 + size
     width = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}.get(first)
     if width is None:
-        raise FormatError(f"a listpack with an element of kind {first}")
+        raise FormatError(f"invalid listpack element type {first}")
     return _signed(data, at + 1, width), 1 + width
 
 
 def _string(data: bytes, at: int, size: int) -> bytes:
     if at + size > len(data):
-        raise FormatError("a string that is longer than what holds it")
+        raise FormatError("a string is longer than its container")
     return data[at : at + size]
 
 
@@ -115,11 +115,11 @@ def ziplist(data: bytes) -> list[bytes]:
                 continue
             width = {0xC0: 2, 0xD0: 4, 0xE0: 8, 0xF0: 3, 0xFE: 1}.get(first)
             if width is None:
-                raise FormatError(f"a ziplist with an element of kind {first}")
+                raise FormatError(f"invalid ziplist element type {first}")
             found.append(_signed(data, at + 1, width))
             at += 1 + width
     except IndexError:
-        raise FormatError("a ziplist that ends too early") from None
+        raise FormatError("truncated ziplist") from None
     return found
 
 
@@ -127,5 +127,5 @@ def integers(data: bytes) -> list[bytes]:
     """The members of a set of integers."""
     width, count = int.from_bytes(data[:4], "little"), int.from_bytes(data[4:8], "little")
     if width not in (2, 4, 8) or len(data) != 8 + width * count:
-        raise FormatError("a set of integers that is none")
+        raise FormatError("invalid intset")
     return [_signed(data, at, width) for at in range(8, len(data), width)]

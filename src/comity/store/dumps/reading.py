@@ -26,7 +26,7 @@ class Reader:
     def take(self, size: int) -> bytes:
         """The next bytes."""
         if self.at + size > len(self.data):
-            raise FormatError("it ends too early")
+            raise FormatError("the data is truncated")
         found = self.data[self.at : self.at + size]
         self.at += size
         return found
@@ -43,7 +43,7 @@ class Reader:
             return first & 63, True
         if first in (0x80, 0x81):
             return int.from_bytes(self.take(4 if first == 0x80 else 8), "big"), False
-        raise FormatError(f"a length of kind {first}")
+        raise FormatError(f"invalid length encoding {first}")
 
     def string(self) -> bytes:
         """A string, which may be a number or compressed."""
@@ -53,7 +53,7 @@ class Reader:
         if size < 3:
             return b"%d" % int.from_bytes(self.take(1 << size), "little", signed=True)
         if size > 3:
-            raise FormatError(f"a string of kind {size}")
+            raise FormatError(f"invalid string encoding {size}")
         compressed, whole = self.length()[0], self.length()[0]
         return expanded(self.take(compressed), whole)
 
@@ -61,14 +61,14 @@ class Reader:
         """So many for each that a length says."""
         count = self.length()[0] * times
         if count > len(self.data):
-            raise FormatError("more elements than bytes")
+            raise FormatError("the element count exceeds the size of the data")
         return [self.string() for _ in range(count)]
 
 
 def expanded(data: bytes, size: int) -> bytes:
     """What LZF has compressed: bytes as they are, and copies of some before."""
     if size > MAX_STRING_BYTES:
-        raise FormatError("a string that is too long")
+        raise FormatError("a string is too long")
     found = bytearray()
     at = 0
     try:
@@ -87,13 +87,13 @@ def expanded(data: bytes, size: int) -> bytes:
             at += 1
             start = len(found) - back - 1
             if start < 0 or len(found) > size:
-                raise FormatError("a copy of what is not there")
+                raise FormatError("invalid back-reference in compressed data")
             for place in range(start, start + length + 2):  # It may copy what it has just made.
                 found.append(found[place])
     except IndexError:
-        raise FormatError("compressed bytes that end too early") from None
+        raise FormatError("truncated compressed data") from None
     if len(found) != size:
-        raise FormatError(f"{len(found)} bytes where {size} should be")
+        raise FormatError(f"expected {size} bytes, found {len(found)}")
     return bytes(found)
 
 
@@ -153,9 +153,9 @@ def read(data: bytes) -> Content:
     reader = Reader(data)
     form = reader.take(1)[0]
     if form not in FORMS:
-        raise FormatError(f"a value of form {form}, which is not read here")
+        raise FormatError(f"unsupported RDB value type {form}")
     kind, elements = FORMS[form]
     found = elements(reader)
     if reader.at != len(data) or not found or (kind in ("hash", "zset") and len(found) % 2):
-        raise FormatError("more, or less, than a value")
+        raise FormatError("the payload is not exactly one value")
     return kind, found

@@ -240,7 +240,9 @@ class RocksEngine:
 
     def _writable(self) -> Rdict:
         if self._stopped:
-            raise EngineError("the database takes no more writes", self.path, "mend it")
+            raise EngineError(
+                "the database no longer accepts writes", self.path, "check the disk and restart the node"
+            )
         return self._opened()
 
     def _stop(self, error: Exception) -> EngineError:
@@ -478,7 +480,7 @@ def _engine_error(error: Exception, path: str) -> EngineError:
         words in text for words in ("does not exist", "No such file")
     ):
         return EngineError(
-            f"the database is damaged or is not one of ours ({text})",
+            f"the database is damaged or was not created by comity ({text})",
             path,
             REPLACE,
             damage=True,

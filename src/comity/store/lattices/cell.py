@@ -31,8 +31,8 @@ MAX_LATTICE_BYTES = 4 << 20
 """Of one string. Each node may write one at the same time; the key then holds, and sends, them all."""
 
 TOO_LARGE_FOR_LATTICES = (
-    b"-ERR the value would have more than %d bytes, the most in a gossip keyspace; use another kind of "
-    b"keyspace for it\r\n" % MAX_LATTICE_BYTES
+    b"-ERR the value would exceed %d bytes, the limit in a gossip keyspace; use a raft, chain or "
+    b"primary-backup keyspace\r\n" % MAX_LATTICE_BYTES
 )
 
 

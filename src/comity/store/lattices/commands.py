@@ -27,7 +27,7 @@ from comity.store.values.value import Kind, Value
 Write = Callable[[Change, bytes | None, bytes, int], None]
 """(change, string now, string to be, deadline to be): what `put` of a command means for a lattice."""
 
-_ONE_KEY = b"ERR a gossip keyspace carries out a command on several keys one key at a time"
+_ONE_KEY = b"ERR a gossip keyspace executes multi-key commands one key at a time"
 _NO_WRITE = b"ERR '%b' is not a read"
 
 
@@ -58,25 +58,28 @@ _WRITES: dict[bytes, Write] = {
 }
 """Commands that write, and how."""
 
-_CONDITION = "it would be decided by what one replica sees, and another may decide otherwise at the same time"
-_WHOLE = "it makes a new value of the whole old one, so of two at once one would be lost"
-_PAIR = "it moves a value between keys, which concurrent writes to either would tear apart"
-_STRONG = "use a keyspace of raft or paxos for it"
+_CONDITION = "replicas could evaluate its condition differently at the same time"
+_WHOLE = "it rewrites the whole value, so one of two concurrent updates would be lost"
+_PAIR = "it changes two keys, which cannot be done atomically"
+_STRONG = "use a raft or paxos keyspace"
 
-_SUMS = "sums of floats depend on their order"
-_TAKES = "two replicas would hand out the same element at the same time"
-_SEVERAL = "it looks at several keys at once, which are no state of any moment"
-_FIELD = "only a key as a whole expires there"
+_SUMS = "floating-point sums depend on the order of the additions"
+_TAKES = "two replicas could pop the same element"
+_SEVERAL = "it needs a consistent snapshot of several keys"
+_FIELD = "only whole keys can expire"
 
 _REMOVES = frozenset({*REMOVES, b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE", b"ZREMRANGEBYLEX"})
 """Commands that remove elements. What a range means is decided by what this replica sees."""
 
 _NO_ORDER = {
     "list": (
-        "a list is one order of all its elements, and pushes at the same time have none",
-        "ZADD with times",
+        "concurrent pushes to a list have no defined order",
+        "ZADD with timestamps as scores",
     ),
-    "stream": ("its ids follow one another, and no replica knows the last one", "ZADD with times"),
+    "stream": (
+        "stream IDs must increase, and no replica knows the latest ID",
+        "ZADD with timestamps as scores",
+    ),
 }
 """Groups of which nothing is possible."""
 
@@ -84,7 +87,7 @@ _REFUSED: Mapping[bytes, tuple[str, str]] = MappingProxyType(
     {
         b"SETNX": (_CONDITION, f"use SET, or {_STRONG}"),
         b"MSETNX": (_CONDITION, f"use MSET, or {_STRONG}"),
-        b"APPEND": (_WHOLE, f"write to keys of your own and join them when you read, or {_STRONG}"),
+        b"APPEND": (_WHOLE, f"write to separate keys and combine them when you read, or {_STRONG}"),
         b"SETRANGE": (_WHOLE, _STRONG),
         b"INCRBYFLOAT": (_SUMS, f"count in a smaller unit with INCRBY, or {_STRONG}"),
         b"HINCRBYFLOAT": (_SUMS, f"count in a smaller unit with HINCRBY, or {_STRONG}"),
@@ -95,19 +98,25 @@ _REFUSED: Mapping[bytes, tuple[str, str]] = MappingProxyType(
         **dict.fromkeys((b"PFADD", b"PFMERGE", b"PFCOUNT"), (_WHOLE, f"use SADD and SCARD, or {_STRONG}")),
         **dict.fromkeys(
             (b"HEXPIRE", b"HPEXPIRE", b"HEXPIREAT", b"HPEXPIREAT", b"HPERSIST"),
-            (_FIELD, f"use a key for what expires, or {_STRONG}"),
+            (_FIELD, f"use a separate key for each value that expires, or {_STRONG}"),
         ),
-        b"RENAME": (_PAIR, f"GET, SET and DEL one after the other, or {_STRONG}"),
+        b"RENAME": (_PAIR, f"use GET, SET and DEL, or {_STRONG}"),
         b"RENAMENX": (_PAIR, _STRONG),
-        b"COPY": (_PAIR, f"GET and SET, or {_STRONG}"),
-        b"FLUSHALL": ("it can remove only what one replica has seen", "DROP the keyspace, or DEL its keys"),
-        b"FLUSHDB": ("it can remove only what one replica has seen", "DROP the keyspace, or DEL its keys"),
+        b"COPY": (_PAIR, f"use GET and SET, or {_STRONG}"),
+        b"FLUSHALL": (
+            "it could remove only the keys that one replica has seen",
+            "use KEYSPACE DROP, or delete the keys with DEL",
+        ),
+        b"FLUSHDB": (
+            "it could remove only the keys that one replica has seen",
+            "use KEYSPACE DROP, or delete the keys with DEL",
+        ),
         b"WATCH": (_CONDITION, _STRONG),
-        b"COMITY.RANGE": ("its keys are kept in no order", "use a keyspace of raft or chain for it"),
+        b"COMITY.RANGE": ("the keys are not stored in order", "use a raft or chain keyspace"),
     }
 )
 
-CONDITIONS_REFUSED = b"ERR SET with NX or XX has no meaning in a gossip keyspace: %b; %b" % (
+CONDITIONS_REFUSED = b"ERR SET with NX or XX is not supported in a gossip keyspace: %b; %b" % (
     _CONDITION.encode(),
     _STRONG.encode(),
 )
@@ -126,9 +135,9 @@ def refusal(name: bytes) -> str | None:
     if found is None and entry is not None and entry.first_key and "readonly" in entry.flags:
         if entry.format == FIRST or (len(entry.key_access) == 1 and entry.last_key == entry.first_key):
             return None
-        found = _SEVERAL, f"ask for each key by itself, or {_STRONG}"
-    reason, instead = found or ("no meaning without an order of all writes is stated for it", _STRONG)
-    return f"{name.decode('utf-8', 'replace')} has no meaning in a gossip keyspace: {reason}; {instead}"
+        found = _SEVERAL, f"read each key separately, or {_STRONG}"
+    reason, instead = found or ("it needs a total order of writes", _STRONG)
+    return f"{reason}; {instead}"
 
 
 def meaning(name: bytes) -> str:
@@ -136,7 +145,7 @@ def meaning(name: bytes) -> str:
     write = _WRITES.get(name) or ADDS.get(name) or (REMOVES[b"ZREM"] if name in _REMOVES else None)
     if write is not None:
         return " ".join((write.__doc__ or "").split())
-    return f"Refused: {(refusal(name) or '').partition(': ')[2]}."
+    return f"Not supported: {refusal(name)}."
 
 
 _READS = frozenset(name for name, entry in TABLE.items() if "readonly" in entry.flags)

@@ -26,9 +26,8 @@ from comity.store.values.value import HASH, SET, SORTED_SET, Kind
 Add = Callable[[Changes, list[bytes]], bytes]
 
 CONDITIONS_REFUSED = (
-    b"ERR ZADD with conditions or INCR has no meaning in a gossip keyspace: it would be decided by what one "
-    b"replica sees, and another may decide otherwise at the same time; use ZADD without them, or a keyspace "
-    b"of raft or paxos for it"
+    b"ERR ZADD with conditions or INCR is not supported in a gossip keyspace: replicas could "
+    b"evaluate them differently at the same time; use plain ZADD, or a raft or paxos keyspace"
 )
 
 

@@ -37,7 +37,7 @@ LIBRARY_BYTES, LIBRARIES_BYTES = 4 << 20, 32 << 20
 """What one library may hold when it is loaded, and all of them."""
 FLAGS = frozenset({"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"})
 TOO_LARGE = (
-    b"ERR the script holds more than %d bytes: it was ended, and nothing of it was done" % MEMORY_BYTES
+    b"ERR the script exceeded its memory limit of %d bytes and was aborted: nothing was done" % MEMORY_BYTES
 )
 ANSWER_BYTES = 64 << 20
 COMPILED_BYTES = 4 << 20
@@ -50,7 +50,7 @@ EACH_BYTES = 16
 Call = Callable[[list[bytes]], bytes]
 """Carries out a command; its reply, encoded."""
 
-_HOLDS_TOO_MUCH = b"-ERR the script holds too much: it was ended, and nothing of it was done\r\n"
+_HOLDS_TOO_MUCH = b"-ERR the script exceeded its memory limit and was aborted: nothing was done\r\n"
 _TOO_LONG = b"-ERR the script ran for too long"
 _MODULES = pkgutil.get_data(__package__, "modules.lua")
 _PRELUDE = pkgutil.get_data(__package__, "prelude.lua")
@@ -221,7 +221,7 @@ class Lua:
                 self._begin()
                 raise ScriptError(TOO_LARGE) from None
             if found is None:
-                why = place if isinstance(place, bytes) else b"it has failed"
+                why = place if isinstance(place, bytes) else b"unknown error"
                 if ran and why.startswith(_TOO_LONG[1:]):
                     raise ScriptError(b"ERR FUNCTION LOAD timeout")
                 raise ScriptError(
@@ -231,7 +231,7 @@ class Lua:
             others = sum([held.size for held in self._libraries.values()])
             if not known and (size > LIBRARY_BYTES or others + size > LIBRARIES_BYTES):
                 raise ScriptError(
-                    b"ERR libraries hold at most %d bytes, and one of them %d"
+                    b"ERR libraries can use at most %d bytes of memory in total, and %d bytes each"
                     % (LIBRARIES_BYTES, LIBRARY_BYTES)
                 )
             self._libraries[text] = Loaded(found, place, size)
@@ -299,7 +299,7 @@ class Lua:
             text, at = b"ERR " + found, _LINE.match(found)
             source, line = b"@user_script", int(at[1]) if at else 0
         if not isinstance(text, bytes):
-            text = b"ERR the script has failed"
+            text = b"ERR the script failed"
         where = b""
         if isinstance(source, bytes) and isinstance(line, int) and line > 0:
             where = b" script: %b, on %b:%d." % (sha, source, line)
@@ -315,7 +315,7 @@ class Lua:
             try:
                 return carry_out(*words)
             except Exception:  # noqa: BLE001
-                return self._error(b"ERR this call has failed")
+                return self._error(b"ERR the command called from the script failed")
 
         return call
 
@@ -378,7 +378,7 @@ class Lua:
         """What a script returns, as a reply."""
         self._room -= EACH_BYTES + (len(found) if isinstance(found, bytes) else 0)
         if self._room < 0:
-            raise ScriptError(b"ERR the answer of the script has more than %d bytes" % ANSWER_BYTES)
+            raise ScriptError(b"ERR the script's reply exceeds %d bytes" % ANSWER_BYTES)
         if found.__class__ is int:
             return resp.integer(max(INTEGER_MIN, min(found, INTEGER_MAX)))
         if isinstance(found, bytes):
@@ -424,7 +424,7 @@ def _worded(held: Any) -> Any:
 
 
 def _nothing(args: list[bytes]) -> bytes:
-    return b"-ERR no script runs\r\n"
+    return b"-ERR no script is running\r\n"
 
 
 def _ignore(protocol: int) -> None:

@@ -56,7 +56,7 @@ BIT: dict[bytes, Callable[..., Any]] = {
 def _parts(text: bytes) -> list[tuple[bytes, int | None, bool]]:
     """(what, size, whether the highest byte comes last) of each part of a format."""
     if len(text) > MOST_PARTS:
-        raise ValueError("too long a format")
+        raise ValueError("format string too long")
     found: list[tuple[bytes, int | None, bool]] = []
     little = True
     for match in _FORMAT.finditer(text):
@@ -99,7 +99,7 @@ def _pack(text: bytes, *values: Any) -> bytes:
             made.append((int(next(given)) % (1 << 8 * width)).to_bytes(width, "little" if little else "big"))
         room -= len(made[-1])
         if room < 0:
-            raise ValueError("too much at once")
+            raise ValueError("result too large")
     return b"".join(made)
 
 

@@ -31,7 +31,7 @@ local function over()
     return
   end
   sethook(over, "", 1)
-  error({err = "ERR the script ran for too long: it was ended, and nothing of it was done"}, 0)
+  error({err = "ERR the script ran for too long and was aborted: nothing was done"}, 0)
 end
 local collectgarbage = collectgarbage
 local MORE, FEW = 8 * 1024, 20  -- With so many kilobytes a single instruction may take a while.
@@ -52,7 +52,7 @@ local calls, second, time = 0, 0, os.time  -- The second is found out faster tha
 
 -- How much: an allocation that fails in the host's own code would end the node. So there is always room when
 -- a script calls the host, or returns to it; in between it may have some times more.
-local TOO_LARGE = {err = "ERR the script holds too much: it was ended, and nothing of it was done"}
+local TOO_LARGE = {err = "ERR the script exceeded its memory limit and was aborted: nothing was done"}
 local function roomy()
   if collectgarbage("count") > kilobytes then
     collectgarbage()
@@ -109,7 +109,7 @@ local function checked(text, pattern, plainly)
       slow = steps > 1e8 or optional > 16 or all + balanced > REPEATED
     end
   end
-  if slow then error("this pattern may take too long on so long a string", 3) end
+  if slow then error("pattern is too complex for a string of this length", 3) end
 end
 local strings = {}
 for name, held in pairs(string) do strings[name] = held end

@@ -39,8 +39,8 @@ ANY_KEYS = frozenset({b"SORT", b"SORT_RO"})
 _NEVER = frozenset({"connection", "noscript", "internal"})
 """Flags of commands that no script has."""
 _NOT_ALL = (
-    b"-CROSSSLOT a command about all keys is not possible beside keys of other keyspaces or shards: send it "
-    b"by itself\r\n"
+    b"-CROSSSLOT a command on all keys cannot be combined with keys of other keyspaces or shards: "
+    b"send it separately\r\n"
 )
 _NOT_HERE = b"-ERR This Redis command is not allowed from script\r\n"
 

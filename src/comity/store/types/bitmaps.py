@@ -253,14 +253,14 @@ def bitfield_ro(ctx: Context, args: list[bytes]) -> bytes:
 
 
 # fmt: off
-_LONG = "the string is long: all of it is looked at"
+_LONG = "the string is long"
 COMMANDS = (
     command(
         "SETBIT key offset value", 4, "write denyoom", setbit, "bitmap", "2.2.0", "Set or clear a bit",
-        key=ONE_KEY, access=CHANGE, slow_on="the string is long: all of it is copied",
+        key=ONE_KEY, access=CHANGE, slow_on="the string is long, because it is copied",
     ),
     command(
-        "GETBIT key offset", 3, "readonly fast", getbit, "bitmap", "2.2.0", "Reply with a bit", key=ONE_KEY,
+        "GETBIT key offset", 3, "readonly fast", getbit, "bitmap", "2.2.0", "Return a bit", key=ONE_KEY,
         access=READ,
     ),
     command(
@@ -270,23 +270,24 @@ COMMANDS = (
     ),
     command(
         "BITPOS key bit [start [end [BYTE|BIT]]]", -3, "readonly", bitpos, "bitmap", "2.8.7",
-        "Tell where the first bit is that is set, or clear", key=ONE_KEY, access=READ,
+        "Find the first set or clear bit", key=ONE_KEY, access=READ,
         complexity="O(N) in the bytes", slow_on=_LONG,
     ),
     command(
         "BITOP {AND|OR|XOR|NOT} destination key...", -4, "write denyoom", bitop, "bitmap", "2.6.0",
-        "Combine strings bit by bit", key=(2, -1, 1), access=("OW update", "RO access"),
+        "Perform a bitwise operation on strings, and store the result", key=(2, -1, 1), access=("OW update",
+        "RO access"),
         complexity="O(N) in the bytes", slow_on=_LONG,
     ),
     command(
         "BITFIELD key operation...", -2, "write denyoom", bitfield, "bitmap", "3.2.0",
-        "Read, set and add to numbers of any width within a string", key=ONE_KEY,
+        "Get, set and increment integer fields in a string", key=ONE_KEY,
         access=("RW access update variable_flags",),
         complexity="O(N) in the operations",
     ),
     command(
         "BITFIELD_RO key operation...", -2, "readonly fast", bitfield_ro, "bitmap", "6.0.0",
-        "Read numbers of any width within a string", key=ONE_KEY, access=READ,
+        "Get integer fields in a string", key=ONE_KEY, access=READ,
         complexity="O(N) in the operations",
     ),
 )

@@ -159,15 +159,20 @@ def _asking(
 
 
 COMMANDS = (
-    _setting("HEXPIRE", "seconds", hexpire, "Have fields expire in some seconds"),
-    _setting("HPEXPIRE", "milliseconds", hpexpire, "Have fields expire in some milliseconds"),
-    _setting("HEXPIREAT", "unix-time-seconds", hexpireat, "Have fields expire at a time in seconds"),
+    _setting("HEXPIRE", "seconds", hexpire, "Set the time to live of fields, in seconds"),
+    _setting("HPEXPIRE", "milliseconds", hpexpire, "Set the time to live of fields, in milliseconds"),
     _setting(
-        "HPEXPIREAT", "unix-time-milliseconds", hpexpireat, "Have fields expire at a time in milliseconds"
+        "HEXPIREAT", "unix-time-seconds", hexpireat, "Set the expiration time of fields, in Unix seconds"
     ),
-    _asking("HPERSIST", hpersist, "Have fields never expire", "write fast", UPDATE),
-    _asking("HTTL", httl, "Reply with the seconds until fields expire", "readonly fast timed"),
-    _asking("HPTTL", hpttl, "Reply with the milliseconds until fields expire", "readonly fast timed"),
-    _asking("HEXPIRETIME", hexpiretime, "Reply with the times that fields expire at, in seconds"),
-    _asking("HPEXPIRETIME", hpexpiretime, "Reply with the times that fields expire at, in milliseconds"),
+    _setting(
+        "HPEXPIREAT",
+        "unix-time-milliseconds",
+        hpexpireat,
+        "Set the expiration time of fields, in Unix milliseconds",
+    ),
+    _asking("HPERSIST", hpersist, "Remove the expiration time of fields", "write fast", UPDATE),
+    _asking("HTTL", httl, "Return the time to live of fields, in seconds", "readonly fast timed"),
+    _asking("HPTTL", hpttl, "Return the time to live of fields, in milliseconds", "readonly fast timed"),
+    _asking("HEXPIRETIME", hexpiretime, "Return the expiration time of fields, in Unix seconds"),
+    _asking("HPEXPIRETIME", hpexpiretime, "Return the expiration time of fields, in Unix milliseconds"),
 )

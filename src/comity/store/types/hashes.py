@@ -17,7 +17,7 @@ from comity.store.values.deadlines import Visible, set_deadline, visible
 from comity.store.values.tree import Tree
 from comity.store.values.value import HASH
 
-LARGE = "the hash is large: all of it is looked at"
+LARGE = "the hash is large"
 
 
 def _tree(ctx: Context, key: bytes) -> Tree | Visible | None:
@@ -204,20 +204,20 @@ COMMANDS = (
     ),
     command(
         "HMSET key {field value}...", -4, "write denyoom fast", hmset, "hash", "2.0.0",
-        "The old form of HSET", key=ONE_KEY, access=("RW update",),
+        "Deprecated form of HSET", key=ONE_KEY, access=("RW update",),
         complexity="O(N) in the number of fields given",
     ),
     command(
         "HSETNX key field value", 4, "write denyoom fast", hsetnx, "hash", "2.0.0",
-        "Set a field of a hash that is not there", key=ONE_KEY, access=ADD,
+        "Set a hash field if it does not exist", key=ONE_KEY, access=ADD,
     ),
     command(
-        "HGET key field", 3, "readonly fast", hget, "hash", "2.0.0", "Reply with the value of a field",
+        "HGET key field", 3, "readonly fast", hget, "hash", "2.0.0", "Return the value of a field",
         key=ONE_KEY, access=READ,
     ),
     command(
         "HMGET key field...", -3, "readonly fast", hmget, "hash", "2.0.0",
-        "Reply with the values of several fields", key=ONE_KEY, access=READ,
+        "Return the values of several fields", key=ONE_KEY, access=READ,
         complexity="O(N) in the number of fields given",
     ),
     command(
@@ -229,12 +229,13 @@ COMMANDS = (
         key=ONE_KEY, access=LOOK,
     ),
     command(
-        "HEXISTS key field", 3, "readonly fast", hexists, "hash", "2.0.0", "Tell whether there is a field",
+        "HEXISTS key field", 3, "readonly fast", hexists, "hash", "2.0.0",
+        "Check whether a hash field exists",
         key=ONE_KEY, access=LOOK,
     ),
     command(
         "HSTRLEN key field", 3, "readonly fast", hstrlen, "hash", "3.2.0",
-        "Reply with the length of the value of a field", key=ONE_KEY, access=LOOK,
+        "Return the length of the value of a field", key=ONE_KEY, access=LOOK,
     ),
     command(
         "HKEYS key", 2, "readonly", hkeys, "hash", "2.0.0", "List the fields of a hash", key=ONE_KEY,
@@ -253,20 +254,20 @@ COMMANDS = (
     ),
     command(
         "HINCRBY key field increment", 4, "write denyoom fast", hincrby, "hash", "2.0.0",
-        "Add to the number in a field", key=ONE_KEY, access=CHANGE,
+        "Increment the integer in a hash field", key=ONE_KEY, access=CHANGE,
     ),
     command(
         "HINCRBYFLOAT key field increment", 4, "write denyoom fast", hincrbyfloat, "hash", "2.6.0",
-        "Add to the decimal number in a field", key=ONE_KEY, access=CHANGE,
+        "Increment the floating-point number in a hash field", key=ONE_KEY, access=CHANGE,
     ),
     command(
         "HRANDFIELD key [count [WITHVALUES]]", -2, "readonly", hrandfield, "hash", "6.2.0",
-        "Reply with fields at random", key=ONE_KEY, access=READ, complexity="O(N) in the count",
+        "Return random fields of a hash", key=ONE_KEY, access=READ, complexity="O(N) in the count",
         tips="nondeterministic_output",
     ),
     command(
         "HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]", -3, "readonly", hscan, "hash", "2.8.0",
-        "List the fields of a hash, a few at a time", key=ONE_KEY, access=READ,
+        "Iterate over the fields of a hash", key=ONE_KEY, access=READ,
         complexity="O(N) in COUNT", tips="nondeterministic_output",
     ),
 )

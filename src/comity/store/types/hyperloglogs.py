@@ -222,17 +222,17 @@ def pfmerge(ctx: Context, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "PFADD key [element...]", -2, "write denyoom fast", pfadd, "hyperloglog", "2.8.9",
-        "Add elements whose number is to be estimated", key=ONE_KEY, access=ADD,
+        "Add elements to a HyperLogLog", key=ONE_KEY, access=ADD,
         complexity="O(N) in the elements given",
     ),
     command(
         "PFCOUNT key...", -2, "readonly", pfcount, "hyperloglog", "2.8.9",
-        "Estimate how many different elements were added", key=ALL_KEYS, access=("RW access",),
+        "Estimate the number of distinct elements", key=ALL_KEYS, access=("RW access",),
         complexity="O(N) in the number of keys",
     ),
     command(
         "PFMERGE destination [source...]", -2, "write denyoom", pfmerge, "hyperloglog", "2.8.9",
-        "Keep what was added to any of several", key=ALL_KEYS, access=("RW access insert", "RO access"),
+        "Store the union of HyperLogLogs", key=ALL_KEYS, access=("RW access insert", "RO access"),
         complexity="O(N) in the number of keys",
     ),
 )

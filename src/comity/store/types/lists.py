@@ -17,7 +17,7 @@ from comity.store.types.elements import MOST_AT_ONCE, batched, counted, few, han
 from comity.store.values.tree import Tree
 from comity.store.values.value import LIST
 
-LONG = "the list is long, and it is not near an end"
+LONG = "the element is far from both ends of a long list"
 SCAN_STEP = 128
 """A search reads this many elements at a time."""
 LEFT = (b"LEFT", b"RIGHT")
@@ -329,30 +329,32 @@ def lmpop(ctx: Context, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "LPUSH key element...", -3, "write denyoom fast", lpush, "list", "1.0.0",
-        "Put elements at the beginning of a list", key=ONE_KEY, access=ADD,
+        "Prepend elements to a list", key=ONE_KEY, access=ADD,
         complexity="O(N) in the number of elements given",
     ),
     command(
         "RPUSH key element...", -3, "write denyoom fast", rpush, "list", "1.0.0",
-        "Put elements at the end of a list", key=ONE_KEY, access=ADD,
+        "Append elements to a list", key=ONE_KEY, access=ADD,
         complexity="O(N) in the number of elements given",
     ),
     command(
         "LPUSHX key element...", -3, "write denyoom fast", lpushx, "list", "2.2.0",
-        "Put elements at the beginning of a list that is there", key=ONE_KEY, access=ADD,
+        "Prepend elements to a list if it exists", key=ONE_KEY, access=ADD,
         complexity="O(N) in the number of elements given",
     ),
     command(
         "RPUSHX key element...", -3, "write denyoom fast", rpushx, "list", "2.2.0",
-        "Put elements at the end of a list that is there", key=ONE_KEY, access=ADD,
+        "Append elements to a list if it exists", key=ONE_KEY, access=ADD,
         complexity="O(N) in the number of elements given",
     ),
     command(
-        "LPOP key [count]", -2, "write fast", lpop, "list", "1.0.0", "Take out the first elements of a list",
+        "LPOP key [count]", -2, "write fast", lpop, "list", "1.0.0",
+        "Remove and return the first elements of a list",
         key=ONE_KEY, access=("RW access delete",), complexity="O(N) in the count",
     ),
     command(
-        "RPOP key [count]", -2, "write fast", rpop, "list", "1.0.0", "Take out the last elements of a list",
+        "RPOP key [count]", -2, "write fast", rpop, "list", "1.0.0",
+        "Remove and return the last elements of a list",
         key=ONE_KEY, access=("RW access delete",), complexity="O(N) in the count",
     ),
     command(
@@ -360,7 +362,7 @@ COMMANDS = (
         access=LOOK,
     ),
     command(
-        "LINDEX key index", 3, "readonly", lindex, "list", "1.0.0", "Reply with the element at a position",
+        "LINDEX key index", 3, "readonly", lindex, "list", "1.0.0", "Return the element at a position",
         key=ONE_KEY, access=READ, complexity="O(log N) in the length of the list",
     ),
     command(
@@ -375,27 +377,28 @@ COMMANDS = (
     ),
     command(
         "LTRIM key start end", 4, "write", ltrim, "list", "1.0.0",
-        "Remove the elements that are not between two positions", key=ONE_KEY, access=("RW delete",),
+        "Trim a list to a range", key=ONE_KEY, access=("RW delete",),
         complexity="O(N) in the elements removed",
     ),
     command(
         "LREM key count element", 4, "write", lrem, "list", "1.0.0",
-        "Remove elements that are equal to one", key=ONE_KEY, access=("RW delete",),
+        "Remove the elements that equal a value", key=ONE_KEY, access=("RW delete",),
         complexity="O(N) in the length of the list", slow_on=LONG,
     ),
     command(
         "LINSERT key {BEFORE|AFTER} pivot element", 5, "write denyoom", linsert, "list", "2.2.0",
-        "Put an element beside another", key=ONE_KEY, access=ADD,
+        "Insert an element before or after another", key=ONE_KEY, access=ADD,
         complexity="O(N) in the length of the list", slow_on=LONG,
     ),
     command(
         "LPOS key element [RANK rank] [COUNT count] [MAXLEN len]", -3, "readonly", lpos, "list", "6.0.6",
-        "Tell where an element is", key=ONE_KEY, access=READ, complexity="O(N) in the length of the list",
+        "Return the index of matching elements", key=ONE_KEY, access=READ,
+        complexity="O(N) in the length of the list",
         slow_on=LONG,
     ),
     command(
         "LMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT}", 5, "write denyoom", lmove, "list", "6.2.0",
-        "Move an element from an end of a list to an end of another", key=TWO_KEYS,
+        "Pop an element from one list and push it to another", key=TWO_KEYS,
         access=("RW access delete", "RW insert"),
     ),
     command(
@@ -405,7 +408,7 @@ COMMANDS = (
     ),
     command(
         "LMPOP numkeys key... {LEFT|RIGHT} [COUNT count]", -4, "write movablekeys", lmpop, "list", "7.0.0",
-        "Take elements out of the first list that is there", counted=1, access=("RW access delete",),
+        "Pop elements from the first non-empty list", counted=1, access=("RW access delete",),
         complexity="O(N+M), N keys and M elements",
     ),
 )

@@ -403,20 +403,20 @@ _BY = "{FROMMEMBER member|FROMLONLAT longitude latitude} {BYRADIUS radius unit|B
 COMMANDS = (
     command(
         "GEOADD key [NX|XX] [CH] {longitude latitude member}...", -5, "write denyoom", geoadd, "geo",
-        "3.2.0", "Add places, or move them", key=ONE_KEY, access=("RW update",),
-        complexity="O(log N), for each place",
+        "3.2.0", "Add or update members of a geospatial index", key=ONE_KEY, access=("RW update",),
+        complexity="O(log N) for each member",
     ),
     command(
-        "GEOPOS key [member...]", -2, "readonly", geopos, "geo", "3.2.0", "Tell where members are",
+        "GEOPOS key [member...]", -2, "readonly", geopos, "geo", "3.2.0", "Return the coordinates of members",
         key=ONE_KEY, access=READ,
     ),
     command(
         "GEOHASH key [member...]", -2, "readonly", geohash, "geo", "3.2.0",
-        "Tell where members are, as a geohash", key=ONE_KEY, access=READ,
+        "Return the geohashes of members", key=ONE_KEY, access=READ,
     ),
     command(
         "GEODIST key member1 member2 [unit]", -4, "readonly", geodist, "geo", "3.2.0",
-        "Tell how far two members are from each other", key=ONE_KEY, access=READ,
+        "Return the distance between two members", key=ONE_KEY, access=READ,
     ),
     command(
         f"GEOSEARCH key {_BY} [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]", -7,
@@ -425,25 +425,25 @@ COMMANDS = (
     ),
     command(
         f"GEOSEARCHSTORE destination source {_BY} [ASC|DESC] [COUNT count [ANY]] [STOREDIST]", -8,
-        "write denyoom", geosearchstore, "geo", "6.2.0", "Keep the members within an area", key=TWO_KEYS,
+        "write denyoom", geosearchstore, "geo", "6.2.0", "Store the members within an area", key=TWO_KEYS,
         access=("OW update", "RO access"), complexity=_AREA,
     ),
     command(
         f"GEORADIUS key longitude latitude radius unit {_SHOWN}", -6, "write denyoom movablekeys stores",
-        georadius, "geo", "3.2.0", "The old form of GEOSEARCH", key=ONE_KEY, access=READ, complexity=_AREA,
+        georadius, "geo", "3.2.0", "Deprecated form of GEOSEARCH", key=ONE_KEY, access=READ, complexity=_AREA,
     ),
     command(
         f"GEORADIUSBYMEMBER key member radius unit {_SHOWN}", -5, "write denyoom movablekeys stores",
-        georadiusbymember, "geo", "3.2.0", "The old form of GEOSEARCH with FROMMEMBER", key=ONE_KEY,
+        georadiusbymember, "geo", "3.2.0", "Deprecated form of GEOSEARCH with FROMMEMBER", key=ONE_KEY,
         access=READ, complexity=_AREA,
     ),
     command(
         f"GEORADIUS_RO key longitude latitude radius unit {_SHOWN}", -6, "readonly", georadius, "geo",
-        "3.2.10", "GEORADIUS that keeps nothing", key=ONE_KEY, access=READ, complexity=_AREA,
+        "3.2.10", "Read-only variant of GEORADIUS", key=ONE_KEY, access=READ, complexity=_AREA,
     ),
     command(
         f"GEORADIUSBYMEMBER_RO key member radius unit {_SHOWN}", -5, "readonly", georadiusbymember, "geo",
-        "3.2.10", "GEORADIUSBYMEMBER that keeps nothing", key=ONE_KEY, access=READ, complexity=_AREA,
+        "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY, access=READ, complexity=_AREA,
     ),
 )
 # fmt: on

@@ -34,7 +34,7 @@ from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.tree import Tree
 from comity.store.values.value import SET, new_value
 
-LARGE = "the set is large: all of it is looked at"
+LARGE = "the set is large"
 MANY = 1000
 
 
@@ -271,11 +271,11 @@ COMMANDS = (
     ),
     command(
         "SISMEMBER key member", 3, "readonly fast", sismember, "set", "1.0.0",
-        "Tell whether something is a member of a set", key=ONE_KEY, access=LOOK,
+        "Check whether a value is a member of a set", key=ONE_KEY, access=LOOK,
     ),
     command(
         "SMISMEMBER key member...", -3, "readonly fast", smismember, "set", "6.2.0",
-        "Tell of each whether it is a member of a set", key=ONE_KEY, access=READ,
+        "Check whether each value is a member of a set", key=ONE_KEY, access=READ,
         complexity="O(N) in the number of members given",
     ),
     command(
@@ -285,12 +285,12 @@ COMMANDS = (
     ),
     command(
         "SRANDMEMBER key [count]", -2, "readonly", srandmember, "set", "1.0.0",
-        "Reply with members at random", key=ONE_KEY, access=READ, complexity="O(N) in the count",
+        "Return random members of a set", key=ONE_KEY, access=READ, complexity="O(N) in the count",
         tips="nondeterministic_output",
     ),
     command(
         "SPOP key [count]", -2, "write fast", spop, "set", "1.0.0",
-        "Remove members at random and reply with them", key=ONE_KEY, access=("RW access delete",),
+        "Remove and return random members of a set", key=ONE_KEY, access=("RW access delete",),
         complexity="O(N) in the count", tips="nondeterministic_output",
     ),
     command(
@@ -298,45 +298,45 @@ COMMANDS = (
         "Move a member from one set to another", key=TWO_KEYS, access=("RW access delete", "RW insert"),
     ),
     command(
-        "SUNION key...", -2, "readonly", sunion, "set", "1.0.0", "List what is in any of the sets",
-        key=ALL_KEYS, access=READ, complexity="O(N) in the members of all", slow_on=LARGE,
+        "SUNION key...", -2, "readonly", sunion, "set", "1.0.0", "Return the union of sets",
+        key=ALL_KEYS, access=READ, complexity="O(N) in the members of all inputs", slow_on=LARGE,
         tips="nondeterministic_output_order",
     ),
     command(
-        "SINTER key...", -2, "readonly", sinter, "set", "1.0.0", "List what is in all of the sets",
+        "SINTER key...", -2, "readonly", sinter, "set", "1.0.0", "Return the intersection of sets",
         key=ALL_KEYS, access=READ, complexity="O(N*M), N members of the smallest of M sets", slow_on=LARGE,
         tips="nondeterministic_output_order",
     ),
     command(
         "SDIFF key...", -2, "readonly", sdiff, "set", "1.0.0",
-        "List what is in the first set and in none of the others", key=ALL_KEYS, access=READ,
+        "Return the difference of sets", key=ALL_KEYS, access=READ,
         complexity="O(N*M), N members of the first of M sets", slow_on=LARGE,
         tips="nondeterministic_output_order",
     ),
     command(
         "SUNIONSTORE destination key...", -3, "write denyoom", sunionstore, "set", "1.0.0",
-        "Keep what is in any of the sets", key=ALL_KEYS, access=("OW update", "RO access"),
-        complexity="O(N) in the members of all", slow_on=LARGE,
+        "Store the union of sets", key=ALL_KEYS, access=("OW update", "RO access"),
+        complexity="O(N) in the members of all inputs", slow_on=LARGE,
     ),
     command(
         "SINTERSTORE destination key...", -3, "write denyoom", sinterstore, "set", "1.0.0",
-        "Keep what is in all of the sets", key=ALL_KEYS, access=("OW update", "RO access"),
+        "Store the intersection of sets", key=ALL_KEYS, access=("OW update", "RO access"),
         complexity="O(N*M), N members of the smallest of M sets", slow_on=LARGE,
     ),
     command(
         "SDIFFSTORE destination key...", -3, "write denyoom", sdiffstore, "set", "1.0.0",
-        "Keep what is in the first set and in none of the others", key=ALL_KEYS,
+        "Store the difference of sets", key=ALL_KEYS,
         access=("OW update", "RO access"), complexity="O(N*M), N members of the first of M sets",
         slow_on=LARGE,
     ),
     command(
         "SINTERCARD numkeys key... [LIMIT limit]", -3, "readonly movablekeys", sintercard, "set", "7.0.0",
-        "Count what is in all of the sets", counted=1, access=READ,
+        "Count the members of the intersection of sets", counted=1, access=READ,
         complexity="O(N*M), N members of the smallest of M sets", slow_on=LARGE,
     ),
     command(
         "SSCAN key cursor [MATCH pattern] [COUNT count]", -3, "readonly", sscan, "set", "2.8.0",
-        "List the members of a set, a few at a time", key=ONE_KEY, access=READ,
+        "Iterate over the members of a set", key=ONE_KEY, access=READ,
         complexity="O(N) in COUNT", tips="nondeterministic_output",
     ),
 )

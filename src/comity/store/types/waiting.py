@@ -122,44 +122,44 @@ _SEVERAL = (1, -2, 1)
 COMMANDS = (
     command(
         "BLPOP key... timeout", -3, "write blocking", blpop, "list", "2.0.0",
-        "Take out the first element of a list, once there is one", key=_SEVERAL, access=_POP,
+        "Blocking variant of LPOP", key=_SEVERAL, access=_POP,
         complexity="O(N) in the number of keys", waits=-1,
     ),
     command(
         "BRPOP key... timeout", -3, "write blocking", brpop, "list", "2.0.0",
-        "Take out the last element of a list, once there is one", key=_SEVERAL, access=_POP,
+        "Blocking variant of RPOP", key=_SEVERAL, access=_POP,
         complexity="O(N) in the number of keys", waits=-1,
     ),
     command(
         "BLMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT} timeout", 6, "write denyoom blocking",
         blmove, "list", "6.2.0",
-        "Move an element from an end of a list to an end of another, once there is one", key=(1, 2, 1),
+        "Blocking variant of LMOVE", key=(1, 2, 1),
         access=_MOVE, waits=-1,
     ),
     command(
         "BRPOPLPUSH source destination timeout", 4, "write denyoom blocking", brpoplpush,
         "list", "2.2.0",
-        "Move the last element of a list to the beginning of another, once there is one", key=(1, 2, 1),
+        "Blocking variant of RPOPLPUSH", key=(1, 2, 1),
         access=_MOVE, waits=-1,
     ),
     command(
         "BLMPOP timeout numkeys key... {LEFT|RIGHT} [COUNT count]", -5, "write blocking movablekeys", blmpop,
-        "list", "7.0.0", "Take elements out of the first list that has some, once one has", counted=2,
+        "list", "7.0.0", "Blocking variant of LMPOP", counted=2,
         access=_POP, complexity="O(N+M), N keys and M elements", waits=1,
     ),
     command(
         "BZPOPMIN key... timeout", -3, "write fast blocking", bzpopmin, "sorted-set", "5.0.0",
-        "Take out the member with the least score, once there is one", key=_SEVERAL, access=_POP,
+        "Blocking variant of ZPOPMIN", key=_SEVERAL, access=_POP,
         complexity="O(log N) in the size of the set", waits=-1,
     ),
     command(
         "BZPOPMAX key... timeout", -3, "write fast blocking", bzpopmax, "sorted-set", "5.0.0",
-        "Take out the member with the highest score, once there is one", key=_SEVERAL, access=_POP,
+        "Blocking variant of ZPOPMAX", key=_SEVERAL, access=_POP,
         complexity="O(log N) in the size of the set", waits=-1,
     ),
     command(
         "BZMPOP timeout numkeys key... {MIN|MAX} [COUNT count]", -5, "write blocking movablekeys", bzmpop,
-        "sorted-set", "7.0.0", "Take members out of the first sorted set that has some, once one has",
+        "sorted-set", "7.0.0", "Blocking variant of ZMPOP",
         counted=2, access=_POP, complexity="O(K + M log N), K keys and M members", waits=1,
     ),
 )

@@ -202,7 +202,7 @@ COMMANDS = (
     ),
     command(
         "ZINCRBY key increment member", 4, "write denyoom fast", zincrby, "sorted-set", "1.2.0",
-        "Add to the score of a member", key=ONE_KEY, access=CHANGE, complexity=_LOG,
+        "Increment the score of a member", key=ONE_KEY, access=CHANGE, complexity=_LOG,
     ),
     command(
         "ZREM key member...", -3, "write fast", zrem, "sorted-set", "1.2.0",
@@ -218,22 +218,22 @@ COMMANDS = (
     ),
     command(
         "ZREMRANGEBYLEX key min max", 4, "write", zremrangebylex, "sorted-set", "2.8.9",
-        "Remove the members between two strings, where all have one score", key=ONE_KEY,
+        "Remove the members in a lexicographical range", key=ONE_KEY,
         access=("RW delete",), complexity=_RANGE,
     ),
     command(
         "ZPOPMIN key [count]", -2, "write fast", zpopmin, "sorted-set", "5.0.0",
-        "Take out the members with the least scores", key=ONE_KEY, access=("RW access delete",),
+        "Remove and return the members with the lowest scores", key=ONE_KEY, access=("RW access delete",),
         complexity=_RANGE,
     ),
     command(
         "ZPOPMAX key [count]", -2, "write fast", zpopmax, "sorted-set", "5.0.0",
-        "Take out the members with the highest scores", key=ONE_KEY, access=("RW access delete",),
+        "Remove and return the members with the highest scores", key=ONE_KEY, access=("RW access delete",),
         complexity=_RANGE,
     ),
     command(
         "ZMPOP numkeys key... {MIN|MAX} [COUNT count]", -4, "write movablekeys", zmpop, "sorted-set", "7.0.0",
-        "Take members out of the first sorted set that is there", counted=1, access=("RW access delete",),
+        "Pop members from the first non-empty sorted set", counted=1, access=("RW access delete",),
         complexity=_RANGE,
     ),
 )

@@ -170,8 +170,8 @@ def zintercard(ctx: Context, args: list[bytes]) -> bytes:
 
 
 # fmt: off
-_SLOW = "the sorted sets are large: all of them are looked at"
-_ALL = "O(N log N) in the members of all"
+_SLOW = "the sorted sets are large"
+_ALL = "O(N log N) in the members of all inputs"
 _SMALLEST = "O(N*M + R log R), N members of the smallest of M sets, R of the result"
 _FIRST = "O(N*M + R log R), N members of the first of M sets, R of the result"
 _STORE = ("OW update", "RO access")
@@ -179,37 +179,37 @@ _OPTIONS = "[WEIGHTS weight...] [AGGREGATE SUM|MIN|MAX]"
 COMMANDS = (
     command(
         f"ZUNION numkeys key... {_OPTIONS} [WITHSCORES]", -3, "readonly movablekeys", zunion, "sorted-set",
-        "6.2.0", "List what is in any of the sorted sets", counted=1, access=READ, complexity=_ALL,
+        "6.2.0", "Return the union of sorted sets", counted=1, access=READ, complexity=_ALL,
         slow_on=_SLOW,
     ),
     command(
         f"ZINTER numkeys key... {_OPTIONS} [WITHSCORES]", -3, "readonly movablekeys", zinter, "sorted-set",
-        "6.2.0", "List what is in all of the sorted sets", counted=1, access=READ,
+        "6.2.0", "Return the intersection of sorted sets", counted=1, access=READ,
         complexity=_SMALLEST, slow_on=_SLOW,
     ),
     command(
         "ZDIFF numkeys key... [WITHSCORES]", -3, "readonly movablekeys", zdiff, "sorted-set", "6.2.0",
-        "List what is in the first sorted set and in none of the others", counted=1, access=READ,
+        "Return the difference of sorted sets", counted=1, access=READ,
         complexity=_FIRST, slow_on=_SLOW,
     ),
     command(
         f"ZUNIONSTORE destination numkeys key... {_OPTIONS}", -4, "write denyoom movablekeys", zunionstore,
-        "sorted-set", "2.0.0", "Keep what is in any of the sorted sets", key=(1, -1, 1), counted=2,
+        "sorted-set", "2.0.0", "Store the union of sorted sets", key=(1, -1, 1), counted=2,
         access=_STORE, complexity=_ALL, slow_on=_SLOW,
     ),
     command(
         f"ZINTERSTORE destination numkeys key... {_OPTIONS}", -4, "write denyoom movablekeys", zinterstore,
-        "sorted-set", "2.0.0", "Keep what is in all of the sorted sets", key=(1, -1, 1), counted=2,
+        "sorted-set", "2.0.0", "Store the intersection of sorted sets", key=(1, -1, 1), counted=2,
         access=_STORE, complexity=_SMALLEST, slow_on=_SLOW,
     ),
     command(
         "ZDIFFSTORE destination numkeys key...", -4, "write denyoom movablekeys", zdiffstore, "sorted-set",
-        "6.2.0", "Keep what is in the first sorted set and in none of the others", key=(1, -1, 1),
+        "6.2.0", "Store the difference of sorted sets", key=(1, -1, 1),
         counted=2, access=_STORE, complexity=_FIRST, slow_on=_SLOW,
     ),
     command(
         "ZINTERCARD numkeys key... [LIMIT limit]", -3, "readonly movablekeys", zintercard, "sorted-set",
-        "7.0.0", "Count what is in all of the sorted sets", counted=1, access=READ,
+        "7.0.0", "Count the members of the intersection of sorted sets", counted=1, access=READ,
         complexity=_SMALLEST, slow_on=_SLOW,
     ),
 )

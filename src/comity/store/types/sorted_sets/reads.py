@@ -249,19 +249,19 @@ COMMANDS = (
     ),
     command(
         "ZSCORE key member", 3, "readonly fast", zscore, "sorted-set", "1.2.0",
-        "Reply with the score of a member", key=ONE_KEY, access=READ, complexity=_LOG,
+        "Return the score of a member", key=ONE_KEY, access=READ, complexity=_LOG,
     ),
     command(
         "ZMSCORE key member...", -3, "readonly fast", zmscore, "sorted-set", "6.2.0",
-        "Reply with the scores of several members", key=ONE_KEY, access=READ, complexity=_LOG,
+        "Return the scores of several members", key=ONE_KEY, access=READ, complexity=_LOG,
     ),
     command(
         "ZRANK key member [WITHSCORE]", -3, "readonly fast", zrank, "sorted-set", "2.0.0",
-        "Tell how many members come before one", key=ONE_KEY, access=READ, complexity=_LOG,
+        "Return the rank of a member, by ascending score", key=ONE_KEY, access=READ, complexity=_LOG,
     ),
     command(
         "ZREVRANK key member [WITHSCORE]", -3, "readonly fast", zrevrank, "sorted-set", "2.0.0",
-        "Tell how many members come behind one", key=ONE_KEY, access=READ, complexity=_LOG,
+        "Return the rank of a member, by descending score", key=ONE_KEY, access=READ, complexity=_LOG,
     ),
     command(
         "ZCOUNT key min max", 4, "readonly fast", zcount, "sorted-set", "2.0.0",
@@ -269,50 +269,51 @@ COMMANDS = (
     ),
     command(
         "ZLEXCOUNT key min max", 4, "readonly fast", zlexcount, "sorted-set", "2.8.9",
-        "Count the members between two strings, where all have one score", key=ONE_KEY, access=READ,
+        "Count the members in a lexicographical range", key=ONE_KEY, access=READ,
         complexity=_LOG,
     ),
     command(
         "ZRANGE key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", -4, "readonly",
-        zrange, "sorted-set", "1.2.0", "List the members between two ranks, scores or strings", key=ONE_KEY,
+        zrange, "sorted-set", "1.2.0", "Return a range of members by rank, score or lexicographical order",
+        key=ONE_KEY,
         access=READ, complexity=_RANGE,
     ),
     command(
         "ZREVRANGE key start stop [WITHSCORES]", -4, "readonly", zrevrange, "sorted-set", "1.2.0",
-        "The old form of ZRANGE with REV", key=ONE_KEY, access=READ, complexity=_RANGE,
+        "Deprecated form of ZRANGE with REV", key=ONE_KEY, access=READ, complexity=_RANGE,
     ),
     command(
         "ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]", -4, "readonly", zrangebyscore,
-        "sorted-set", "1.0.5", "The old form of ZRANGE with BYSCORE", key=ONE_KEY, access=READ,
+        "sorted-set", "1.0.5", "Deprecated form of ZRANGE with BYSCORE", key=ONE_KEY, access=READ,
         complexity=_RANGE,
     ),
     command(
         "ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]", -4, "readonly", zrevrangebyscore,
-        "sorted-set", "2.2.0", "The old form of ZRANGE with BYSCORE and REV", key=ONE_KEY, access=READ,
+        "sorted-set", "2.2.0", "Deprecated form of ZRANGE with BYSCORE and REV", key=ONE_KEY, access=READ,
         complexity=_RANGE,
     ),
     command(
         "ZRANGEBYLEX key min max [LIMIT offset count]", -4, "readonly", zrangebylex, "sorted-set", "2.8.9",
-        "The old form of ZRANGE with BYLEX", key=ONE_KEY, access=READ, complexity=_RANGE,
+        "Deprecated form of ZRANGE with BYLEX", key=ONE_KEY, access=READ, complexity=_RANGE,
     ),
     command(
         "ZREVRANGEBYLEX key max min [LIMIT offset count]", -4, "readonly", zrevrangebylex, "sorted-set",
-        "2.8.9", "The old form of ZRANGE with BYLEX and REV", key=ONE_KEY, access=READ, complexity=_RANGE,
+        "2.8.9", "Deprecated form of ZRANGE with BYLEX and REV", key=ONE_KEY, access=READ, complexity=_RANGE,
     ),
     command(
         "ZRANGESTORE destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]", -5,
-        "write denyoom", zrangestore, "sorted-set", "6.2.0", "Keep what ZRANGE would list", key=TWO_KEYS,
+        "write denyoom", zrangestore, "sorted-set", "6.2.0", "Store a range of members", key=TWO_KEYS,
         access=_FROM, complexity=_RANGE,
     ),
     command(
         "ZRANDMEMBER key [count [WITHSCORES]]", -2, "readonly", zrandmember, "sorted-set", "6.2.0",
-        "Reply with members at random", key=ONE_KEY, access=READ, complexity="O(N) in the count",
+        "Return random members of a sorted set", key=ONE_KEY, access=READ, complexity="O(N) in the count",
         tips="nondeterministic_output",
     ),
     command(
         "ZSCAN key cursor [MATCH pattern] [COUNT count] [NOSCORES]", -3, "readonly", zscan, "sorted-set",
         "2.8.0",
-        "List the members of a sorted set, a few at a time", key=ONE_KEY, access=READ,
+        "Iterate over the members of a sorted set", key=ONE_KEY, access=READ,
         complexity="O(N) in COUNT", tips="nondeterministic_output",
     ),
 )

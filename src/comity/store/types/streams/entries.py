@@ -341,7 +341,7 @@ COMMANDS = (
     ),
     command(
         "XSETID key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", -3,
-        "write denyoom fast", xsetid, "stream", "5.0.0", "Say what the last id of a stream was", key=ONE_KEY,
+        "write denyoom fast", xsetid, "stream", "5.0.0", "Set the last ID of a stream", key=ONE_KEY,
         access=("RW update",),
     ),
     command(
@@ -350,20 +350,20 @@ COMMANDS = (
     ),
     command(
         "XRANGE key start end [COUNT count]", -4, "readonly", xrange_, "stream", "5.0.0",
-        "List the entries between two ids", key=ONE_KEY, access=READ, complexity=_RANGE,
+        "Return the entries between two IDs", key=ONE_KEY, access=READ, complexity=_RANGE,
     ),
     command(
         "XREVRANGE key end start [COUNT count]", -4, "readonly", xrevrange, "stream", "5.0.0",
-        "List the entries between two ids, the last first", key=ONE_KEY, access=READ, complexity=_RANGE,
+        "Return the entries between two IDs, in reverse order", key=ONE_KEY, access=READ, complexity=_RANGE,
     ),
     command(
         "COMITY.LASTID key...", -2, "readonly fast", last_ids, "stream", "7.0.0",
-        "Reply with the last id of each stream", key=ALL_KEYS, access=LOOK, complexity="O(N) in the streams",
+        "Return the last ID of each stream", key=ALL_KEYS, access=LOOK, complexity="O(N) in the streams",
     ),
     command(
         "XREAD [COUNT count] [BLOCK milliseconds] STREAMS key... id...", -4,
         "readonly blocking movablekeys streams", xread, "stream",
-        "5.0.0", "List the entries behind ids, of several streams", key=(1, -1, 1), access=READ,
+        "5.0.0", "Read the entries after the given IDs from streams", key=(1, -1, 1), access=READ,
         complexity=_RANGE,
     ),
 )

@@ -262,12 +262,12 @@ def _history(ctx: Context, value: Value, name: bytes, who: bytes, after: bytes, 
 COMMANDS = (
     command(
         "XGROUP subcommand key...", -2, "write denyoom", xgroup, "stream", "5.0.0",
-        "Make a group of consumers, change it or forget it", key=(2, 2, 1), access=("RW insert",),
+        "Create, change or delete consumer groups and consumers", key=(2, 2, 1), access=("RW insert",),
     ),
     command(
         "XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key... id...", -7,
         "write blocking movablekeys streams", xreadgroup, "stream", "5.0.0",
-        "Get the next entries for a consumer of a group", key=(1, -1, 1), access=READ,
+        "Read entries as a consumer in a group", key=(1, -1, 1), access=READ,
         complexity="O(M) in the entries delivered",
     ),
 )

@@ -179,7 +179,7 @@ COMMANDS = (
         xinfo,
         "stream",
         "5.0.0",
-        "Tell of a stream, its groups and their consumers",
+        "Describe a stream, its groups or their consumers",
         key=(2, 2, 1),
         access=READ,
         tips="nondeterministic_output",

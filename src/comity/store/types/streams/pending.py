@@ -226,26 +226,26 @@ def _due(
 
 
 # fmt: off
-_EACH = "O(log N), for each id"
+_EACH = "O(log N) for each ID"
 COMMANDS = (
     command(
         "XACK key group id...", -4, "write fast", xack, "stream", "5.0.0",
-        "Say that consumers are done with entries", key=ONE_KEY, access=UPDATE, complexity=_EACH,
+        "Acknowledge entries for a consumer group", key=ONE_KEY, access=UPDATE, complexity=_EACH,
     ),
     command(
         "XPENDING key group [[IDLE min-idle-time] start end count [consumer]]", -3, "readonly timed",
-        xpending, "stream", "5.0.0", "List what was delivered and not acknowledged", key=ONE_KEY,
+        xpending, "stream", "5.0.0", "List the entries that were delivered but not acknowledged", key=ONE_KEY,
         access=READ, complexity="O(N) in the entries listed", tips="nondeterministic_output",
     ),
     command(
         "XCLAIM key group consumer min-idle-time id... [IDLE ms] [TIME unix-time-milliseconds] "
         "[RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]", -6, "write fast", xclaim, "stream", "5.0.0",
-        "Give a consumer what others have had for too long", key=ONE_KEY, access=UPDATE, complexity=_EACH,
+        "Transfer idle pending entries to a consumer", key=ONE_KEY, access=UPDATE, complexity=_EACH,
         tips="nondeterministic_output",
     ),
     command(
         "XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]", -6, "write fast",
-        xautoclaim, "stream", "6.2.0", "Give a consumer what others have had for too long, from an id on",
+        xautoclaim, "stream", "6.2.0", "Scan for idle pending entries and transfer them to a consumer",
         key=ONE_KEY, access=("RW delete",), complexity=_EACH, tips="nondeterministic_output",
     ),
 )

@@ -1,0 +1,135 @@
+"""Rewords errors whose original bytes cannot change, just before a client receives them.
+
+Two kinds of error are frozen. Nodes of different releases compare some proxied replies byte for byte. And an
+error produced while a log entry is applied can be stored (`CLIENT ONCE` replies, transaction votes), counts
+toward the size limits of its batch, and is signed by Byzantine replicas, so every replica and every replay
+must produce the same bytes.
+
+A new text keeps the error code, and every phrase that a released client searches for.
+"""
+
+from __future__ import annotations
+
+import re
+
+from comity.node import errors
+from comity.store import clients, execution, keyspace, receipts
+from comity.store.commands import moving, ranges
+
+_MIGRATING = b"TRYAGAIN the keys are migrating to another shard: nothing was done; try again"
+_REPLY_DROPPED = b"INDETERMINATE the command was executed once, but its reply is no longer stored"
+
+REWORDED: dict[bytes, bytes] = {
+    errors.MOVED: b"TRYAGAIN the keyspace has been reconfigured: nothing was done; try again",
+    errors.HELD: _MIGRATING,
+    errors.BEHIND: b"TRYAGAIN this node is catching up: nothing was done; use another node",
+    errors.NOT_KEPT: _REPLY_DROPPED,
+    b"INDETERMINATE the command was carried out, and its answer is too large to be brought from the node "
+    b"that holds the keyspace: ask that node, see KEYSPACE INFO": (
+        b"INDETERMINATE the command was executed, but its reply is too large to proxy: connect to a replica "
+        b"of the keyspace (see KEYSPACE INFO)"
+    ),
+    b"CLUSTERDOWN the engine of '%b': ": b"CLUSTERDOWN external backend of keyspace '%k': ",
+    b"NOPERM this order is not signed by a client of the charter in force": (
+        b"NOPERM the request is not signed by a client in the current charter"
+    ),
+    b"ERR malformed order": b"ERR malformed signed request",
+    clients.UNKNOWN_CLIENT: (
+        b"INDETERMINATE this client id is not known in this keyspace, or has expired: nothing was done now, "
+        b"but an earlier attempt may have been executed; start again with a new client id and sequence 1"
+    ),
+    clients.TOO_MANY_FORGOTTEN: (
+        b"TRYAGAIN too many short-lived clients that number their requests: nothing was done; reuse each "
+        b"client id for many requests, or try again in a few hours"
+    ),
+    clients.ANSWER_DROPPED: _REPLY_DROPPED,
+    receipts.BELOW_WINDOW: (
+        b"INDETERMINATE the reply for this sequence number is no longer stored: nothing was done now, but an "
+        b"earlier attempt may have been executed"
+    ),
+    execution.TOO_MUCH_READ: (
+        b"TRYAGAIN the replies of this pipeline or transaction are too large: this read was not executed; "
+        b"send fewer commands at a time"
+    ),
+    execution.FAULT: b"ERR internal error: the command may have been partly executed; please report the bug",
+    keyspace.TOO_MUCH_MADE: (
+        b"TRYAGAIN this batch of commands would create too much data: nothing was done; send this command "
+        b"again after the earlier ones have replied"
+    ),
+    keyspace.TOO_MUCH_AT_ONCE: (
+        b"ERR the command would create more than %d bytes; split it into smaller commands"
+    ),
+    keyspace.TOO_MANY_VISITED: (
+        b"TRYAGAIN this batch of commands would scan too many keys or elements: nothing was done; send this "
+        b"command again separately"
+    ),
+    keyspace.NOT_REMEMBERED: (
+        b"ERR CLIENT ONCE cannot store a reply that can differ between nodes: send this command separately"
+    ),
+    moving.TOO_LARGE: (
+        b"ERR with key '%b', the command would read more than %d bytes across keyspaces or shards: nothing "
+        b"was done; use a hash tag to put its keys in one shard"
+    ),
+    ranges.NO_ORDER: (
+        b"ERR keyspace '%b' is not partitioned by range: run KEYSPACE ALTER %b PARTITION range, and follow "
+        b"its progress with KEYSPACE INFO %b"
+    ),
+    b"ERR a pattern has at most %d bytes": b"ERR a pattern can have at most %d bytes",
+    b"ERR a key of %d bytes takes too long to compare with so many sets": (
+        b"ERR the pattern has too many character classes to match against a key of %d bytes"
+    ),
+    b"ERR the keys have more than %d bytes; use SCAN": b"ERR the reply would exceed %d bytes; use SCAN",
+    b"ERR the answer would have more than %d bytes; ask for fewer keys at a time": (
+        b"ERR the reply would exceed %d bytes; request fewer keys at a time"
+    ),
+    b"ERR the answer would have more than %d bytes; ask for less at a time": (
+        b"ERR the reply would exceed %d bytes; request fewer elements at a time"
+    ),
+    b"ERR value is out of range, at most %d are drawn at a time": (
+        b"ERR value is out of range, the count can be at most %d"
+    ),
+}
+"""The start of a frozen error, and its replacement. `%b` and `%d` carry values over in order. `%k` carries
+over the name of a replication group as the name of its keyspace."""
+
+_PLACEHOLDER = re.compile(rb"%[bdk]")
+_ABORTED = b"-EXECABORT Transaction discarded because of: "
+_SIZED = b"$=!"
+"""The RESP types whose header gives the length of a payload."""
+
+
+def _pattern(frozen: bytes) -> re.Pattern[bytes]:
+    text = re.escape(frozen.removeprefix(b"-").removesuffix(b"\r\n"))
+    return re.compile(text.replace(b"%d", rb"(\d+)").replace(b"%b", rb"(.{0,4096}?)"))
+
+
+_RULES = [
+    (_pattern(frozen), _PLACEHOLDER.split(new), _PLACEHOLDER.findall(new)) for frozen, new in REWORDED.items()
+]
+
+
+def reworded(reply: bytes) -> bytes:
+    """Return an error reply in its current wording. Any other reply is returned unchanged."""
+    if reply[:1] != b"-":
+        return reply
+    start = len(_ABORTED) if reply.startswith(_ABORTED) else 1
+    for pattern, texts, placeholders in _RULES:
+        if found := pattern.match(reply, start):
+            parts = [reply[:start], texts[0]]
+            for placeholder, value, text in zip(placeholders, found.groups(), texts[1:], strict=True):
+                parts += [value.partition(b":")[0] if placeholder == b"%k" else value, text]
+            return b"".join([*parts, reply[found.end() :]])
+    return reply
+
+
+def reworded_within(reply: bytes) -> bytes:
+    """Like `reworded`, and also for the errors inside an aggregate, such as the reply to EXEC."""
+    if b"\r\n-" not in reply:
+        return reworded(reply)
+    parts, start = [], 0
+    while (end := reply.find(b"\r\n", start) + 2) > 1:
+        if reply[start] in _SIZED and (size := int(reply[start + 1 : end - 2])) >= 0:
+            end += size + 2
+        parts.append(reworded(reply[start:end]))
+        start = end
+    return b"".join(parts)
