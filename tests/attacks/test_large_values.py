@@ -47,7 +47,7 @@ def test_who_was_away_gets_a_value_that_fits_into_no_frame(
         late.start()
         until("the value at the node that was away", lambda: late.status() and has(late, "large"), PATIENCE_S)
         assert late.most_mb() < MOST_MB
-        assert "the state engine failed" not in late.err.read_text()
+        assert "the storage engine failed" not in late.err.read_text()
 
 
 def test_the_longest_request_is_carried_by_every_node(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from comity.replica.members import AddMember, PromoteMember
 
 NAME = "vault"
 """The keyspace under test. The Byzantine test cluster fixes this name."""
-UNSUPPORTED = re.compile(r"ERR (\w+ is not possible in keyspace|keyspace '\S+' has no ).*: .+")
+UNSUPPORTED = re.compile(r"ERR (\w+ is not supported in keyspace|keyspace '\S+' is leaderless and ).*: .+")
 RETRYABLE = ("TRYAGAIN", "CLUSTERDOWN", "LOADING")
 """Errors which guarantee that nothing was done."""
 

@@ -156,7 +156,7 @@ def test_a_keyspace_that_cannot_be_is_refused_with_the_reason(tmp_path: Path) ->
             (("x", "nothing"), {}, "there is no replication 'nothing'; there are: byzantine, chain"),
             (("x", "gossip"), {"consistency": "linearizable"}, "gossip is not linearizable: "),
             (("x", "gossip"), {"replicas": 2}, "2 replicas were asked for and the cluster has 1 members"),
-            (("x", "gossip"), {"replicas": 0}, "0 replicas hold nothing"),
+            (("x", "gossip"), {"replicas": 0}, "REPLICAS must be at least 1"),
             (("x", "quorum"), {"options": {"q": 1}}, "quorum has no option 'q'"),
             (("x:y",), {}, "without ':'"),
             (("default",), {}, "there is a keyspace 'default' already"),

@@ -48,7 +48,7 @@ def test_they_serve_redis_py_and_go_on_when_the_primary_comes_back_without_them(
         with redis.Redis(port=other.port) as client:
             assert client.set("abd:key", "two")
             assert client.pipeline().incr("viewstamped:n").incr("viewstamped:n").execute() == [1, 2]
-            with pytest.raises(redis.ResponseError, match="not possible"):
+            with pytest.raises(redis.ResponseError, match="is not supported"):
                 client.incr("abd:n")
             with pytest.raises(redis.ResponseError):
                 client.config_set("protocol", "./other.py")

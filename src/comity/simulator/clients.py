@@ -22,7 +22,7 @@ TIMEOUT_NS = 6_000 * MILLISECOND_NS
 RECONNECT_NS = 20 * MILLISECOND_NS
 REFUSALS = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", "CROSSSLOT", "EXECABORT")
 """First words of errors by which a sound node refuses what these clients ask."""
-HARMLESS = ("no such key", "this version of comity", "raft or paxos for it")
+HARMLESS = ("no such key", "this version of comity", "raft or paxos keyspace")
 """Last words of errors that commands on values with elements may get."""
 INDETERMINATE = "INDETERMINATE"
 ONCE_ATTEMPTS = 12

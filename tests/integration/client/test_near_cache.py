@@ -115,7 +115,7 @@ def test_a_forked_process_takes_no_news_from_its_parent(relay: Relay, stock: red
 def test_a_false_token_fails_one_call_and_that_is_not_done(connect: Connect) -> None:
     client = connect(level="session")
     client.session = "no token"
-    with pytest.raises(redis.ResponseError, match="no session token"):
+    with pytest.raises(redis.ResponseError, match="invalid session token"):
         client.incr("count")
     assert client.incr("count") == 1
 

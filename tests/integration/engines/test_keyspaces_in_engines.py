@@ -119,7 +119,7 @@ def test_what_an_engine_cannot_honour_is_refused_by_name(cluster: Cluster, name:
     renamed, large, absent = ask(
         cluster.node(1), f"RENAME {name}:a {name}:b", f"SETRANGE {name}:a 9000000 x", f"EXISTS {name}:a"
     )
-    assert "RENAME is not possible" in renamed
+    assert "RENAME is not supported" in renamed
     assert "is too large: it takes keys of" in large
     assert absent == "0"
 

@@ -114,7 +114,7 @@ def test_a_barrier_that_nobody_ends_is_given_up_after_50_ms_and_cannot_be_prolon
     assert not cluster.received(leader, client)
     cluster.run(2)
     assert cluster.received(leader, client) == b"+OK\r\n"
-    assert b"not that of the back-up" in cluster.call(leader, ("COMITY.BACKUP", encode(Hold())))
+    assert b"does not own the running backup" in cluster.call(leader, ("COMITY.BACKUP", encode(Hold())))
 
 
 def test_who_may_do_nothing_dangerous_cannot_fetch_the_keys_of_the_cluster() -> None:

@@ -67,7 +67,7 @@ def test_a_message_in_parts_is_put_together_whatever_comes_between(size: int) ->
     "part", [b"", b"\x94\x02\x00\x0a", b"\x94\x02\x05\x0a\xc4\x01a", b"\x94\x02\x00\x0b\xc4\x01a"]
 )
 def test_a_part_that_cannot_be_ends_the_link(part: bytes) -> None:
-    with pytest.raises(FrameError, match="a part of a message cannot be used"):
+    with pytest.raises(FrameError, match="invalid message part"):
         Joiner(10).join([(1, PART_KIND, part)])
 
 
@@ -174,7 +174,7 @@ def test_frames_before_a_bad_one_in_the_same_chunk_are_not_lost_silently() -> No
     # The link is given up as a whole: what it carried may be lost, as any message may.
     with pytest.raises(FrameError):
         parser.feed(good + b"\0\0\0\1bad!x")
-    with pytest.raises(FrameError, match="given up"):
+    with pytest.raises(FrameError, match="was closed"):
         parser.feed(good)
 
 

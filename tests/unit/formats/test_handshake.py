@@ -122,16 +122,16 @@ def test_a_proof_is_good_for_one_link_in_one_direction(other: Any) -> None:
 @pytest.mark.parametrize(
     ("messages", "words"),
     [
-        ([], "did not say hello"),
-        ([(0, 1, b"")], "did not say hello"),
-        ([(1, 255, b"\x96\x02\xa1c\x01\x01\xa0\xa0")], "did not say hello"),
+        ([], "did not start with a handshake"),
+        ([(0, 1, b"")], "did not start with a handshake"),
+        ([(1, 255, b"\x96\x02\xa1c\x01\x01\xa0\xa0")], "did not start with a handshake"),
         ([(0, 255, b"\xff")], "cannot be read"),
         ([(0, 255, b"")], "cannot be read"),
         ([(0, 255, b"\x91" * 100_000)], "cannot be read"),
         ([(0, 255, b"\x92\x03" + b"\x91" * 100_000)], "cannot be read|speaks version 3"),
-        ([(0, 255, b"\x96\x01\xa1c\x01\x01\xa0\xa0")], "speaks version 1, this node 2"),
-        ([(0, 255, b"\x92\x03\xa1c")], "speaks version 3, this node 2"),
-        ([(0, 255, b"\x93\x03\x01\xa1c")], "speaks version 3, this node 2"),
+        ([(0, 255, b"\x96\x01\xa1c\x01\x01\xa0\xa0")], "protocol version 1 and this node uses 2"),
+        ([(0, 255, b"\x92\x03\xa1c")], "protocol version 3 and this node uses 2"),
+        ([(0, 255, b"\x93\x03\x01\xa1c")], "protocol version 3 and this node uses 2"),
         ([(0, 255, b"\x91\xa1x")], "cannot be read"),
     ],
 )

@@ -25,11 +25,11 @@ def test_one_whole_after_the_other_comes_back_as_it_was(wholes: list[tuple[bytes
 @pytest.mark.parametrize(
     ("part", "why"),
     [
-        ((0, 10, b"abc"), "at 0 of 10 bytes does not follow"),
-        ((4, 10, b"abc"), "at 4 of 10 bytes does not follow"),
-        ((3, 11, b"abc"), "at 3 of 11 bytes does not follow"),
-        ((3, 10, b""), "a part of 0 bytes, where 7 are missing"),
-        ((3, 10, b"abcdefgh"), "a part of 8 bytes, where 7 are missing"),
+        ((0, 10, b"abc"), "offset 0 of a 10-byte message is out of order"),
+        ((4, 10, b"abc"), "offset 4 of a 10-byte message is out of order"),
+        ((3, 11, b"abc"), "offset 3 of a 11-byte message is out of order"),
+        ((3, 10, b""), "a part has 0 bytes, but only 7 remain"),
+        ((3, 10, b"abcdefgh"), "a part has 8 bytes, but only 7 remain"),
     ],
 )
 def test_what_does_not_follow_is_refused(part: tuple[int, int, bytes], why: str) -> None:
@@ -40,5 +40,5 @@ def test_what_does_not_follow_is_refused(part: tuple[int, int, bytes], why: str)
 
 
 def test_a_whole_over_the_limit_is_refused_with_its_first_part() -> None:
-    with pytest.raises(FormatError, match="21 bytes in parts are over the limit of 20"):
+    with pytest.raises(FormatError, match="message of 21 bytes is over the limit of 20"):
         Parts(20).add(0, 21, b"a")

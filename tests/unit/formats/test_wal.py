@@ -238,17 +238,17 @@ def test_a_frame_out_of_sequence_is_damage_whole_or_cut(wrong: int) -> None:
         with pytest.raises(CorruptLog) as caught:
             scan(NAME, first + stray[:length], FIRST, True)
         assert caught.value.offset == len(first)
-        assert f"frame {wrong} stands where frame {FIRST + 1} belongs" in str(caught.value)
+        assert f"expected frame {FIRST + 1}, found frame {wrong}" in str(caught.value)
 
 
 def test_a_first_frame_that_is_not_the_one_of_the_name_is_damage() -> None:
-    with pytest.raises(CorruptLog, match=f"frame {FIRST + 1} stands where frame {FIRST} belongs"):
+    with pytest.raises(CorruptLog, match=f"expected frame {FIRST}, found frame {FIRST + 1}"):
         scan(NAME, encode_frame(FIRST + 1, []), None, True)
 
 
 def test_a_header_that_verifies_and_claims_too_much_is_damage() -> None:
     head = MAGIC + (0xFFFFFFFF).to_bytes(4, "big") + FIRST.to_bytes(8, "big") + bytes(4)
-    with pytest.raises(CorruptLog, match="larger than any that is written"):
+    with pytest.raises(CorruptLog, match="is over the limit"):
         scan(NAME, head + crc32c(head).to_bytes(4, "big"), FIRST, True)
 
 

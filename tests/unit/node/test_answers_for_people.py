@@ -54,14 +54,14 @@ def test_programs_have_the_same_as_json(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("words", [("COMITY.STATUS", "XML"), ("COMITY.STATUS", "TEXT", "TEXT")])
 def test_another_form_is_refused(cluster: Cluster, words: tuple[str, ...]) -> None:
-    assert cluster.call(1, words) == b"-ERR COMITY.STATUS takes nothing, or TEXT or JSON\r\n"
+    assert cluster.call(1, words) == b"-ERR syntax error: use COMITY.STATUS [TEXT|JSON]\r\n"
 
 
 def test_the_status_says_what_a_node_lacks(cluster: Cluster) -> None:
     holders = json.loads(answers(cluster.call(1, ("KEYSPACE", "INFO", "carts")))[0])["nodes"]
     without = next(node for node in (1, 2, 3) if node not in holders)
     (lines,) = answers(cluster.call(without, ("COMITY.STATUS", "TEXT")))
-    assert any(line.startswith("carts") and "not here" in line for line in lines)
+    assert any(line.startswith("carts") and "no replica" in line for line in lines)
 
 
 def test_the_status_says_where_every_member_is_reached(cluster: Cluster) -> None:

@@ -45,10 +45,10 @@ def test_stock_clients_write_only_where_the_charter_says_so(open_: bool, reply: 
 @pytest.mark.parametrize(
     ("command", "said"),
     [
-        ("KEYSPACE DROP vault DELETE", b"has a charter"),
-        ("KEYSPACE CREATE vault", b"has a charter"),
+        ("KEYSPACE DROP vault DELETE", b"is Byzantine"),
+        ("KEYSPACE CREATE vault", b"is Byzantine"),
         ("KEYSPACE CREATE other REPLICATION byzantine", b"comity charter create"),
-        ("MSET vault:a 1 b 2", b"no other keyspace's word"),
+        ("MSET vault:a 1 b 2", b"does not support transactions with other keyspaces"),
         ("KEYSPACE EXPLAIN vault", b"a stock client trusts the node it talks to"),
         ("COMITY.SIGNED vault rubbish", b"-NOPERM"),
         ("COMITY.CHARTER vault rubbish", b"signed by the operator"),
@@ -103,7 +103,7 @@ def test_a_replica_is_replaced_by_one_that_gets_the_state_from_the_others() -> N
     cluster = Chartered(5)
     for number in range(40):
         cluster.order(f"RPUSH vault:list {number}")
-    assert b"no replica" in cluster.call(5, ("GET", "vault:list"))
+    assert b"not a replica" in cluster.call(5, ("GET", "vault:list"))
     assert cluster.log(1).core.compaction_index() > 0
     amendment = cluster.amend(replicas=replicas(1, 2, 3, 5))
     for node in (4, 5):

@@ -28,7 +28,7 @@ def test_a_command_that_cannot_be_judged_is_an_error_and_its_client_is_closed() 
     admit, clients.admit = clients.admit, fails
     cluster.send(1, connection, ("GET", "a"), ("GET", "b"))
     clients.admit = admit
-    assert cluster.received(1, connection).startswith(b"-ERR comity has a defect here")
+    assert cluster.received(1, connection).startswith(b"-ERR internal error: nothing was done")
     assert clients.connections[connection].closing
     assert (len(noted), cluster.hosts[1].context.metrics.defects) == (1, 1)
     assert "one too far" in noted[0]

@@ -78,7 +78,7 @@ def test_nothing_is_finalized_while_a_member_is_older_or_may_be() -> None:
     restart(cluster, 3, READ)
     cluster.kill(3)
     cluster.elect()
-    assert b"node 3 is away" in finalize(cluster, 1)
+    assert b"node 3 is unreachable" in finalize(cluster, 1)
     cluster.hosts[1].peers.link_up(3, BEFORE)  # It has gone back, and has not dialled yet.
     assert b"node 3 reads formats 1 to 7" in finalize(cluster, 1)
     assert cluster.hosts[1].control.catalogue.format == BEFORE.newest

@@ -75,7 +75,7 @@ def test_damage_stops_the_node() -> None:
     cluster.engines[1].close()
     cluster.call(1, ("SET", "a", "1"))
     cluster.run(6000)
-    assert "the state engine failed: " in (cluster.hosts[1].fatal or "")
+    assert "the storage engine failed: " in (cluster.hosts[1].fatal or "")
 
 
 def test_a_node_that_has_only_its_reserve_takes_no_writes_and_serves_every_read() -> None:

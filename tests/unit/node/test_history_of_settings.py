@@ -66,7 +66,7 @@ def test_undo_takes_back_one_change_and_never_a_later_one(cluster: Cluster) -> N
         assert config(cluster, words) == OK
     assert b"timeout was changed again after change 1" in config(cluster, "UNDO 1")
     assert config(cluster, "UNDO 2") == config(cluster, "UNDO 1") == OK
-    assert b"as it was before change 1 already" in config(cluster, "UNDO 1")
+    assert b"already have the values from before change 1" in config(cluster, "UNDO 1")
     assert cluster.hosts[1].context.settings.given == {"slowlog-max-len": "5"}
     assert [each["undoes"] for each in history(cluster)] == [0, 0, 0, 2, 1]
 
@@ -87,7 +87,7 @@ def test_changes_that_cross_are_remembered_one_after_the_other(cluster: Cluster)
     [
         ("SETON 4 timeout 1", b"there is no node 4; the members are 1, 2, 3"),
         ("SETON one timeout 1", b"not an integer"),
-        ("SETON 1 timeout 1 maxmemory 1", b"the same on all nodes"),
+        ("SETON 1 timeout 1 maxmemory 1", b"has no per-node override"),
         ("SETON 1 timeout soon", b"couldn't be parsed"),
         ("SETON 1 timeout 1 timeout", b"wrong number"),
         ("RESET 0 nothing", b"Unknown option"),
@@ -118,4 +118,4 @@ def test_what_a_program_keeps_is_in_no_history(cluster: Cluster, monkeypatch: py
         assert config(cluster, words) == OK
     assert [each["after"] for each in history(cluster)] == [{"timeout": "5"}, {"timeout": None}]
     assert cluster.hosts[1].context.settings.given == {"kept": "b"}
-    assert b"the same on all nodes" in config(cluster, "SETON 1 kept c")
+    assert b"has no per-node override" in config(cluster, "SETON 1 kept c")

@@ -72,7 +72,7 @@ def test_who_lists_all_keys_between_writes_leaves_turns_to_others(monkeypatch: p
 def test_keys_are_not_listed_where_every_replica_would() -> None:
     cluster = Cluster(1)
     cluster.elect()
-    assert b"is not remembered by CLIENT ONCE" in cluster.call(1, ("CLIENT", "ONCE", "u", "1", "KEYS", "x"))
+    assert b"CLIENT ONCE cannot store a reply" in cluster.call(1, ("CLIENT", "ONCE", "u", "1", "KEYS", "x"))
 
 
 def test_what_waits_behind_comity_at_counts() -> None:
@@ -109,4 +109,4 @@ def test_a_token_of_a_clock_far_ahead_does_not_make_values_expire() -> None:
 def test_a_list_of_names_has_an_end(words: tuple[str, ...]) -> None:
     cluster = Cluster(1)
     cluster.elect()
-    assert b"at the most" in cluster.call(1, (*words, *["client"] * 1001))
+    assert b"accepts at most" in cluster.call(1, (*words, *["client"] * 1001))

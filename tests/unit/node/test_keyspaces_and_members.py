@@ -153,7 +153,9 @@ def test_who_alone_holds_a_keyspace_is_not_removed(kind: str) -> None:
         cluster.turn(host.config.node)
     cluster.run(1000)
     assert len(outcomes) == 6
-    assert all(isinstance(outcome, Refused) and "'k' is held by" in outcome.detail for outcome in outcomes)
+    assert all(
+        isinstance(outcome, Refused) and "'k' has replicas on nodes" in outcome.detail for outcome in outcomes
+    )
     # One that is gone for good may be: it would stand in the way of dropping the keyspace too.
     cluster.kill(only)
     cluster.run(3000)
@@ -171,7 +173,7 @@ def test_a_node_that_was_removed_while_it_was_dead_is_told_and_may_be_added_agai
     cluster.run(3000)
     assert cluster.hosts[gone].health() == (
         False,
-        "this node is no member of the cluster: it was removed, or is still being added",
+        "this node is not a member of the cluster: it was removed, or is still being added",
     )
     assert cluster.call(gone, ("GET", "a")) == NO_MEMBER
     assert [

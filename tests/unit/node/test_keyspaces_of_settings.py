@@ -100,7 +100,9 @@ def test_until_it_is_created_its_keys_are_refused_and_others_are_not() -> None:
     assert cluster.elect() == 1
     cluster.run(1000)
     assert settled(cluster, 3)["carts"]["state"] == "missing"
-    refusal = b"-TRYAGAIN the settings name keyspaces that are not created yet: carts; see comity status\r\n"
+    refusal = (
+        b"-TRYAGAIN keyspaces in this node's configuration are not created yet: carts; see comity status\r\n"
+    )
     assert cluster.call(3, ("SET", "carts:1", "x")) == refusal
     assert cluster.call(3, ("MGET", "carts:1", "carts:2")) == refusal
     assert cluster.call(3, ("KEYS", "carts:*")) == refusal

@@ -81,7 +81,10 @@ def test_a_keyspace_is_dropped_only_by_who_says_what_becomes_of_them() -> None:
         assert cluster.call(1, ("KEYSPACE", "CREATE", name, "REPLICATION", "chain"), within_ms=2000) == OK
         assert cluster.call(2, ("SET", f"{name}:1", "x"), within_ms=500) == OK
         refusal = cluster.call(3, ("KEYSPACE", "DROP", name), within_ms=2000)
-        assert refusal.startswith(b"-ERR say what becomes of the keys: KEYSPACE DROP %b DEL" % name.encode())
+        assert refusal.startswith(
+            b"-ERR specify DELETE (remove the keys) or KEEP (move them to 'default'), for example KEYSPACE DROP %b DEL"
+            % name.encode()
+        )
     assert cluster.call(3, ("KEYSPACE", "DROP", "kept", "KEEP"), within_ms=2000) == OK
     assert cluster.call(3, ("KEYSPACE", "DROP", "gone", "DELETE"), within_ms=2000) == OK
     assert cluster.call(1, ("KEYSPACE", "LIST")).count(b"linearizable") == 1

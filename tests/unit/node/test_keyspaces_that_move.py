@@ -298,8 +298,10 @@ def test_a_keyspace_is_led_by_whom_somebody_has_chosen() -> None:
     before = leader(cluster)
     chosen = next(node for node in keyspace(cluster).nodes if node != before)
     away = next(node for node in cluster.hosts if node not in keyspace(cluster).nodes)
-    assert b"does not hold it" in cluster.call(1, ("KEYSPACE", "LEAD", "k", away), within_ms=3000)
-    assert b"say which node" in cluster.call(1, ("KEYSPACE", "LEAD", "k"), within_ms=3000)
+    assert b"has no replica of this keyspace" in cluster.call(
+        1, ("KEYSPACE", "LEAD", "k", away), within_ms=3000
+    )
+    assert b"specify a node ID" in cluster.call(1, ("KEYSPACE", "LEAD", "k"), within_ms=3000)
     assert b"member transfer" in cluster.call(1, ("KEYSPACE", "LEAD", "default", 1), within_ms=3000)
     assert cluster.call(away, ("KEYSPACE", "LEAD", "k", chosen), within_ms=3000) == OK
     cluster.run(6000)
@@ -312,4 +314,4 @@ def test_a_keyspace_is_led_by_whom_somebody_has_chosen() -> None:
 def test_where_nobody_is_elected_nobody_can_be_chosen(kind: str) -> None:
     cluster = cluster_with(3, kind=kind)
     refusal = cluster.call(1, ("KEYSPACE", "LEAD", "k", 2), within_ms=3000)
-    assert refusal.startswith(b"-ERR nobody can be chosen to lead a " + kind.encode())
+    assert refusal.startswith(b"-ERR cannot choose the leader of a " + kind.encode())

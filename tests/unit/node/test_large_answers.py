@@ -88,7 +88,7 @@ def test_a_transaction_that_reads_too_much_still_writes_and_says_what_it_did_not
     cluster.send(leader, connection, *queued)
     cluster.run(100)
     got = cluster.received(leader, connection)
-    assert got.count(b"-TRYAGAIN more was asked for at once") == 2
+    assert got.count(b"-TRYAGAIN the replies of this pipeline or transaction are too large") == 2
     assert got.endswith(b":1\r\n")
     assert len({host.default.machine.digest() for host in cluster.hosts.values()}) == 1
 

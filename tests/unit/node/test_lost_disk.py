@@ -189,7 +189,7 @@ def test_node_that_connected_before_it_was_invited_must_show_its_invitation():
     cluster.hosts[leader].administer("default", AddMember(Member(4, "host4:1")), lambda _: None)
     cluster.run(500)
     for host in cluster.hosts.values():
-        assert "start it with --invitation" in host.peers.rejected[4]
+        assert "start it with --join-token" in host.peers.rejected[4]
         assert host.peers.introduced(4, "", 2, "disk 4", READ, invitation) == ""
     cluster.run(500)
     assert not any(host.peers.rejected for host in cluster.hosts.values())

@@ -86,7 +86,10 @@ def test_a_read_does_not_get_what_was_read_before_it_came(far: Far) -> None:
 
 @pytest.mark.parametrize(
     ("error", "told"),
-    [(EngineError, b"-INDETERMINATE"), (Unavailable, b"-CLUSTERDOWN the engine of 'far': broken")],
+    [
+        (EngineError, b"-INDETERMINATE"),
+        (Unavailable, b"-CLUSTERDOWN external backend of keyspace 'far': broken"),
+    ],
 )
 def test_a_failed_write_is_told_as_what_is_known(
     far: Far, monkeypatch: pytest.MonkeyPatch, error: type[EngineError], told: bytes
@@ -122,7 +125,7 @@ def test_there_is_no_switch_to_an_engine_that_drops_a_key(far: Far, monkeypatch:
     far.change("ALTER far REPLICATION raft")
     monkeypatch.setattr(far.foreign, "write", write)
     assert far.change(f"ALTER far {ENGINE}")["replication"] == "raft"
-    assert any("reads otherwise there" in str(fields.get("reason")) for _, _, fields in far.notes)
+    assert any("still differs at the destination" in str(fields.get("reason")) for _, _, fields in far.notes)
     assert far.ask("GET far:a") == b"$1\r\n1\r\n"
 
 
@@ -164,14 +167,14 @@ def test_a_row_that_only_looks_like_a_hash_stops_no_node(far: Far, roots: list[A
     place = place_of(b"far:a")
     far.rows[place] = Row(place, b"\x02" + bytes(16) + msgspec.msgpack.encode([1, 1, roots, None, held]), 99)
     assert far.ask("DBSIZE") == b":1\r\n"
-    assert b"is not comity's" in far.ask("HSET far:a f v")
-    assert "is not comity's" in far.change("ALTER far REPLICATION gossip")["trouble"]
+    assert b"was not written by comity" in far.ask("HSET far:a f v")
+    assert "was not written by comity" in far.change("ALTER far REPLICATION gossip")["trouble"]
 
 
 def test_a_key_that_is_too_long_for_a_pattern_fails_the_listing_and_not_the_node(far: Far) -> None:
     place = place_of(b"far:" + b"a" * 60_000)
     far.rows[place] = Row(place, b"junk", 99)
-    assert b"takes too long to compare" in far.ask(f"KEYS far:*{'[ab]' * 500}*")
+    assert b"too many character classes" in far.ask(f"KEYS far:*{'[ab]' * 500}*")
 
 
 def test_a_relayed_write_between_two_fenced_listings_is_done_once(far: Far) -> None:

@@ -95,9 +95,9 @@ def test_a_listing_in_a_transaction_is_of_the_transactions_keyspace_or_refused(c
     said = cluster.call(1, ("MULTI",), ("SET", "raft:0", "0"), ("KEYS", "raft:2"), ("EXEC",), within_ms=500)
     assert said.endswith(b"*2\r\n+OK\r\n*1\r\n$6\r\nraft:2\r\n")
     said = cluster.call(1, ("MULTI",), ("SET", "raft:0", "0"), ("KEYS", "chain:*"), ("EXEC",), within_ms=500)
-    assert b"-CROSSSLOT a command about all keys" in said
+    assert b"-CROSSSLOT a command on all keys" in said
     said = cluster.call(1, ("MULTI",), ("KEYS", "gossip:*"), ("EXEC",), within_ms=500)
-    assert b"-ERR keyspace 'gossip' has no transactions" in said
+    assert b"-ERR keyspace 'gossip' is leaderless and does not support transactions" in said
 
 
 @pytest.mark.parametrize("name", KINDS)
@@ -126,11 +126,11 @@ def test_a_command_and_a_level_that_a_keyspace_does_not_give_are_named_with_the_
     cluster: Cluster,
 ) -> None:
     said = cluster.call(1, ("INCR", "quorum:1"))
-    assert said.startswith(b"-ERR INCR is not possible in keyspace 'quorum' (quorum): it decides by ")
+    assert said.startswith(b"-ERR INCR is not supported in keyspace 'quorum' (quorum): it depends on ")
     said = cluster.call(1, ("COMITY.CONSISTENCY", "causal"), ("GET", "quorum:1"))
     assert said.startswith(b"+OK\r\n-ERR keyspace 'quorum' (quorum) is not causal: ")
     said = cluster.call(1, ("CLIENT", "ONCE", "c", "1", "KEYS", "gossip:*"))
-    assert said.startswith(b"-ERR CLIENT is not possible in keyspace 'gossip' (gossip): ")
+    assert said.startswith(b"-ERR CLIENT is not supported in keyspace 'gossip' (gossip): ")
     assert b"use a raft, chain or primary-backup keyspace" in said
 
 

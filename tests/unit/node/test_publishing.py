@@ -86,10 +86,10 @@ def test_a_message_of_a_script_is_sent_once_its_changes_are_seen(cluster: Cluste
 
 def test_a_pattern_that_takes_too_long_is_refused_and_disturbs_nobody(cluster: Cluster) -> None:
     assert cluster.call(1, ("PSUBSCRIBE", "*" * 5000)).startswith(b"-ERR")
-    assert cluster.call(1, ("PUBSUB", "CHANNELS", "*" * 5000)).startswith(b"-ERR a pattern has at most")
+    assert cluster.call(1, ("PUBSUB", "CHANNELS", "*" * 5000)).startswith(b"-ERR a pattern can have at most")
     listening(cluster, 1, "PSUBSCRIBE", "*[ab][ab]" * 200 + "*")
     assert cluster.call(2, ("PUBLISH", "a" * 4096, "x")) == b":0\r\n"
-    assert cluster.call(2, ("PUBLISH", "a" * 5000, "x")).startswith(b"-ERR the name of a channel")
+    assert cluster.call(2, ("PUBLISH", "a" * 5000, "x")).startswith(b"-ERR a channel name")
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ def test_a_node_whose_journal_is_not_open_yet_is_loading() -> None:
     host = Host(config, Journal.recover(()), MemoryEngine(), load(), seed=1)
     host.start()
     said = answers_of(host, ("SET", "key", "value"), ("PING",))
-    assert said == b"-LOADING comity is starting: its journal is not open yet\r\n+PONG\r\n"
+    assert said == b"-LOADING comity is starting: its write-ahead log is not open yet\r\n+PONG\r\n"
 
 
 @pytest.mark.parametrize(

@@ -158,9 +158,7 @@ def test_an_answer_of_many_long_values_is_refused_before_it_is_made() -> None:
     for number in range(50):
         assert cluster.call(1, ("SET", f"k:{number}", "x" * VALUE), within_ms=500) == b"+OK\r\n"
     keys = [f"k:{number}" for number in range(50)]
-    assert cluster.call(1, ("MGET", *keys), within_ms=500).startswith(
-        b"-ERR these keys have more than 4000000"
-    )
+    assert cluster.call(1, ("MGET", *keys), within_ms=500).startswith(b"-ERR the reply would exceed 4000000")
     assert cluster.call(1, ("MGET", *keys[:30]), within_ms=500).startswith(b"*30\r\n$100000\r\n")
     assert cluster.call(1, ("DEL", *keys), within_ms=5000) == b":50\r\n"
     check_bounds(cluster, most=30 * VALUE)

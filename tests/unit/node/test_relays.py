@@ -178,7 +178,9 @@ def test_registers_have_no_transactions_wherever_they_are_held() -> None:
         assert exchange(cluster, node, connection, "WATCH", "k:a").startswith(b"-ERR keyspace 'k' has no tr")
         cluster.send(node, connection, ("MULTI",), ("SET", "k:a", 1), ("EXEC",))
         cluster.run(100)
-        assert b"-ERR keyspace 'k' has no transactions" in cluster.received(node, connection)
+        assert b"-ERR keyspace 'k' is leaderless and does not support transactions" in cluster.received(
+            node, connection
+        )
 
 
 def test_relayed_commands_leave_nothing_for_the_collector_which_would_stop_the_node() -> None:

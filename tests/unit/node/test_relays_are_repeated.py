@@ -74,7 +74,7 @@ def test_what_a_log_may_have_done_before_its_keys_went_to_registers_is_said_to_b
     named = (BY_A_NODE + b"1234:1", b"somebody")
     said = [cluster.call(1, ("CLIENT", "ONCE", name, 2, "SET", "k:a", 1), within_ms=500) for name in named]
     assert said[0].startswith(b"-INDETERMINATE ")
-    assert said[1].startswith(b"-ERR CLIENT is not possible in keyspace 'k' (paxos)")
+    assert said[1].startswith(b"-ERR CLIENT is not supported in keyspace 'k' (paxos)")
 
 
 def test_a_refusal_of_what_another_node_was_given_before_says_nothing_of_that() -> None:

@@ -50,7 +50,7 @@ def test_one_request_may_ask_for_another_level_and_the_connection_keeps_its_own(
     )
     assert answers[:3] == ["OK", "value", "linearizable"]
     assert "unknown consistency level" in str(answers[3])
-    assert "a command on keys" in str(answers[4])
+    assert "a command that accesses keys" in str(answers[4])
 
 
 def test_quorums_of_a_connection_and_of_a_request_are_checked_against_the_replicas() -> None:
@@ -82,4 +82,4 @@ def test_siblings_are_told_where_they_are_kept_and_refused_where_not() -> None:
         ("COMITY.SIBLINGS", "key"),
     )
     assert answers[2] == ["a"]
-    assert "one value for a key" in str(answers[3])
+    assert "has no siblings" in str(answers[3])

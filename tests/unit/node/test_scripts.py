@@ -272,6 +272,6 @@ def test_what_was_ended_has_done_nothing_and_a_script_writes_no_more_than_a_tran
     cluster.run(50)
     assert [cluster.received(1, client)[:4] for client in clients] == [b"-ERR", b":0\r\n", b":0\r\n"]
     text = "local s = string.rep('x', 5e6) for n = 1, 100 do redis.call('SET', 'k' .. n, s) end"
-    assert evaluated(cluster, text).startswith(b"-ERR a script writes at most")
+    assert evaluated(cluster, text).startswith(b"-ERR a script can write at most")
     cluster.run(50)
     assert cluster.call(2, ("DBSIZE",)) == b":3\r\n"

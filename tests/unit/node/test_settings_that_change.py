@@ -128,4 +128,4 @@ def test_libraries_that_were_refused_take_no_room_and_there_are_only_so_many(clu
     assert cluster.call(1, ("FUNCTION", "LOAD", library("other"))) == b"$5\r\nother\r\n"
     many = {str(number): b"#!lua name=many" for number in range(101)}
     refused = cluster.call(1, ("FUNCTION", "RESTORE", written(many)))
-    assert refused == b"-ERR all libraries together have at most 1,048,576 bytes, and are at most 100\r\n"
+    assert refused == b"-ERR the limit is 100 libraries and 1,048,576 bytes of code in total\r\n"

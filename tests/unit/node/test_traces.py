@@ -136,7 +136,7 @@ def test_a_context_that_is_not_sampled_or_no_context_is_not_traced(cluster: Clus
         "ff" + PARENT[2:],
         "x" * 9000,
     ):
-        assert cluster.call(2, ("COMITY.TRACE", wrong)).startswith(b"-ERR that is no traceparent")
+        assert cluster.call(2, ("COMITY.TRACE", wrong)).startswith(b"-ERR invalid traceparent")
     assert cluster.call(2, ("COMITY.SPANS", "x")).startswith(b"-ERR ")
 
 

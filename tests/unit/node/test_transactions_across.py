@@ -239,7 +239,7 @@ def test_a_vote_that_is_asked_for_again_after_the_outcome_does_nothing_twice() -
         cluster.hosts[1].peers.link_up(node)
     cluster.run(6000)
     answer = cluster.received(1, connection)
-    assert answer.endswith((b"*2\r\n:1\r\n:1\r\n", b"no longer kept\r\n")) or b"-INDETERMINATE" in answer
+    assert answer.endswith((b"*2\r\n:1\r\n:1\r\n", b"no longer stored\r\n")) or b"-INDETERMINATE" in answer
     assert asked(cluster, ("MGET", "a:x", "b:x")) == b"*2\r\n$1\r\n1\r\n$1\r\n1\r\n"
 
 
@@ -260,7 +260,7 @@ def test_what_cannot_be_in_a_transaction_is_refused_in_one_over_several_keyspace
     assert asked(cluster, once, ("GET", "x")) == OK + b"$1\r\n1\r\n"
     for command in ("FLUSHALL", "DBSIZE", "RANDOMKEY"):
         script = f"redis.call('SET', KEYS[1], 1) return redis.call('{command}')"
-        assert b"-CROSSSLOT a command about all keys" in asked(cluster, ("EVAL", script, 2, "a:x", "b:x"))
+        assert b"-CROSSSLOT a command on all keys" in asked(cluster, ("EVAL", script, 2, "a:x", "b:x"))
     assert asked(cluster, ("GET", "a:y")) == b"$1\r\n1\r\n"
 
 

@@ -336,7 +336,7 @@ def test_an_error_is_one_line_with_its_advice(tmp_path: Path) -> None:
 def test_a_foreign_directory_is_an_error(tmp_path: Path) -> None:
     RocksEngine(str(tmp_path)).close()
     (tmp_path / "CURRENT").write_bytes(b"junk")
-    with pytest.raises(EngineError, match="damaged or is not one of ours"):
+    with pytest.raises(EngineError, match="damaged or was not created by comity"):
         RocksEngine(str(tmp_path))
     with pytest.raises(EngineError):
         RocksEngine("/proc/nowhere")

@@ -106,7 +106,7 @@ def test_a_broken_invariant_inside_a_command_stops_the_replica_instead_of_being_
 def test_a_state_of_a_format_that_is_not_known_is_refused() -> None:
     engine = MemoryEngine()
     engine.write([(layout.meta_key(1), b"junk")])
-    with pytest.raises(StateError, match="group 1 cannot be read"):
+    with pytest.raises(StateError, match="of a shard cannot be read"):
         StateMachine(1, engine)
     replica = Replica(Log())
     replica.run(words("SET a v"))

@@ -627,5 +627,5 @@ def refusal_of(outcome: Refused) -> bytes:
     if outcome.reason == REASON_INVALID:
         return resp.error(f"ERR {outcome.detail}")
     if outcome.reason == REASON_OVERLOADED:
-        return resp.error(f"TRYAGAIN {outcome.detail or 'too much waits'}: nothing was done; try again later")
+        return resp.error(f"TRYAGAIN {outcome.detail or 'overloaded'}: nothing was done; try again later")
     return resp.error(f"CLUSTERDOWN {outcome.detail or 'no quorum'}: nothing was done; try again later")

@@ -469,7 +469,7 @@ COMMANDS = (
         "Return the status of this node and its keyspaces, as JSON or text",
     ),
     command(
-        "COMITY.CLUSTER [heard]", -1, f"{_SESSION} dangerous", elsewhere, "comity", "7.0.0",
+        "COMITY.CLUSTER [since]", -1, f"{_SESSION} dangerous", elsewhere, "comity", "7.0.0",
         "Return the last known status of all nodes, as JSON, and request fresh reports",
     ),
     command(

@@ -32,20 +32,20 @@ _NO_WRITE = b"ERR '%b' is not a read"
 
 
 def _overwrite(change: Change, before: bytes | None, data: bytes, expires_ms: int) -> None:
-    """Writes and removals replace what this replica has seen. Of concurrent SETs the last by (stamp, node)
-    shows, with its time to live; a SET or INCR that a removal had not seen stays."""
+    """Replaces or removes the writes that this replica has seen. Of concurrent SETs, the last by timestamp
+    and node ID wins, with its TTL. A SET or INCR survives a concurrent removal."""
     checked_length(len(data))
     change.overwrite(data, expires_ms)
 
 
 def _expire(change: Change, before: bytes | None, data: bytes, expires_ms: int) -> None:
-    """The last deadline by (stamp, node) counts; each reader's own clock decides if it has come. NX, XX, GT
-    and LT compare with the deadline that this replica sees."""
+    """The expiration time that was set last wins. Each replica checks it against its own clock. NX, XX, GT
+    and LT compare with the expiration time on this replica."""
     change.expire(expires_ms)
 
 
 def _count(change: Change, before: bytes | None, data: bytes, expires_ms: int) -> None:
-    """Increments add up; one is undone only by a SET or DEL that had seen it."""
+    """Concurrent increments add up. A SET or DEL cancels only the increments that it has seen."""
     change.count(int(data) - int(before or b"0"))
 
 
@@ -190,7 +190,9 @@ class OneKey:
             return unknown_command(args)
         reason = refusal(name)
         if reason is not None:
-            return replies.error(b"ERR " + reason.encode())
+            return replies.error(
+                b"ERR %b is not supported in a gossip keyspace: %b" % (name, reason.encode())
+            )
         if not arity_fits(entry, len(args)):
             return wrong_arity(entry)
         if "write" in entry.flags and not self._writable:

@@ -49,13 +49,13 @@ def _put(changes: Changes, kind: Kind, element: bytes, data: bytes = b"") -> byt
 
 
 def sadd(changes: Changes, args: list[bytes]) -> bytes:
-    """Members that are added stay, whoever removes them at the same time."""
+    """An add wins over a concurrent removal of the same member."""
     _begin(changes, SET)
     return number(sum([_put(changes, SET, member) is None for member in args[2:]]))
 
 
 def hset(changes: Changes, args: list[bytes]) -> bytes:
-    """Fields are registers: of two values at the same time the last by (stamp, node) shows."""
+    """Each field is a last-writer-wins register, ordered by timestamp and then node ID."""
     if len(args) % 2:
         raise arity_error(args[0])
     _begin(changes, HASH)
@@ -65,7 +65,7 @@ def hset(changes: Changes, args: list[bytes]) -> bytes:
 
 
 def hincrby(changes: Changes, args: list[bytes]) -> bytes:
-    """Fields are counters too: increments add up."""
+    """Each field is a counter: concurrent increments add up."""
     amount = integer(args[3])
     _begin(changes, HASH)
     change = changes.of(name_of(HASH, args[2]))
@@ -80,7 +80,7 @@ def hincrby(changes: Changes, args: list[bytes]) -> bytes:
 
 
 def zadd(changes: Changes, args: list[bytes]) -> bytes:
-    """Scores are registers: of two at the same time the last by (stamp, node) shows."""
+    """Each score is a last-writer-wins register, ordered by timestamp and then node ID."""
     options, pairs = options_of(args)
     if options - {b"CH"}:
         raise CommandError(CONDITIONS_REFUSED)
@@ -94,13 +94,13 @@ def zadd(changes: Changes, args: list[bytes]) -> bytes:
 
 
 def geoadd(changes: Changes, args: list[bytes]) -> bytes:
-    """Places are scores, see ZADD."""
+    """Coordinates are stored as scores, and merge as for ZADD."""
     return zadd(changes, as_scores(args))
 
 
 def _taken_from(kind: Kind) -> Add:
     def take(changes: Changes, args: list[bytes]) -> bytes:
-        """Removes the elements that this replica sees, and that nobody else adds at the same time."""
+        """Removes the elements that this replica has seen. A concurrent add wins."""
         _begin(changes, kind)
         found = [changes.of(name_of(kind, element)) for element in dict.fromkeys(args[2:])]
         gone = [change for change in found if content(change.entries) is not None]

@@ -292,7 +292,7 @@ def test_elements_are_bounded_together() -> None:
     replica = Replica(1)
     for start in range(60):
         reply = replica.do("SADD", "k", *[f"{start}-{number}-{'x' * 5000}" for number in range(50)])
-        if reply.startswith(b"-ERR the value would have more than"):
+        if reply.startswith(b"-ERR the value would exceed"):
             break
         assert reply == b":50\r\n"
     assert replica.state is not None
@@ -355,4 +355,4 @@ def test_conditions_and_whole_value_changes_are_refused_by_name(command: str) ->
 
 
 def test_commands_on_other_keys_are_not_taken_for_this_one() -> None:
-    assert Replica(1).do("MSET", "a", "1", "b", "2").startswith(b"-ERR a gossip keyspace carries out")
+    assert Replica(1).do("MSET", "a", "1", "b", "2").startswith(b"-ERR a gossip keyspace executes")

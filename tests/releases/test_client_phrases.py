@@ -1,0 +1,41 @@
+"""The client of release 0da88543 searches error replies for these phrases, so the server must keep them."""
+
+import pytest
+from tests.releases import sources
+
+from comity.formats.versions import ONCE_FINAL
+from comity.node.clients.wording import reworded
+from comity.node.commands import across, transactions
+from comity.store import clients
+
+
+@pytest.mark.parametrize(
+    ("phrase", "error"),
+    [
+        (b"this client id is not known", b"-%b\r\n" % clients.UNKNOWN_CLIENT),
+        (b"clients that number their requests", b"-%b\r\n" % clients.TOO_MANY_FORGOTTEN),
+        (b"in no transaction", across.NO_LOG),
+        (b"in no transaction", across.LOSES),
+        (b"CLIENT ", transactions.NOT_ONCE),
+        (b"once every node", ONCE_FINAL.encode()),
+    ],
+)
+def test_the_error_that_a_client_receives_has_the_phrase(phrase, error):
+    assert phrase in reworded(error)
+
+
+@pytest.mark.parametrize(
+    ("phrase", "module"),
+    [
+        ("give the token to a new connection", "node/commands/sessions.py"),
+        ("invalid session token", "node/commands/sessions.py"),
+        ("the session token belongs to another cluster", "node/commands/sessions.py"),
+        ("a session token is at most", "node/commands/sessions.py"),
+        ("cannot be used with CLIENT ONCE", "node/clients/gate.py"),
+        ("'client|once'", "node/clients/gate.py"),
+        ("in no transaction", "node/commands/transactions.py"),
+    ],
+)
+def test_an_error_that_is_built_in_place_has_the_phrase(phrase, module):
+    name = "comity." + module.removesuffix(".py").replace("/", ".")
+    assert any(phrase in text for text in sources.literals(name))
