@@ -19,87 +19,125 @@ _GROUPS = {
     "sorted-set": "Sorted sets",
     "stream": "Streams",
     "bitmap": "Bitmaps",
-    "hyperloglog": "HyperLogLogs",
-    "geo": "Places",
-    "generic": "Keys",
-    "server": "Server",
+    "hyperloglog": "HyperLogLog",
+    "geo": "Geospatial indexes",
+    "generic": "Generic",
+    "server": "Server management",
     "transactions": "Transactions",
-    "scripting": "Scripts",
-    "pubsub": "Messages",
-    "connection": "Connection",
-    "comity": "comity's own",
+    "scripting": "Scripting and functions",
+    "pubsub": "Pub/Sub",
+    "connection": "Connection management",
+    "comity": "comity extensions",
 }
 
 _INTRODUCTION = """\
 # Commands
 
-Every node takes every command. Replies and errors are those of Redis 7.2, byte for byte, in RESP2 and RESP3.
-There is one database, 0. This page is made from the command table
-(`python -m comity.store.reference`).
+This page lists every command that comity supports. Any node accepts any command. Replies and errors match
+those of Redis in RESP2 and RESP3, except as noted under [Differences from Redis](#differences-from-redis).
+The command set is that of Redis 7.2, plus the hash field expiration commands of Redis 7.4.
 
-*Way* says how a command is carried out: **log** (replicated before it is answered), **read** (at the level of
-the connection, see `COMITY.CONSISTENCY`), **node** (answered by the node the client is connected to).
-Commands whose answer depends on the time, such as `TTL`, go through the log, because the time that counts
-is the one the leader stamps into it.
+The page is generated from the command table by `python -m comity.store.reference`. *Since* is the Redis
+version that introduced the command; comity's own commands report 7.0.0. *Path* shows how a command runs:
 
-Differences from Redis:
-
-- `KEYS`, `SCAN` and `RANDOMKEY` order keys by their own hash. A `SCAN` cursor is a place in that order: it
-  never becomes invalid, on any node. `RANDOMKEY` takes the first key after a random place.
-- Keys of one command may be in several keyspaces, or shards of one. `MGET`, `EXISTS`, `TOUCH`, `DEL` and
-  `UNLINK` are then carried out by each of them for its own keys: each key is read or deleted as its keyspace
-  promises, and the whole is not atomic. `-INDETERMINATE` says that it was done on some keys. What changes all
-  of its keys or none (`MSET`, `RENAME`, `MULTI`, scripts) is [a transaction over several
-  groups](../concepts/transactions.md), and takes longer; keys of one keyspace are in one shard where
-  they have the same part in braces, as `{7}:a` and `{7}:b`. Writes of one pipeline go to all shards at once,
-  and so do reads: those on one key are done in their order.
-- `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` see the keys of all keyspaces, each at a moment of its own. A
-  pattern whose part before the first colon is literal names a keyspace: `KEYS carts:*` and
-  `SCAN 0 MATCH carts:*` ask that of `carts` alone, if there is such a keyspace (give every `SCAN` of one
-  iteration the same pattern). A `SCAN` may miss keys whose keyspace gets another kind of replication
-  meanwhile, and `DBSIZE` may count keys twice that have just gone into a new keyspace.
-- `COMITY.RANGE orders:a orders:f` lists keys of the keyspace `orders` in the order of their bytes: those not
-  below the first and below the second, which may be anything (`COMITY.RANGE orders: orders;` lists all).
-  `REV` begins with the last. The keyspace has to be partitioned by range (`KEYSPACE ALTER orders PARTITION
-  range`). The answer is a place to go on from, null at the end, and at most `LIMIT` keys (1,000 unless said
-  otherwise); once 10,000 keys were looked at, or there is 1 MB of them, it ends sooner. Give that place
-  instead of the first key next time, or with `REV` instead of the second. Keys are read at the level of the
-  connection, as `GET` reads them; each shard is read at a moment of its own. Keys of `default` may be listed
-  for a moment after they have gone into a new keyspace.
-- In `paxos` and `quorum`, `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` merge the keys of enough replicas to
-  include every acknowledged write, and reply `-CLUSTERDOWN` if too few answer. At the level `eventual` they
-  use the replicas that answer within 100 ms. They may show a write that is still in progress. Until an
-  upgrade to format 8 is finalized they show only the keys of the replica that is asked. In `gossip` they show
-  what `GET` would find at that replica. In all three, `DBSIZE` is an estimate above 10,000 keys in a shard.
-- In `paxos`, `quorum` and `gossip`, expired keys and hash fields are reclaimed in the background, starting
-  two seconds after their deadline by the clocks of a majority of the replicas. `gossip` waits until every
-  replica is reachable, and `quorum` keeps a tombstone for `tombstone_grace_ns`. Reclaiming needs format 8
-  and pauses during a migration.
-- `FLUSHALL` and `FLUSHDB` empty `default`, all its shards, and no other keyspace; in a transaction all
-  commands without a key are about `default`, which must be one shard then. `KEYSPACE INFO name` counts
-  the keys that the asked node holds (`keys`; beyond 2,000 an estimate where keys are replicated one by one,
-  `keys_exact` false); `KEYSPACE DROP name DELETE` deletes them with their keyspace.
-- A value has at most 100 MB, and a pattern 4,096 bytes.
-- Where keys are replicated one by one a value has at most 16 MB (`gossip`: 4 MB), for it travels as a whole
-  with every change, and a new key at most 4,096 bytes. An answer of more than 64 MB is not brought from the
-  nodes that hold a keyspace to one that does not.
-- `DBSIZE` counts keys that are expired but not yet reclaimed; they are invisible to everything else. A time
-  to live that is over when it is set deletes the key at once.
-- `INCRBYFLOAT` computes in 80-bit extended precision on every machine, which is what Redis does on x86-64.
-- `WATCH` of a key that does not exist may abort a transaction that Redis would carry out: when another key
-  whose hash falls in the same one of 1,024 buckets is deleted between `WATCH` and `EXEC`, or everything is.
-- `COPY ... DB n` and `SELECT n` know database 0 only.
+| Path | Meaning |
+|---|---|
+| log | Replicated before the reply. This includes `TTL` and similar reads, which use the leader's time |
+| read | Read at the connection's consistency level; see `COMITY.CONSISTENCY` |
+| node | Handled by the node that the client is connected to |
 """
 
+_DIFFERENCES = """\
+## Differences from Redis
+
+### Multi-key commands
+
+The keys of one command can be in different keyspaces or shards. Keys of one keyspace that have the same hash
+tag, such as `{7}:a` and `{7}:b`, are in the same shard when the keyspace is partitioned by hash.
+
+- `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK` run separately on each shard, so they are not atomic across
+  shards. `-INDETERMINATE` means that the command was executed on some of the keys.
+- Commands that must be atomic (`MSET`, `RENAME`, `MULTI`, scripts) run as a slower
+  [cross-shard transaction](../concepts/transactions.md).
+- The commands of a pipeline go to all shards in parallel. Commands on the same key keep their order.
+
+### Listing keys
+
+- `KEYS`, `SCAN` and `RANDOMKEY` order keys by hash. A `SCAN` cursor is a position in that order, so it never
+  expires and works on any node. `RANDOMKEY` returns the first key after a random position.
+- `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` cover all keyspaces, but not as one snapshot.
+- A pattern that starts with a keyspace name and a colon, such as `carts:*`, queries only that keyspace. Use
+  the same pattern for every `SCAN` of an iteration.
+- `SCAN` can miss keys while their keyspace changes its replication mode. `DBSIZE` can count keys twice just
+  after they migrate to a new keyspace.
+- In `paxos` and `quorum` keyspaces, these commands merge the keys of enough replicas to include every
+  acknowledged write, and return `-CLUSTERDOWN` if too few replicas respond. They can show a write that is
+  still in progress. At the level `eventual`, they use the replicas that respond within 100 ms. Before cluster
+  format version 8, they show only the keys of the replica that receives the command.
+- In `gossip` keyspaces, they show the keys that `GET` would find on that replica.
+- In `paxos`, `quorum` and `gossip` keyspaces, `DBSIZE` is an estimate above 10,000 keys in a shard.
+- `KEYSPACE INFO name` reports in `keys` how many keys the node stores. In leaderless keyspaces the count is
+  an estimate above 2,000 keys, and `keys_exact` is then false.
+
+### Range scans
+
+`COMITY.RANGE` lists keys in byte order, from the first argument (inclusive) to the second (exclusive). The
+keyspace must be partitioned by range.
+
+```
+KEYSPACE ALTER orders PARTITION range
+COMITY.RANGE orders:a orders:f
+COMITY.RANGE orders: orders; LIMIT 100 REV
+```
+
+The upper bound can be any string: the last example covers the whole keyspace, in reverse order.
+
+The reply is a cursor and up to `LIMIT` keys (1,000 by default). A call returns fewer keys after it has
+scanned 10,000 keys or collected 1 MB. To continue, pass the cursor as the lower bound, or with `REV` as the
+upper bound. The cursor is null at the end.
+
+Keys are read at the connection's consistency level, and the shards are not read as one snapshot. A range in
+`default` can briefly include keys that have migrated to a new keyspace.
+
+### Expiration and deletion
+
+- `DBSIZE` counts expired keys until they are reclaimed. No other command sees them. Setting an expiration
+  time in the past deletes the key immediately.
+- In `paxos`, `quorum` and `gossip` keyspaces, expired keys and hash fields are reclaimed in the background,
+  starting two seconds after they expire by the clocks of a majority of the replicas. `gossip` waits until
+  every replica is reachable, and `quorum` keeps a tombstone for `tombstone_grace_ns`. Reclaiming needs
+  cluster format version 8 and pauses during a migration.
+- `FLUSHALL` and `FLUSHDB` empty only the `default` keyspace. Use `KEYSPACE DROP name DELETE` for the others.
+
+### Size limits
+
+| Item | Limit |
+|---|---|
+| Value | 100 MB |
+| Value in a `paxos` or `quorum` keyspace, where each write replicates the whole value | 16 MB |
+| Value in a `gossip` keyspace | 4 MB |
+| New key in a leaderless keyspace | 4,096 bytes |
+| Pattern | 4,096 bytes |
+| Reply proxied through a node that has no replica of the keyspace | 64 MB |
+
+### Other differences
+
+- Only database 0 exists, for both `SELECT` and `COPY ... DB`.
+- `SAVE`, `BGSAVE` and `BGREWRITEAOF` return Redis's usual replies, but write no file. See
+  [Backup](../operating/backup.md).
+- In a transaction, commands without keys apply to `default`, which must then have only one shard.
+- `WATCH` on a missing key can abort a transaction that Redis would execute. This happens if, before `EXEC`,
+  a client flushes the keyspace or deletes another key in the same one of 1,024 hash buckets.
+- `INCRBYFLOAT` uses 80-bit extended precision on every platform, as Redis does on x86-64.
+"""
 
 _MERGED = """\
 ## Writes in `gossip` keyspaces
 
-Every replica takes writes at any time, and what several have written at the same time is merged: to the same
-value everywhere, whoever hears of what first. Each element of a hash, a set or a sorted set is merged by
-itself.
+Every replica of a `gossip` keyspace accepts writes. Replicas merge concurrent writes and converge on the same
+value, in whatever order the writes arrive. Each element of a hash, set or sorted set is merged separately.
 
-| commands | meaning |
+| Commands | Behavior |
 |---|---|
 """
 
@@ -109,11 +147,15 @@ def render() -> str:
     parts = [_INTRODUCTION]
     for group, title in _GROUPS.items():
         entries = [entry for entry in TABLE.values() if entry.group == group]
-        lines = [f"## {title}\n", "| command | way | since | complexity | |", "|---|---|---|---|---|"]
+        lines = [
+            f"## {title}\n",
+            "| Command | Path | Since | Complexity | Description |",
+            "|---|---|---|---|---|",
+        ]
         for entry in entries:
             lines += [_row(each) for each in (entry.subcommands or (entry,))]
         parts.append("\n".join(lines) + "\n")
-    return "\n".join([*parts, _merged()])
+    return "\n".join([*parts, _DIFFERENCES, _merged()])
 
 
 def _merged() -> str:

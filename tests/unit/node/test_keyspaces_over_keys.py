@@ -82,8 +82,8 @@ def test_a_keyspace_is_dropped_only_by_who_says_what_becomes_of_them() -> None:
         assert cluster.call(2, ("SET", f"{name}:1", "x"), within_ms=500) == OK
         refusal = cluster.call(3, ("KEYSPACE", "DROP", name), within_ms=2000)
         assert refusal.startswith(
-            b"-ERR specify DELETE (remove the keys) or KEEP (move them to 'default'), for example KEYSPACE DROP %b DEL"
-            % name.encode()
+            b"-ERR specify DELETE (remove the keys) or KEEP (move them to 'default'), "
+            b"for example KEYSPACE DROP %b DEL" % name.encode()
         )
     assert cluster.call(3, ("KEYSPACE", "DROP", "kept", "KEEP"), within_ms=2000) == OK
     assert cluster.call(3, ("KEYSPACE", "DROP", "gone", "DELETE"), within_ms=2000) == OK
