@@ -201,7 +201,9 @@ class Information(Commands):
             "health": text,
             "applied": machine.applied,
             "durable": machine.durable,
-            "keyspaces": ",".join(sorted(served.name for served in self.directory.replicas.values())),
+            "keyspaces": ",".join(
+                sorted({served.keyspace_name for served in self.directory.replicas.values()})
+            ),
         }
 
 
