@@ -265,7 +265,7 @@ def test_a_shard_without_a_quorum_fails_what_concerns_it_and_says_what_is_known(
 
     assert said("EXISTS", *others) == b":%d\r\n" % len(others)
     assert said("MGET", others[0], lost).startswith(b"-CLUSTERDOWN ")
-    assert said("DEL", others[0], lost).startswith(b"-INDETERMINATE the command was carried out on some keys")
+    assert said("DEL", others[0], lost).startswith(b"-INDETERMINATE the command was executed on some keys")
     assert said("KEYS", "*").startswith(b"-CLUSTERDOWN ")
 
 
