@@ -24,7 +24,6 @@ _TRANSACTIONS = (
 )
 _SET_LOOKS = "SET with NX, XX, GET or KEEPTTL"
 _CONDITIONS = "SET with NX or XX"
-_PREFIX = " has no meaning in a gossip keyspace: "
 
 
 class Possible(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,7 +75,7 @@ def _reason(semantics: Semantics, protocol: KeyedProtocol, entry: Command) -> st
     if reason is None and _fewest_keys(entry) > 1:
         return _SEVERAL
     if reason is not None:
-        return reason.removeprefix(entry.title + _PREFIX)
+        return reason
     return None
 
 

@@ -108,7 +108,8 @@ class Semantics:
         a register in one step."""
         command = find(args[0]) or INTERNAL.get(args[0])
         if self.kind == "lattice":
-            return lattice_refusal(args[0].upper())
+            error = lattice_refusal(args[0].upper())
+            return error and error.partition(": ")[2]  # The caller names the command and the keyspace.
         if command is None or not command.first_key:
             return NO_KEY
         if atomic or "write" not in command.flags:

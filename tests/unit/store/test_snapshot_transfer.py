@@ -190,9 +190,9 @@ def test_parts_that_do_not_follow_are_refused_and_a_value_is_whole_or_not_there(
     _, part = decode_chunk(second.data)
     assert part is not None
     for wrong, why in (
-        (encode_part(msgspec.structs.replace(part, offset=part.offset + 1)), "does not follow"),
-        (encode_part(msgspec.structs.replace(part, key=b"\1other")), "does not follow"),
-        (encode_part(msgspec.structs.replace(part, data=b"")), "a part of 0 bytes"),
+        (encode_part(msgspec.structs.replace(part, offset=part.offset + 1)), "is out of order"),
+        (encode_part(msgspec.structs.replace(part, key=b"\1other")), "arrived out of order"),
+        (encode_part(msgspec.structs.replace(part, data=b"")), "a part has 0 bytes"),
         (encode_chunk([]), "the rest of a value is missing"),
     ):
         stage(copy, chunks[: parts[1]])

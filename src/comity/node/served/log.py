@@ -443,7 +443,7 @@ class ReplicatedLog(Served):
                 f"{self.context.node} {where}"
             )
         if not self.core.leader:
-            return "has no known leader"
+            return "has no leader known to this node"
         return "is installing a snapshot" if self.installing else ""
 
     @property

@@ -137,7 +137,7 @@ def refusal(name: bytes) -> str | None:
             return None
         found = _SEVERAL, f"read each key separately, or {_STRONG}"
     reason, instead = found or ("it needs a total order of writes", _STRONG)
-    return f"{reason}; {instead}"
+    return f"{name.decode('utf-8', 'replace')} is not supported in a gossip keyspace: {reason}; {instead}"
 
 
 def meaning(name: bytes) -> str:
@@ -145,7 +145,7 @@ def meaning(name: bytes) -> str:
     write = _WRITES.get(name) or ADDS.get(name) or (REMOVES[b"ZREM"] if name in _REMOVES else None)
     if write is not None:
         return " ".join((write.__doc__ or "").split())
-    return f"Not supported: {refusal(name)}."
+    return f"Not supported: {(refusal(name) or '').partition(': ')[2]}."
 
 
 _READS = frozenset(name for name, entry in TABLE.items() if "readonly" in entry.flags)
@@ -190,9 +190,7 @@ class OneKey:
             return unknown_command(args)
         reason = refusal(name)
         if reason is not None:
-            return replies.error(
-                b"ERR %b is not supported in a gossip keyspace: %b" % (name, reason.encode())
-            )
+            return replies.error(b"ERR " + reason.encode())
         if not arity_fits(entry, len(args)):
             return wrong_arity(entry)
         if "write" in entry.flags and not self._writable:
