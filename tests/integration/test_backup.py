@@ -69,7 +69,7 @@ def test_every_kind_of_keyspace_and_value_comes_back_from_a_backup_and_from_a_su
             until("it is there", lambda: all(row[3] == b"active" for row in talk("KEYSPACE", "LIST")))
             each_of(talk, VALUES, name, count)
         wanted = looked_at(talk)
-        assert "can be restored" in typed("backup", "start", *place, *url, "--spool", tmp_path)
+        assert "recovery points start at" in typed("backup", "start", *place, *url, "--spool", tmp_path)
         try:
             before = when(json.loads(typed("backup", "status", *url, "--json"))["newest_ms"])
             talk("SET", "later", "1")

@@ -19,10 +19,10 @@ from comity.console.chaos.cluster import Cluster
 pytestmark = [*NEEDED, pytest.mark.slow]
 
 VIEWS = {
-    "overview": "Commands/s",
+    "overview": "WAL fsync p99",
     "keyspaces": "linearizable",
     "commands": "set",
-    "events": "quorum reached",
+    "events": "Connected to a quorum",
 }
 
 
@@ -58,7 +58,7 @@ def test_every_view_shows_itself_and_goes_on_by_itself(cluster: Cluster, browser
         with cluster.node(1).client(5.0) as client:
             browser.get(f"http://{address}/#{view}")
             browser.refresh()
-            says(browser, "All 3 nodes serve.")
+            says(browser, "3 of 3 nodes healthy")
             says(browser, word, meanwhile=partial(client.set, "key", "value"))
     assert browser.get_log("browser") == []  # type: ignore[no-untyped-call]
 
@@ -71,7 +71,7 @@ def test_the_steps_of_a_request_are_shown_at_every_node(cluster: Cluster, browse
     browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#traces")
     says(browser, "SET")
     browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#traces/{trace}")
-    for word in ("batch", "entry", "log write", "apply"):
+    for word in ("batch", "entry", "WAL write", "apply"):
         says(browser, word)
     WebDriverWait(browser, 10.0).until(
         lambda driver: len(driver.find_elements(By.CSS_SELECTOR, ".life")) == 3
@@ -90,12 +90,12 @@ def test_an_operator_has_another_node_lead_a_keyspace(tmp_path: Path) -> None:
             client.execute_command("KEYSPACE", "CREATE", "orders")
             who = f"{cluster.login.user}:{quote(cluster.login.password, safe='')}"
             browser.get(f"https://{who}@{cluster.node(1).endpoint.admin_address}/#keyspaces")
-            lead = (By.XPATH, "//tr[contains(., 'orders')]//button[. = 'Lead']")
+            lead = (By.XPATH, "//tr[contains(., 'orders')]//button[. = 'Transfer leader']")
             WebDriverWait(browser, 10.0).until(lambda driver: driver.find_elements(*lead))[0].click()
-            says(browser, "Which node is to lead it?")
+            says(browser, "Node ID:")
             successor = 2 if leader() == 3 else 3
             browser.find_element(By.NAME, "said").send_keys(str(successor))
-            browser.find_element(By.XPATH, "//button[. = 'Do it']").click()
+            browser.find_element(By.XPATH, "//button[. = 'Confirm']").click()
             # Who was started a moment ago is given nothing to lead.
             WebDriverWait(browser, 30.0).until(lambda _: leader() == successor)
 
@@ -118,9 +118,9 @@ def test_a_leader_that_is_killed_is_missed_and_so_is_told_when_it_is_back(
     leader = cluster.wait_leader()
     other = next(node for node in cluster.nodes if node is not leader)
     browser.get(f"http://{other.endpoint.admin_address}/#events")
-    says(browser, "All 3 nodes serve.")
+    says(browser, "3 of 3 nodes healthy")
     leader.kill()
-    says(browser, f"Node {leader.number} does not answer.")
-    says(browser, "peer lost")
+    says(browser, f"Node {leader.number} is unreachable.")
+    says(browser, "Lost the connection to a peer")
     leader.start()
-    says(browser, "All 3 nodes serve.", within_s=30.0)
+    says(browser, "3 of 3 nodes healthy", within_s=30.0)

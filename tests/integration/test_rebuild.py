@@ -85,7 +85,7 @@ def test_one_command_brings_every_kind_of_keyspace_back_to_a_damaged_node(tmp_pa
 
         said = comity("rebuild", 3, "--data", tmp_path, "--seconds", 40)
 
-        assert "'carts' acknowledges at one node" in said
+        assert "'carts' acknowledges writes on one replica" in said
         assert (tmp_path / "node-3/damaged-3/wal" / segment).read_bytes() == content
         assert voters(base) == voters(base, "fixed") == [1, 2, 1003]
         for name in KINDS:
@@ -102,7 +102,9 @@ def test_a_served_node_keeps_its_settings_and_an_interrupted_rebuild_goes_on(tmp
         third.stop()
         damage(third.data)
         assert "`comity rebuild`" in third.start().ended()[1]
-        assert "start it as always" in comity("rebuild", 3, "--data", third.data, "--seconds", 0, code=1)
+        assert "start it unless a supervisor" in comity(
+            "rebuild", 3, "--data", third.data, "--seconds", 0, code=1
+        )
         assert "is not finished" in comity("doctor", "--data", third.data, code=1)
         third.start()
         comity("rebuild", 3, "--data", third.data, "--seconds", 30)
@@ -137,7 +139,9 @@ def test_nothing_is_changed_where_the_others_cannot_do_without_the_node(tmp_path
 
         second.start().ready()
         ask(first.port, "KEYSPACE", "DROP", "alone", "DELETE")  # It cannot end while node 3 is a member.
-        assert "start it as always" in comity("rebuild", 3, "--data", third.data, "--seconds", 0, code=1)
+        assert "start it unless a supervisor" in comity(
+            "rebuild", 3, "--data", third.data, "--seconds", 0, code=1
+        )
         third.start()
         comity("rebuild", 3, "--data", third.data, "--seconds", 30)
         until("the end of the keyspace", lambda: len(ask(third.port, "KEYSPACE", "LIST")) == 1)

@@ -78,19 +78,21 @@ class Archive:
         if data is None:
             return None
         if not is_intact(name, data):
-            raise DamageError(f"{place} is damaged: its checksum does not hold")
+            raise DamageError(f"{place} is corrupt: checksum mismatch")
         form, _, body = data[:-CHECKSUM_BYTES].partition(b"\n")
         if form != (SEALED if self._cipher else PLAIN):
             reasons = {
-                SEALED: "is encrypted: say where its key is, with --encryption-key",
-                PLAIN: "is not encrypted, and a key was given: leave --encryption-key out, if you trust it",
+                SEALED: "is encrypted; pass its key with --encryption-key",
+                PLAIN: (
+                    "is not encrypted, but a key was given; omit --encryption-key if you trust this backup"
+                ),
             }
             raise BackupError(f"{place} {reasons.get(form, 'was written by a newer version of comity')}")
         try:
             body = self._cipher.open(body, name.encode()) if self._cipher else body
             return msgspec.msgpack.decode(zstd.ZstdDecompressor().decompress(body, MOST_BYTES), type=kind)
         except WrongKeyError:
-            raise BackupError(f"{place} was encrypted with another key, or changed on purpose") from None
+            raise BackupError(f"{place} was encrypted with another key, or was tampered with") from None
         except (zstd.ZstdError, msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise DamageError(f"{place} cannot be read: {error}") from None
 
@@ -98,8 +100,8 @@ class Archive:
         """Begin to be the back-up of a cluster, or go on with that."""
         if self._read(LABEL, str) not in (None, cluster):
             raise BackupError(
-                f"{self.url} has the back-up of another cluster, and one that was restored is another too: "
-                "choose a new place"
+                f"{self.url} holds the backup of another cluster (a restored cluster counts as a new "
+                "one); choose a different target"
             )
         self.target.put(LABEL, self.encode(LABEL, cluster))
 
@@ -108,7 +110,7 @@ class Archive:
         label = self._read(LABEL, str)
         found = {name: size for text, size in self.target.sizes().items() if (name := name_of(text))}
         if label is None and not found:
-            raise BackupError(f"there is no back-up at {self.url}; `comity backup start` begins one")
+            raise BackupError(f"no backup found at {self.url}; start one with `comity backup start`")
         return dict(sorted(found.items()))
 
     def pack(self, name: Name) -> Pack:
@@ -143,10 +145,11 @@ class Archive:
         known = {name.number: name for name in names if name.run == moment.run}
         for number in range(first, moment.number):
             if number not in known:
-                old = ", or older than what is kept" if number < min(known) else ""
+                old = " or past the retention period" if number < min(known) else ""
                 raise DamageError(
-                    f"{self.url}/{moment.run}-{number:010d}-* is missing{old}, and {when(moment.at_ms)} "
-                    f"needs it; `comity backup status {self.url}` says what can be restored"
+                    f"{self.url}/{moment.run}-{number:010d}-* is missing{old}, and recovery point "
+                    f"{when(moment.at_ms)} needs it; `comity backup status {self.url}` lists the "
+                    "available recovery points"
                 )
         return [*(known[number] for number in range(first, moment.number)), moment]
 

@@ -59,7 +59,9 @@ def _commands(machine: StateMachine, old: bytes, key: bytes, cell: Cell) -> Iter
     elif value.kind is STREAM:
         (dump,) = machine.read([[b"DUMP", old]], 2)
         if dump[:1] != b"$":
-            raise BackupError(f"the stream {old!r} is too large for --as; restore a cluster with --data")
+            raise BackupError(
+                f"the stream {old!r} is too large for --as; restore to a new cluster with --data"
+            )
         yield [b"RESTORE", key, b"0", dump.partition(b"\r\n")[2][:-2]]
     elif value.kind is LIST:
         yield from ([b"RPUSH", key, *values] for _, values in value.trees[0].spans() if values)

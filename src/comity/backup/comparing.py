@@ -35,7 +35,7 @@ def difference(wanted: Image, found: Image) -> str:
     """The first, in words; "" for none. Both have the same shards, so their keys come in the same order."""
     now_ms = time.time_ns() // 1_000_000
     if wanted.placed.keys() != found.placed.keys():
-        return f"it has the keyspaces {sorted(found.placed)}, not {sorted(wanted.placed)}"
+        return f"found keyspaces {sorted(found.placed)}, expected {sorted(wanted.placed)}"
     for name in wanted.placed:
         for one, other in zip_longest(_contents(wanted, name, now_ms), _contents(found, name, now_ms)):
             if one != other:

@@ -182,4 +182,7 @@ async def _bring(shell: Shell, served: Served, commands: list[list[bytes]]) -> N
         with suppress(TimeoutError):
             await asyncio.wait_for(answered.wait(), 1.0)
     if refusal := refusal or next((reply for reply in replies if reply[:1] == b"-"), b""):
-        raise BackupError(f"{served.name} does not take its keys: {refusal.decode(errors='replace').strip()}")
+        raise BackupError(
+            f"keyspace {served.name.partition(':')[0]} rejected the restored keys: "
+            f"{refusal.decode(errors='replace').strip()}"
+        )

@@ -97,7 +97,7 @@ class Replay:
         digest = self._samples.pop((machine.group, (machine.applied_term, machine.applied)), None)
         if digest is not None and digest != sample_of(machine.context, machine.applied):
             name = self.image.groups[machine.group].name
-            raise StateError(f"at entry {machine.applied}, {name} is not what a live replica had")
+            raise StateError(f"{name} does not match the live replica's digest at entry {machine.applied}")
         self.image.samples += digest is not None
 
     def _spend(self, size: int) -> None:
@@ -112,7 +112,7 @@ def moment_in(archive: Archive, name: Name) -> Moment:
     """With which a pack ends."""
     moment = archive.pack(name).moment
     if moment is None or 0 not in moment.shares or moment.shares[0].base is None:
-        raise DamageError(f"{archive.url}/{name} has no moment")
+        raise DamageError(f"{archive.url}/{name} contains no recovery point")
     return moment
 
 
@@ -134,14 +134,16 @@ def replay(
                 for piece in pack.pieces:
                     replaying.take(each.number, piece)
             except (SnapshotError, StateError) as error:
-                raise DamageError(f"{archive.url}/{each} does not fit what is before it: {error}") from None
+                raise DamageError(
+                    f"{archive.url}/{each} is inconsistent with the preceding segments: {error}"
+                ) from None
             advance(done, len(names))
     image = replaying.image
     for number, machine in image.machines.items():
         share = moment.shares[number]
         if not share.group.holders and (machine.applied_term, machine.applied) != share.position:
             raise DamageError(
-                f"{archive.url}/{name}: {share.group.name} does not reach entry {share.position[1]}"
+                f"{archive.url}/{name}: the log of {share.group.name} ends before entry {share.position[1]}"
             )
     image.decide()
     return image

@@ -60,7 +60,7 @@ class Service:
     def progress(self) -> Progress:
         """How it goes."""
         spool, taker = self.spool, self.taker
-        full = f"{spool.path} is full, so nothing is fetched; " if spool.full else ""
+        full = f"the spool {spool.path} is full, so the backup is paused; " if spool.full else ""
         return Progress(
             target=spool.archive.url[:TEXT],
             process=f"{os.getpid()} on {socket.gethostname()}",
@@ -82,9 +82,7 @@ class Service:
         try:
             while not self.stopping and not (taker.dismissed and time.monotonic() > wanted_s + DISMISSED_S):
                 if taker.packer.run in spool.torn:
-                    raise BackupError(
-                        f"a pack was damaged or removed in {spool.path}; start the back-up again"
-                    )
+                    raise BackupError(f"a segment in {spool.path} is corrupt or missing; restart the backup")
                 taken = bool(taker.greet()) if spool.full else taker.take()
                 wanted_s = wanted_s if taker.dismissed else time.monotonic()
                 pause_s = (-self.nodes.wall_ms() - EARLY_MS) % 1000 / 1000 if taken else 0.0
@@ -96,7 +94,7 @@ class Service:
             while spool.size and time.monotonic() < until_s:
                 time.sleep(PAUSE_S)
             if spool.size:
-                self.say(f"{spool.size:,} bytes stay in {spool.path}; the next start delivers them")
+                self.say(f"{spool.size:,} bytes remain in {spool.path}; the next start uploads them")
         finally:
             spool.close()
 
@@ -121,9 +119,9 @@ class Service:
             try:
                 if old := expired(list(archive.listing()), horizon_ms, self.taker.packer.run):
                     archive.target.delete([str(name) for name in old])
-                    self.say(f"{len(old):,} old packs removed")
+                    self.say(f"removed {len(old):,} expired segments")
             except BackupError as error:
-                self.say(f"old packs stay for now: {error}")
+                self.say(f"could not remove expired segments: {error}")
 
     def _verify(self) -> None:
         while self.plan.verify_s:

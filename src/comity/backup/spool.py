@@ -26,7 +26,7 @@ class Spool:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise BackupError(
-                "a back-up of this cluster to that place runs already on this machine"
+                "a backup of this cluster to that target is already running on this machine"
             ) from None
         except OSError as error:
             raise BackupError(f"{path} cannot be used: {error.strerror}; choose another --spool") from None

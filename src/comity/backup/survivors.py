@@ -53,7 +53,7 @@ def opened(settings: Settings) -> Iterator[Host]:
             _apply_all(served)
         host.start()
         if reason := next(iter(host.directory.lacking.values()), ""):
-            raise BackupError(f"{reason.partition(':')[0]}: say where that is with --protocol")
+            raise BackupError(f"{reason.partition(':')[0]}: pass its source with --protocol")
         yield host
     finally:
         asyncio.run(node.close())
@@ -63,8 +63,8 @@ def _apply_all(served: Served) -> None:
     log, machine = getattr(served.core, "log", None), served.machine
     if served.logged and not isinstance(log, Log):
         raise BackupError(
-            f"the log of {served.name} cannot be read, for {served.protocol.name} does not keep it as a "
-            "DurableLog; what is left is a back-up: comity restore"
+            f"cannot read the log of {served.name}, because {served.protocol.name} does not use a "
+            "DurableLog; restore from a backup with `comity restore`"
         )
     if isinstance(log, Log):
         for index, entry in enumerate(log.entries, log.base + 1):
@@ -100,19 +100,19 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Remains]
             replicas = [served for served in replicas if served.context.node in group.nodes]
         index = stamp_ms = 0
         if not replicas:
-            lost = "ALL of it: no survivor has a replica"
+            lost = "ALL data: no survivor has a replica"
         elif group.holders:
             image.machines[number] = _registers(number, replicas, engine)
             lost = f"writes that had not reached node {replicas[0].context.node}"
-            lost += "; keys that none of them holds" if group.holders < len(group.nodes) else ""
+            lost += "; keys with no surviving replica" if group.holders < len(group.nodes) else ""
         else:
             replicas = [max(replicas, key=_length)]
             machine = image.machines[number] = replicas[0].machine
             index, stamp_ms = machine.applied, machine.stamp_ms
             filled = index and index >= int.from_bytes(floors.get(number, b""), "big")
-            lost = "writes after that entry" if filled else "ANY of it: this replica was still being filled"
+            lost = "writes after that entry" if filled else "ANY data: this replica was still catching up"
             if number and _may_be_cleared(image, machine):
-                lost += "; keys, however old, that have left for a keyspace of which no survivor knows"
+                lost += "; keys of any age that migrated to a keyspace unknown to the survivors"
         nodes = tuple(served.context.node for served in replicas)
         remains.append(Remains(group.name, group.replication, nodes, index, stamp_ms, lost))
     image.decide()

@@ -101,7 +101,7 @@ class Taker:
         """Try for a moment; False where the next try should be soon."""
         nodes, present = self.nodes, self.greet()
         if not present:
-            self.trouble = f"no node takes part ({nodes.trouble})"
+            self.trouble = f"no node is available ({nodes.trouble})"
             return nodes.now_s() > self._whole_s + PARTIAL_S
         self._adopt(present.values())
         since_ms = nodes.wall_ms()
@@ -128,7 +128,7 @@ class Taker:
         if unknown := any(told.keys() - self._logs.keys() for told in recent):
             self._news -= 1
         if unknown or not (standings and lives):
-            self.trouble = "nodes do not answer in time, or keyspaces come and go"
+            self.trouble = "nodes are responding too slowly, or keyspaces are being created or dropped"
             return False
         if any((each.groups or {}).keys() - self._groups.keys() for each in after.values()):
             return False
@@ -174,7 +174,7 @@ class Taker:
             {share.group.name.partition(":")[0] for share in moment.shares.values() if not share.exact}
         )
         copying = any(copy.base is None and copy.renews for copy in self._copies.values())
-        why = "snapshots are being taken" if copying else "too few nodes answer in time"
+        why = "snapshots are in progress" if copying else "too few nodes respond in time"
         self.trouble = f"{why}: keyspace {', '.join(behind[:10])}" if behind else ""
         if behind and (now_s < self._whole_s + PARTIAL_S or moment.shares[0].base is None):
             return False

@@ -88,7 +88,7 @@ class Bucket:
             from obstore.exceptions import BaseError
             from obstore.store import from_url
         except ImportError:
-            raise BackupError(f"{url} needs the extra 'backup' of comity: pip install obstore") from None
+            raise BackupError(f"{url} requires comity's 'backup' extra: pip install obstore") from None
         self.url, self._errors = url, (BaseError, ValueError)
         endpoint = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")
         with _trying(url, *self._errors):
@@ -129,11 +129,14 @@ def target_at(url: str) -> Target:
     except ValueError:
         raise BackupError(f"{redact_url(url)} is not a valid URL") from None
     if parts.password or parts.query:
-        raise BackupError("credentials and endpoints belong in the environment, such as AWS_ENDPOINT_URL")
+        raise BackupError(
+            "set credentials and endpoints in environment variables, such as AWS_ENDPOINT_URL, not in the URL"
+        )
     if parts.scheme in ("s3", "gs", "az", "abfs", "abfss"):
         return Bucket(url.rstrip("/"))
     if parts.scheme not in ("", "file") or parts.netloc not in ("", "localhost") or not parts.path:
         raise BackupError(
-            f"{redact_url(url)!r} is none of file:///PATH, s3://BUCKET/PREFIX, gs://..., az://..."
+            f"unsupported target {redact_url(url)!r}; use file:///PATH, s3://BUCKET/PREFIX, gs://... or "
+            "az://..."
         )
     return Folder(Path(unquote(parts.path) if parts.scheme else url))

@@ -11,6 +11,7 @@ import typer
 
 from comity.console.options import AsJson, Url, among, seconds_of
 from comity.console.port import ask, fail
+from comity.observe.messages import shown_subject
 
 SETTING = "comity-alerts-off"
 
@@ -25,15 +26,35 @@ def alerts(
     url: Url = "",
     silence: Annotated[
         str,
-        typer.Option(metavar="ALERT", help="Tell nobody of this one.", autocompletion=_rules),
+        typer.Option(metavar="ALERT", help="Silence this alert.", autocompletion=_rules),
     ] = "",
     duration: Annotated[
-        str, typer.Option("--for", help="For so long: 30m, 2h, 7d.", autocompletion=among("30m", "2h", "1d"))
+        str,
+        typer.Option(
+            "--for", help="Duration of the silence: 30m, 2h, 7d.", autocompletion=among("30m", "2h", "1d")
+        ),
     ] = "2h",
-    hear: Annotated[str, typer.Option(metavar="ALERT", help="End a silence.", autocompletion=_rules)] = "",
+    hear: Annotated[
+        str,
+        typer.Option(
+            "--unsilence",
+            "--hear",
+            metavar="ALERT",
+            help="End the silence of this alert.",
+            autocompletion=_rules,
+        ),
+    ] = "",
     as_json: AsJson = False,
 ) -> None:
-    """Show what is wrong now, since when, and what to do about it. Exit status 1 where something is."""
+    """List active alerts and how to resolve them.
+
+    Exits with status 1 if any alert is active.
+
+    \b
+    Example:
+        comity alerts
+        comity alerts --silence slow-disk --for 2h
+    """
     if silence or hear:
         _change(url, silence, duration, hear)
     told: dict[str, Any] = json.loads(ask("alerts", url, "COMITY.CLUSTER"))
@@ -42,13 +63,14 @@ def alerts(
     else:
         for each in told["alerts"]:
             rule, _, subject = each["name"].partition(" ")
+            subject = shown_subject(subject)
             typer.secho(f"{_time(each['since_ms'] // 1000)}  {rule}, {subject}: {each['text']}", fg="red")
             if remedy := told["remedies"].get(rule):  # A node of another version may have found it.
                 typer.echo(f"    {remedy}")
         if not told["alerts"]:
-            typer.echo("nothing is wrong")
+            typer.echo("no active alerts")
         for rule, until_s in told["silences"].items():
-            typer.echo(f"nobody is told of {rule}" + (f" until {_time(until_s)}" if until_s else ""))
+            typer.echo(f"{rule} is silenced" + (f" until {_time(until_s)}" if until_s else ""))
     raise typer.Exit(1 if told["alerts"] else 0)
 
 
@@ -56,7 +78,7 @@ def _change(url: str, silence: str, duration: str, hear: str) -> None:
     """Begin a silence, or end one."""
     for rule in filter(None, (silence, hear)):
         if rule not in _rules():
-            fail("alerts", f"there is no alert {rule!r}; there are {', '.join(_rules())}", 2)
+            fail("alerts", f"unknown alert {rule!r}; choose one of {', '.join(_rules())}", 2)
     length_s = seconds_of(duration)
     if length_s is None:
         fail("alerts", f"--for {duration!r} must be a number with s, m, h or d, such as 2h", 2)

@@ -64,24 +64,33 @@ def _progress(command: str, url: str) -> Progress | None:
     return found
 
 
-@app.command("start", help="Back the cluster up from now on, in the background. Returns once that runs.")
-@app.command("run", help="The same in the foreground, for systemd or a container.")
+@app.command(
+    "start",
+    help="Start a continuous backup in the background.\n\n\b\nExample:\n    comity backup start "
+    "file:///var/backups/comity --encryption-key file:backup.key",
+)
+@app.command(
+    "run",
+    help="Run a continuous backup in the foreground, for systemd or a container.\n\n\b\nExample:\n    "
+    "comity backup run s3://bucket/comity --encryption-key file:backup.key",
+)
 def start(
     context: typer.Context,
     place: Place,
     url: Url = "",
     encryption_key: Key = "",
-    keep: Annotated[str, typer.Option(help="How far back any second can be restored.")] = "7d",
-    snapshot_every: Annotated[str, typer.Option(help="A restore applies the logs since the last.")] = "6h",
-    verify_every: Annotated[str, typer.Option(help="How often it is restored to see; or 'never'.")] = "1d",
-    rate: Annotated[str, typer.Option(help="Bytes of snapshots a second.")] = "8mb",
+    keep: Annotated[str, typer.Option(help="Retention period for point-in-time recovery.")] = "7d",
+    snapshot_every: Annotated[str, typer.Option(help="Interval between full snapshots.")] = "6h",
+    verify_every: Annotated[str, typer.Option(help="Interval between test restores, or 'never'.")] = "1d",
+    rate: Annotated[str, typer.Option(help="Snapshot transfer limit, in bytes per second.")] = "8mb",
     spool: Annotated[
         Path | None,
         typer.Option(
-            help="Where packs wait for the target, and the log is.", show_default="~/.local/state/comity"
+            help="Directory for segments awaiting upload, and for the process log.",
+            show_default="~/.local/state/comity",
         ),
     ] = None,
-    spool_bytes: Annotated[str, typer.Option(help="How much may wait there.")] = "8gb",
+    spool_bytes: Annotated[str, typer.Option(help="Maximum size of the spool.")] = "8gb",
 ) -> None:
     """Both are one: `start` has another process do `run`."""
     command = f"backup {context.info_name}"
@@ -96,7 +105,9 @@ def start(
         most_bytes, archive = _bytes("--spool-bytes", spool_bytes), archive_at(place, encryption_key)
         before = _progress(command, url)
         if before is not None and before.target not in ("", archive.url):
-            raise BackupError(f"the cluster is backed up to {before.target}: `comity backup stop` that first")
+            raise BackupError(
+                f"the cluster already has a backup to {before.target}; run `comity backup stop` first"
+            )
         cluster = ask(command, url, "CONFIG", "GET", OF)[1] or secrets.token_hex(16)
         ask(command, url, "CONFIG", "SET", OF, cluster)
         archive.claim(cluster)
@@ -117,7 +128,10 @@ def start(
         run = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}_{secrets.token_hex(4)}"
         ask(command, url, "CONFIG", "SET", RUN, run)
         if not encryption_key:
-            _say("not encrypted: who reads the back-up has all data, users and keys; see --encryption-key")
+            _say(
+                "the backup is not encrypted and exposes all data, users and cluster keys; see "
+                "--encryption-key"
+            )
         verifying = partial(_verified, archive.url, encryption_key, own)
         _serve(Service(Ports(_connection), nodes_at(url), run, waiting, plan, verifying, _say))
 
@@ -147,7 +161,7 @@ def _verified(place: str, key: str, within: Path) -> str:
             words, env={**os.environ, "TMPDIR": str(within)}, capture_output=True, text=True, check=False
         )
     except OSError as error:
-        return f"it cannot be verified: {error}"
+        return f"could not run the verification: {error}"
     return (
         (done.stderr.strip().rpartition("\n")[2] or "the verification was killed") if done.returncode else ""
     )
@@ -165,25 +179,32 @@ def _serve(service: Service) -> None:
             state = (
                 f"nothing can be restored yet: {trouble}"
                 if progress.age_ms > ALIVE_MS
-                else f"can be restored from {when(progress.newest_ms)} UTC on"
+                else f"recovery points start at {when(progress.newest_ms)} UTC"
             )
-            typer.echo(f"ready: process {os.getpid()} backs up to {progress.target}; {state}")
+            typer.echo(f"ready: process {os.getpid()} is backing up to {progress.target}; {state}")
         if ready and trouble[:40] != said[:40]:
-            _say(trouble or "the back-up is up to date")
+            _say(trouble or "the backup is up to date")
             said = trouble
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: setattr(service, "stopping", True))
     service.run(each_time)
-    _say("stopped" if service.stopping else "the cluster wants this back-up no more")
+    _say("stopped" if service.stopping else "stopped: the backup was stopped or replaced through the cluster")
 
 
 @app.command()
 def stop(url: Url = "") -> None:
-    """End the back-up, once it has all that was written until now. What it has written stays."""
+    """Stop the backup after it has copied all writes made so far.
+
+    Existing backup data stays at the target.
+
+    \b
+    Example:
+        comity backup stop
+    """
     began_s, progress = time.monotonic(), _progress("backup stop", url)
     if progress is None:
-        fail("backup stop", "no back-up was started", 2)
+        fail("backup stop", "no backup is running", 2)
     while (
         not (whole := progress.age_ms / 1000 + 1 < time.monotonic() - began_s)
         and progress.age_ms < 1000 * FIRST_S
@@ -193,7 +214,9 @@ def stop(url: Url = "") -> None:
     ask("backup stop", url, "CONFIG", "SET", RUN, "")
     time.sleep(HEARD_S)
     newest = (
-        f"its newest moment is {when(progress.newest_ms)} UTC" if progress.newest_ms else "it has no moment"
+        f"the latest recovery point is {when(progress.newest_ms)} UTC"
+        if progress.newest_ms
+        else "the backup has no recovery point"
     )
     typer.echo(
         f"stopped; {newest}" + ("" if whole else f", and later writes are missing: {progress.trouble}")
@@ -202,9 +225,15 @@ def stop(url: Url = "") -> None:
 
 @app.command()
 def status(place: Place = "", url: Url = "", encryption_key: Key = "", as_json: AsJson = False) -> None:
-    """Say how old the newest moment is that can be restored; exit status 1 where it is old, or there is none.
+    """Show the state of the backup and its latest recovery point.
 
-    With a URL, say what can be restored from there: that needs no cluster.
+    With a URL, list the recovery points at that target; this needs no cluster. Exits with status 1 if
+    there is no recovery point, or if the running backup is stale or failed verification.
+
+    \b
+    Example:
+        comity backup status
+        comity backup status file:///var/backups/comity --encryption-key file:backup.key
     """
     if place:
         _status_at(place, encryption_key, as_json)
@@ -213,17 +242,17 @@ def status(place: Place = "", url: Url = "", encryption_key: Key = "", as_json: 
     if as_json:
         typer.echo(json.dumps({"started": progress is not None, **(msgspec.to_builtins(progress) or {})}))
     elif progress is None:
-        typer.echo("no back-up was started: comity backup start URL")
+        typer.echo("no backup is running; start one with `comity backup start URL`")
     else:
         newest = f"{when(progress.newest_ms)} UTC, {progress.age_ms / 1000:.1f} s old"
         verified = f"{when(progress.verified_ms)} UTC" if progress.verified_ms else "not yet by this process"
         rows = {
             "target": progress.target,
             "process": progress.process,
-            "newest": newest if progress.newest_ms else "no whole moment is known",
-            "waiting": f"{progress.waiting_bytes:,} bytes",
+            "latest": newest if progress.newest_ms else "no complete recovery point",
+            "spooled": f"{progress.waiting_bytes:,} bytes",
             "verified": f"FAILED: {progress.refuted}" if progress.refuted else verified,
-            "trouble": progress.trouble,
+            "problem": progress.trouble,
             "warning": progress.warning,
         }
         typer.echo("\n".join(f"{name:9} {text}" for name, text in rows.items() if text))
@@ -238,9 +267,11 @@ def _status_at(place: str, key: str, as_json: bool) -> None:
     if as_json:
         typer.echo(json.dumps({"packs": len(listing), "bytes": size, "spans_ms": found}))
     else:
-        typer.echo(f"{len(listing):,} packs, {size:,} bytes" + ("" if found else "; no whole moment"))
+        typer.echo(
+            f"{len(listing):,} segments, {size:,} bytes" + ("" if found else "; no complete recovery point")
+        )
         for first_ms, last_ms in found:
-            typer.echo(f"can be restored from {when(first_ms)} to {when(last_ms)} UTC")
+            typer.echo(f"recovery points from {when(first_ms)} to {when(last_ms)} UTC")
     raise typer.Exit(0 if found else 1)
 
 
@@ -251,13 +282,20 @@ def verify(
     encryption_key: Key = "",
     at: At = "",
     everything: Annotated[
-        bool, typer.Option("--all/--needed", help="Check every pack, or only those of that moment.")
+        bool,
+        typer.Option(
+            "--all/--needed", help="Check every segment, or only those that the recovery point needs."
+        ),
     ] = True,
     as_json: AsJson = False,
 ) -> None:
-    """Restore a moment into a scratch cluster in TMPDIR, and compare. Exit status 1 where anything is wrong.
+    """Test the backup by restoring it into a temporary cluster in TMPDIR.
 
-    Without a URL, the back-up that the cluster has now.
+    Without a URL, verify the cluster's current backup. Exits with status 1 if verification fails.
+
+    \b
+    Example:
+        comity backup verify file:///var/backups/comity --encryption-key file:backup.key
     """
     from comity.backup.comparing import difference
     from comity.backup.founding import found
@@ -267,7 +305,7 @@ def verify(
 
     place = place or (_progress("backup verify", url) or Progress()).target
     if not place:
-        fail("backup verify", "the cluster knows of no back-up: say where it is", 2)
+        fail("backup verify", "the cluster has no running backup; pass the backup URL", 2)
     room = partial(scratch, None, sealed=bool(encryption_key))
     with told("backup verify"), room() as (path, engine), room() as (_, other):
         archive = archive_at(place, encryption_key)
@@ -283,17 +321,16 @@ def verify(
             keys = found(image, settings, record_of(["verification"]), advance)
         with opened(settings) as host:
             if wrong := difference(image, salvage([host], other)[0]):
-                raise DamageError(f"the scratch cluster is not what {archive.url}/{name} says: {wrong}")
+                raise DamageError(f"the test restore does not match {archive.url}/{name}: {wrong}")
     if as_json:
         typer.echo(json.dumps({"at_ms": name.at_ms, "keys": keys, "samples": image.samples}))
     else:
         typer.echo(
-            f"verified {when(name.at_ms)} UTC: {sum(keys.values()):,} keys are the same in a scratch "
-            "cluster"
-            + (f", {image.samples:,} samples of live replicas agree" if image.samples else "")
-            + (f", all {len(listing):,} packs are intact" if everything else "")
+            f"verified {when(name.at_ms)} UTC: {sum(keys.values()):,} keys match in a test restore"
+            + (f", {image.samples:,} samples of live replicas match" if image.samples else "")
+            + (f", all {len(listing):,} segments are intact" if everything else "")
             + (
-                f"; NOT in it, for other engines hold them: {', '.join(image.foreign)}"
+                f"; NOT backed up (stored in external backends): {', '.join(image.foreign)}"
                 if image.foreign
                 else ""
             )

@@ -19,26 +19,35 @@ from comity.console.port import connect, explained, fail
 
 app = typer.Typer(no_args_is_help=True)
 
-HIDDEN = "(left out)"
+HIDDEN = "(redacted)"
 SECRET = ("pass", "auth", "secret", "token", "alert-to", "traces-to")
 """Settings with such words in their names may tell more than others should know."""
 
 
 @app.callback()
 def debug() -> None:
-    """Help for whoever looks for a fault."""
+    """Collect diagnostics for a bug report.
+
+    \b
+    Example:
+        comity debug bundle
+    """
 
 
 @app.command()
 def bundle(
     url: Url = "",
     output: Annotated[
-        Path | None, typer.Option("--output", "-o", help="The file; by default comity-TIME.tar.gz.")
+        Path | None, typer.Option("--output", "-o", help="Output file. Default: comity-TIME.tar.gz.")
     ] = None,
 ) -> None:
-    """Gather what the nodes say of themselves: status, events, metrics, settings, keyspaces.
+    """Create a support bundle with each node's status, events, metrics, settings and keyspaces.
 
-    Keys, values and passwords are left out; look into it before you hand it on.
+    The bundle omits keys, values and passwords. Review it before you share it.
+
+    \b
+    Example:
+        comity debug bundle --output bundle.tar.gz
     """
     try:
         seen = survey(url)
@@ -58,9 +67,9 @@ def bundle(
                 entry.size, entry.mtime = len(data), int(time.time())
                 archive.addfile(entry, io.BytesIO(data))
     except OSError as error:
-        fail("debug bundle", f"{path} cannot be written: {error.strerror}", 2)
+        fail("debug bundle", f"cannot write {path}: {error.strerror}", 2)
     away = [str(each.node) for each in seen if each.status is None]
-    typer.echo(f"{path}: {len(files)} files" + (f"; no answer from node {', '.join(away)}" if away else ""))
+    typer.echo(f"{path}: {len(files)} files" + (f"; could not reach node {', '.join(away)}" if away else ""))
 
 
 def _machine() -> str:
@@ -76,7 +85,7 @@ def _node(seen: Seen) -> dict[str, str]:
     import redis
 
     if seen.status is None:
-        return {"away.txt": f"no answer at {seen.redis}\n"}
+        return {"away.txt": f"unreachable at {seen.redis}\n"}
     files = {"status.json": json.dumps(seen.status, indent=1)}
     with connect(seen.redis) as client:
         for name, words in {

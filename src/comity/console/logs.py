@@ -14,6 +14,7 @@ from comity.console.nodes import NobodyAnswers, survey
 from comity.console.options import AsJson, Keyspace, Url, among, seconds_of
 from comity.console.port import connect, fail
 from comity.observe.log import LEVELS
+from comity.observe.messages import message_of, shown_fields
 
 POLL_S = 0.5
 HELD_BACK_S = 1.0
@@ -23,30 +24,35 @@ _COLOURS = {"warning": typer.colors.YELLOW, "error": typer.colors.RED}
 
 def logs(
     url: Url = "",
-    follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Go on with what happens from now on.")
-    ] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
     log_level: Annotated[
         str,
-        typer.Option(help="What is at least so bad: info, warning or error.", autocompletion=among(*LEVELS)),
+        typer.Option(help="Minimum level: info, warning or error.", autocompletion=among(*LEVELS)),
     ] = "info",
     keyspace: Keyspace = "",
     since: Annotated[
         str,
-        typer.Option(help="Only what is as young as this: 30s, 10m, 2h, 1d.", show_default="all there is"),
+        typer.Option(help="Show only events newer than this: 30s, 10m, 2h, 1d.", show_default="all events"),
     ] = "",
     as_json: AsJson = False,
 ) -> None:
-    """Show what the nodes remember of the last 1,000 events at each, in an order in which no cause comes
-    after its effect, even where clocks differ."""
+    """Show the recent log events of all nodes.
+
+    Each node keeps its last 1,000 events. The merged list is in causal order, even if clocks differ.
+
+    \b
+    Example:
+        comity logs --since 10m --log-level warning
+        comity logs --follow --keyspace orders
+    """
     if log_level not in LEVELS:
-        fail("logs", f"--log-level is info, warning or error, not {log_level!r}", 2)
+        fail("logs", f"--log-level must be info, warning or error, not {log_level!r}", 2)
     age_s = seconds_of(since) if since else 0
     if age_s is None:
         fail("logs", f"--since {since!r} must be a number with s, m, h or d, such as 10m", 2)
     first_s = time.time() - age_s if since else 0.0
     if keyspace and keyspace not in _known(url):
-        fail("logs", f"there is no keyspace {keyspace!r}", 2)
+        fail("logs", f"keyspace {keyspace!r} does not exist; see `comity keyspace list`", 2)
     known: dict[int, int] = {}
     """By node, the time of the last event that it has told."""
     held: list[dict[str, Any]] = []
@@ -62,6 +68,7 @@ def logs(
         held.sort(key=lambda event: (event["at"], event["node"]))
         while held and held[0]["at"] < limit:
             event = held.pop(0)
+            event["message"] = message_of(event["name"], event["fields"])
             chosen = LEVELS[event["level"]] >= LEVELS[log_level] and event["at"] >= 1e9 * first_s
             if chosen and (not keyspace or keyspace in _keyspaces(event["fields"])):
                 typer.echo(json.dumps(event) if as_json else _line(event))
@@ -115,7 +122,8 @@ def _plain(text: str) -> str:
 def _line(event: dict[str, Any]) -> str:
     when = datetime.fromtimestamp(event["at"] / 1e9, UTC).isoformat(timespec="milliseconds")
     fields = " ".join(
-        f"{typer.style(name, dim=True)}={_plain(str(value))}" for name, value in event["fields"].items()
+        f"{typer.style(name, dim=True)}={_plain(str(value))}"
+        for name, value in shown_fields(event["fields"]).items()
     )
-    what = typer.style(event["name"], fg=_COLOURS.get(event["level"]))
+    what = typer.style(_plain(event["message"]), fg=_COLOURS.get(event["level"]))
     return f"{when.replace('+00:00', 'Z')}  node {event['node']}  {what}  {fields}".rstrip()

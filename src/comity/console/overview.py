@@ -149,7 +149,11 @@ def wait_for(command: str, url: str, name: str, *, gone: bool = False) -> None:
             if found is not None and (found.state == "active" or (gone and not found.state)):
                 break
             if time.monotonic() - heard > PATIENCE_S:
-                fail(command, f"{trouble}; whether it goes on is not known", 1)
+                fail(
+                    command,
+                    f"{trouble}; the change may still be in progress, check `comity keyspace list`",
+                    1,
+                )
             if found is not None:
                 progress.update(task, description=f"{name}: {found.state}", status=progress_of(found.move))
                 if not console.is_terminal and time.monotonic() - said > TELL_S:
@@ -157,7 +161,7 @@ def wait_for(command: str, url: str, name: str, *, gone: bool = False) -> None:
                     console.print(f"{name}: {found.state}: {progress_of(found.move)}", highlight=False)
             time.sleep(POLL_S)
     if found.info.get("trouble") and not gone:
-        fail(command, f"keyspace {name!r} stays as it is: {found.info['trouble']}", 1)
+        fail(command, f"keyspace {name!r} was not changed: {found.info['trouble']}", 1)
 
 
 def _look(url: str, name: str) -> tuple[Known | None, str]:
@@ -178,7 +182,7 @@ def progress_of(move: Mapping[str, Any]) -> str:
     shards = move["shards"]
     where = f" to {move['to']}" if move["to"] != "nothing" else ""
     several = f" in {shards} shards" if shards > 1 else ""
-    brought = f", {move['brought']:,} keys brought" if move["brought"] else ""
+    brought = f", {move['brought']:,} keys copied" if move["brought"] else ""
     reason = "; ".join(filter(None, (move.get("reason", ""), move["trouble"].strip())))
     return f"{move['stage']}{where}{several}{brought}" + (f" ({reason})" if reason else "")
 

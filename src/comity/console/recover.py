@@ -21,6 +21,7 @@ from comity.console.options import AsJson, RaftLogs, Sources
 from comity.console.port import CONNECT_TIMEOUT_S, fail
 from comity.console.restoring import bar, disk_key, record_of, scratch, told
 from comity.node import Host
+from comity.observe.messages import shown_subject
 from comity.observe.tables import aligned
 from comity.replica import ReplicaError
 from comity.server.datadir import user_of
@@ -30,10 +31,12 @@ from comity.server.successor import successor_in, sync_directory
 from comity.store.errors import StoreError
 
 ACROSS = (
-    "Each log ends by itself: a transaction over several of them may be there in part, if it was made near "
-    "the end of one."
+    "Each log ends at a different point, so a recent cross-shard transaction may be only partly recovered."
 )
-OTHERS = "Keyspaces of --keyspaces or of charters are NOT taken along: name the first with --keyspaces."
+OTHERS = (
+    "Byzantine keyspaces are NOT recovered. Keyspaces defined by --keyspaces are recovered only if you "
+    "pass the same --keyspaces here."
+)
 
 
 class Identity(msgspec.Struct):
@@ -47,22 +50,29 @@ def recover(
     data: Annotated[
         list[Path] | None,
         typer.Option(
-            help="The data directory of a surviving node, stopped; may be given several times. Or that of "
-            "`comity up`.",
+            help="Data directory of a stopped surviving node, or of `comity up`. Repeatable.",
             show_default="comity-data",
         ),
     ] = None,
     yes: Annotated[
-        bool, typer.Option("--yes", help="The others are lost for good: do it without asking.")
+        bool,
+        typer.Option("--yes", help="Confirm that the other nodes are permanently lost, and do not prompt."),
     ] = False,
-    encryption_key: Annotated[str, typer.Option(metavar="SOURCE", help="As the nodes have it.")] = "",
+    encryption_key: Annotated[
+        str, typer.Option(metavar="SOURCE", help="The nodes' key for encryption at rest.")
+    ] = "",
     keyspaces: RaftLogs = None,
     protocol: Sources = None,
     as_json: AsJson = False,
 ) -> None:
-    """Say what may be lost; then, if you agree, make the first survivor a new cluster of one node.
+    """Recover from permanent loss of quorum by creating a new single-node cluster.
 
-    The old directories are kept beside it. Exit status 1 where nothing was done.
+    Acknowledged writes may be lost. The command reports what is at risk and asks for confirmation, then
+    converts the first survivor and keeps its old files. Exits with status 1 if you do not confirm.
+
+    \b
+    Example:
+        comity recover --data comity-data/node-1
     """
     with told("recover"), ExitStack() as stack:
         paths = _directories(data or [Path("comity-data")])
@@ -75,11 +85,11 @@ def recover(
         image, remains = salvage(list(hosts.values()), engine)
         notes = [ACROSS] * (sum(bool(each.last_index) for each in remains) > 1)
         notes += [OTHERS] * any(map(has_others, hosts.values()))
-        notes += ["Keyspaces of a --protocol go on as raft."] * bool(protocol)
-        notes += [f"{name} stays as {url} has it." for name, url in image.foreign.items()]
+        notes += ["Keyspaces that use a protocol plugin are recovered as raft."] * bool(protocol)
+        notes += [f"{name} keeps its current data in {url}." for name, url in image.foreign.items()]
         gone = f"nodes {', '.join(map(str, lost))}"
         typer.echo("\n".join([f"Without {gone}:", "", *_table(remains), "", *notes]), err=as_json)
-        question = f"Are {gone} lost for good, with their disks, and do you accept that?"
+        question = f"Are {gone} and their disks permanently lost, and do you accept this data loss?"
         agreed = yes or (sys.stdin.isatty() and typer.confirm(question, err=True))
         report = {"recovered": agreed, "lost_nodes": lost, "groups": [each._asdict() for each in remains]}
         if agreed:
@@ -98,11 +108,12 @@ def recover(
     if as_json:
         typer.echo(json.dumps(report))
     if not agreed:
-        fail("recover", f"nothing was done. If {gone} are lost for good, say --yes", 1)
+        fail("recover", f"nothing was done. If {gone} are permanently lost, pass --yes", 1)
     if not as_json:
         typer.echo(
-            f"recovered: node {node} is a cluster of its own. Start it as before, then add members.\n"
-            f"What was there is in {home / ending}; the record: comity audit show {home / 'audit'}"
+            f"recovered: node {node} is now a single-node cluster. Start it as before, then add "
+            f"members.\nThe old files are in {home / ending}. Audit record: comity audit show "
+            f"{home / 'audit'}"
         )
 
 
@@ -111,7 +122,7 @@ def _directories(given: Sequence[Path]) -> list[Path]:
     for path in given:
         inner = [each for each in sorted(path.glob("node-*")) if each.is_dir() and each.name[5:].isdigit()]
         if not inner and not (path / "identity.json").exists():
-            raise BackupError(f"{path} has no data of a node; say where a survivor's are with --data")
+            raise BackupError(f"{path} contains no node data; pass a survivor's directory with --data")
         found += [each.resolve() for each in inner or [path]]
     for path in found:
         if process := user_of(str(path)):
@@ -128,18 +139,18 @@ def _open(paths: Sequence[Path], settings: Settings, stack: ExitStack) -> dict[P
             own = msgspec.structs.replace(settings, data=str(path), cluster=who.cluster, node=who.node)
             host = stack.enter_context(opened(own))
         except (FileNotFoundError, msgspec.MsgspecError, CorruptDataError, StoreError, ReplicaError) as error:
-            typer.echo(f"{path} counts as lost: {error}", err=True)
+            typer.echo(f"treating {path} as lost: {error}", err=True)
             continue
         except (OSError, StartError) as error:
-            raise BackupError(f"refused: {error}. If {path} is lost for good, leave it out") from None
+            raise BackupError(f"nothing was done: {error}. If {path} is permanently lost, omit it") from None
         if host.default.machine.applied:
             hosts[path] = host
     if not hosts:
-        raise BackupError("no survivor can be read; what is left is a back-up: comity restore")
+        raise BackupError("no survivor is readable; restore from a backup with `comity restore`")
     if len({(host.config.cluster, host.control.catalogue.cluster_key) for host in hosts.values()}) > 1:
         raise BackupError(
-            f"{', '.join(map(str, hosts))} are not of one cluster: nodes that were started with empty "
-            "directories may have begun another. Move those away"
+            f"{', '.join(map(str, hosts))} belong to different clusters. Nodes that started with empty "
+            "directories may have formed a new one; move their directories away"
         )
     return hosts
 
@@ -151,13 +162,14 @@ def _lost(hosts: Mapping[Path, Host]) -> list[int]:
     answering = {each.node for each in members.known if each.node not in here and _answers(each.peer)}
     if members.quorum(here | answering):
         raise BackupError(
-            f"refused: nodes {', '.join(map(str, sorted(here | answering)))} are a quorum. Start them, and "
-            f"nothing is lost; then replace the others (comity rebuild, comity member)"
+            f"nothing was done: nodes {', '.join(map(str, sorted(here | answering)))} are a quorum. "
+            "Start them to recover without data loss, then replace the others with `comity rebuild` or "
+            "`comity member`"
         )
     if answering:
         raise BackupError(
-            f"refused: node {min(answering)} answers, and may have more: stop it, and give a copy of its "
-            "directory with --data too"
+            f"nothing was done: node {min(answering)} is running and may have newer data. Stop it and "
+            "pass a copy of its directory with another --data"
         )
     return [node for node in members.everyone() if node not in here]
 
@@ -173,11 +185,13 @@ def _answers(address: str) -> bool:
 
 def _table(remains: Sequence[Remains]) -> list[str]:
     rows: list[tuple[object, ...]] = [
-        ("group", "replication", "from node", "last entry", "made (UTC)", "may be lost")
+        ("keyspace", "replication", "from node", "last entry", "written (UTC)", "may be lost")
     ]
     for each in remains:
         nodes, made = ",".join(map(str, each.nodes)) or "-", when(each.stamp_ms) if each.stamp_ms else "-"
-        rows.append((each.name, each.replication, nodes, each.last_index or "-", made, each.lost))
+        rows.append(
+            (shown_subject(each.name), each.replication, nodes, each.last_index or "-", made, each.lost)
+        )
     return list(aligned(rows))
 
 

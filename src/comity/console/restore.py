@@ -47,33 +47,52 @@ from comity.server.successor import sync_directory
 def restore(
     place: Place,
     at: At = "",
-    data: Annotated[
-        Path | None, typer.Option(help="Make a cluster of one node here, as DATA/node-1.")
-    ] = None,
-    keyspace: Annotated[str, typer.Option(help="Only this keyspace, into the cluster at --url.")] = "",
+    data: Annotated[Path | None, typer.Option(help="Create a single-node cluster in DATA/node-1.")] = None,
+    keyspace: Annotated[
+        str, typer.Option(help="Restore only this keyspace, into the running cluster at --url.")
+    ] = "",
     name: Annotated[
-        str, typer.Option("--as", help="What that keyspace is called there; it must be new.")
+        str, typer.Option("--as", help="Name for the restored keyspace. It must not exist yet.")
     ] = "",
     url: Url = "",
     encryption_key: Key = "",
     data_key: Annotated[
-        str, typer.Option(metavar="SOURCE", help="Seal the new node's data: its --encryption-key.")
+        str,
+        typer.Option(
+            metavar="SOURCE",
+            help="Encrypt the restored data at rest with this key. Start the node with it as "
+            "--encryption-key.",
+        ),
     ] = "",
     cluster: Annotated[
-        str, typer.Option(help="The name of the new cluster: its nodes' --cluster.")
+        str, typer.Option(help="Name of the new cluster. Start its nodes with the same --cluster.")
     ] = "comity",
     partial: Annotated[
-        bool, typer.Option("--partial", help="Also a moment in which some keyspace is behind the others.")
+        bool,
+        typer.Option(
+            "--partial", help="Accept a partial recovery point, in which some keyspaces are behind."
+        ),
     ] = False,
     engines: Annotated[
         bool,
-        typer.Option("--engines", help="Take over the keyspaces in other engines: the old cluster is gone."),
+        typer.Option(
+            "--engines",
+            help="Take over keyspaces stored in external backends. Use only if the old cluster is gone.",
+        ),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Restore the last moment of a back-up that is not after --at. Nothing that exists is overwritten."""
+    """Restore a backup to a point in time, as a new cluster or a new keyspace.
+
+    Uses the latest recovery point at or before --at. Never overwrites existing data.
+
+    \b
+    Example:
+        comity restore file:///var/backups/comity --at "2026-12-17 10:31:05" --data restored
+        comity restore file:///var/backups/comity --keyspace orders --as orders_restored
+    """
     if bool(keyspace) != bool(name) or (data is None) != bool(keyspace):
-        fail("restore", "say --data DIR for a new cluster, or --keyspace NAME --as NEW for one keyspace", 2)
+        fail("restore", "pass --data DIR for a new cluster, or --keyspace NAME --as NEW for one keyspace", 2)
     with told("restore"):
         archive = archive_at(place, encryption_key)
         listing = archive.listing()
@@ -82,7 +101,7 @@ def restore(
         if data is None:
             _check_name(name, url)
         elif (data / "identity.json").exists() or any(each.is_dir() for each in data.glob("node-*")):
-            raise BackupError(f"{data} has nodes already; choose a new directory with --data")
+            raise BackupError(f"{data} already contains node data; choose a new directory with --data")
         else:
             data.mkdir(parents=True, exist_ok=True)
         sealing = disk_key(data, data_key) if data else encryption_key
@@ -94,25 +113,29 @@ def restore(
                 _check_spaces(image, each)
             if keyspace in image.foreign:
                 raise BackupError(
-                    f"{keyspace} was in {image.foreign[keyspace]} then: use that engine's back-up"
+                    f"{keyspace} was stored in {image.foreign[keyspace]}; restore it from that "
+                    "backend's own backup"
                 )
             if keyspace and keyspace not in image.placed:
                 raise BackupError(
-                    f"there was no keyspace {keyspace!r} then; there were {', '.join(image.placed)}"
+                    f"keyspace {keyspace!r} is not in this recovery point, which has "
+                    f"{', '.join(image.placed)}"
                 )
             notes = _notes(
                 image, moment, with_kept(image, keyspace) if keyspace else image.placed, listing, partial
             )
-            fate = "it is as that has it now" if engines else "it is left out; see --engines"
+            fate = "attached with its current data" if engines else "not restored; see --engines"
             notes += [f"{each} is in {place}: {fate}" for each, place in image.foreign.items() if data]
             if data is not None and image.catalogue.users:
-                notes.append("users have the passwords that they had then")
+                notes.append("users have the passwords that they had at the recovery point")
             if data is not None and encryption_key and not sealing:
-                notes.append(f"the back-up is encrypted, and {data} is NOT: see --data-key")
+                notes.append(
+                    f"the backup is encrypted, but {data} is NOT; to encrypt it, restore again with "
+                    "--data-key"
+                )
             if at and time_of(at) - pack.at_ms > GAP_MS:
                 notes.append(
-                    f"that is {(time_of(at) - pack.at_ms) // 1000:,} s before --at: the back-up has nothing "
-                    f"nearer"
+                    f"the nearest recovery point is {(time_of(at) - pack.at_ms) // 1000:,} s before --at"
                 )
             if data is None:
                 keys = {name: _beside(image, keyspace, name, url)}
@@ -145,30 +168,38 @@ def _notes(
     for name in names:
         shares = [moment.shares.get(number) for number in (0, *image.placed[name].groups)]
         if not all(share and share.exact for share in shares):
-            note = f"{name} may be older than that, or lack keys: it could not be copied then"
+            note = f"{name} could not be copied and may be stale or lack keys"
             if not partial:
                 before = newest(listing, moment.at_ms - 1, WHOLE)
-                other = f", or --at '{when(before.at_ms)}' for the whole moment before" if before else ""
-                raise BackupError(f"as of {when(moment.at_ms)}, {note}; say --partial to take it{other}")
+                other = (
+                    f", or --at '{when(before.at_ms)}' for the previous complete recovery point"
+                    if before
+                    else ""
+                )
+                raise BackupError(
+                    f"at {when(moment.at_ms)}, {note}; pass --partial to restore it anyway{other}"
+                )
             notes.append(note)
         group = shares[-1].group if shares[-1] else image.groups[0]
         if group.holders:
             notes.append(
-                f"{name} has no log: each key is as it was read in the {moment.at_ms - moment.since_ms} ms "
-                f"before"
+                f"{name} is leaderless: each key was read within {moment.at_ms - moment.since_ms} ms "
+                "before the recovery point"
             )
             notes += restore_notes(name, [share for share in shares if share])
         elif group.fixed and name != "default":
             was = (
-                "had a charter"
+                "was a Byzantine keyspace"
                 if group.replication == "byzantine"
-                else "was named by --keyspaces: leave it out there"
+                else "must be removed from --keyspaces"
             )
-            notes.append(f"{name} is an ordinary keyspace of raft now, and {was}")
+            notes.append(f"{name} is now an ordinary raft keyspace, and {was}")
         if group.replication not in load():
-            notes.append(f"{name} was of {group.replication}, a --protocol: in a new cluster it is of raft")
+            notes.append(
+                f"{name} used the protocol plugin {group.replication}; a new cluster restores it as raft"
+            )
         if name in image.catalogue.wishes:
-            notes.append(f"{name} was being changed: it is as it was before that")
+            notes.append(f"{name} was being migrated; it has its configuration from before the migration")
     return notes
 
 
@@ -178,7 +209,7 @@ def _check_spaces(image: Image, name: str) -> None:
             for group in image.catalogue.groups_of(name):
                 engine.read(Space(group.space, ERASED - 1), [VALUES])
     except EngineError as error:
-        why = "its keys have left since" if isinstance(error, Fenced) else error
+        why = "its keys have since been migrated away" if isinstance(error, Fenced) else error
         raise BackupError(
             f"--engines: {name} cannot be taken over from {image.foreign[name]}: {why}"
         ) from None
@@ -190,13 +221,11 @@ def _check_name(name: str, url: str) -> None:
     except KeyspaceError as error:
         raise BackupError(f"--as: {error}") from None
     if any(row[0] == name for row in ask("restore", url, "KEYSPACE", "LIST")):
-        raise BackupError(f"the cluster has a keyspace {name!r}; choose another name with --as")
+        raise BackupError(f"keyspace {name!r} already exists; choose another name with --as")
     pattern = re.sub(r"([*?\[\\])", r"\\\1", name) + ":*"
     with _client(url) as client:
         if next(client.scan_iter(pattern, 5000), None) is not None:
-            raise BackupError(
-                f"the cluster has keys that begin with '{name}:'; choose another name with --as"
-            )
+            raise BackupError(f"keys with the prefix '{name}:' already exist; choose another name with --as")
 
 
 def _client(url: str) -> Any:
@@ -223,5 +252,5 @@ def _beside(image: Image, keyspace: str, name: str, url: str) -> int:
             pipe.execute()
     except (redis.RedisError, BackupError) as error:
         undo = f"KEYSPACE DROP {name} DELETE"
-        fail("restore", f"{name} is not complete: {str(error)[-300:]}; {undo}, and try again", 1)
+        fail("restore", f"{name} was only partly restored: {str(error)[-300:]}; run {undo} and try again", 1)
     return count

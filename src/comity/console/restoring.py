@@ -36,17 +36,20 @@ from comity.store.errors import StoreError
 Place = Annotated[
     str,
     typer.Argument(
-        metavar="URL", help="Where the back-up is: file:///PATH, s3://BUCKET/PREFIX, gs://, az://."
+        metavar="URL", help="Backup location: file:///PATH, s3://BUCKET/PREFIX, gs://... or az://..."
     ),
 ]
 Key = Annotated[
     str,
-    typer.Option("--encryption-key", metavar="SOURCE", help=f"Where the key of the back-up is: {SOURCES}."),
+    typer.Option(
+        "--encryption-key", metavar="SOURCE", help=f"Source of the backup's encryption key: {SOURCES}."
+    ),
 ]
 At = Annotated[
     str,
     typer.Option(
-        metavar="TIME", help="In UTC, such as '2026-12-17 10:31:05'. By default the newest whole moment."
+        metavar="TIME",
+        help="Time in UTC, such as '2026-12-17 10:31:05'. Default: the latest complete recovery point.",
     ),
 ]
 
@@ -73,10 +76,12 @@ def time_of(at: str) -> int:
         found = datetime.fromisoformat(at.strip())
         at_ms = round(found.replace(tzinfo=found.tzinfo or UTC).timestamp() * 1000)
     except (ValueError, OverflowError):
-        raise BackupError(f"--at {at!r} is no time such as '2026-12-17 10:31:05'") from None
+        raise BackupError(
+            f"--at {at!r} is not a valid time; use a form such as '2026-12-17 10:31:05'"
+        ) from None
     now_ms = time.time_ns() // 1_000_000
     if at_ms > now_ms + 60_000:
-        raise BackupError(f"--at {at!r} has not come yet: it is in UTC, where it is {when(now_ms)} now")
+        raise BackupError(f"--at {at!r} is in the future; times are in UTC, and it is now {when(now_ms)}")
     return at_ms
 
 
@@ -86,8 +91,10 @@ def chosen(listing: Mapping[Name, int], at: str) -> Name:
     if found is not None:
         return found
     if known := spans(listing):
-        raise BackupError(f"the back-up has nothing of {at}: its first moment is {when(known[0][0])} UTC")
-    raise BackupError("the back-up has no whole moment yet; `comity backup status` says why")
+        raise BackupError(f"no recovery point at or before {at}; the earliest is {when(known[0][0])} UTC")
+    raise BackupError(
+        "the backup has no complete recovery point yet; run `comity backup status` for the cause"
+    )
 
 
 @contextmanager

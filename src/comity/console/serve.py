@@ -151,7 +151,7 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gat
     log.bind(node=settings.node)
 
     def note(event: str, **fields: Any) -> None:
-        log.emit(level_of(event), event, time.monotonic_ns(), **fields)
+        log.emit(level_of(event, fields), event, time.monotonic_ns(), **fields)
 
     def ready(node: Node) -> None:
         print(  # noqa: T201

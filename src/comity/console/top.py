@@ -19,18 +19,35 @@ Row = dict[str, Any]
 
 FIGURES = ("commands/s", "p50", "p99", "log_write_p99", "busy")
 BROKEN = "BROKEN"
+HEADINGS = {
+    "name": "keyspace",
+    "level": "guarantee",
+    "commands/s": "ops/s",
+    "log_write_p99": "fsync p99",
+    "busy": "CPU",
+    "held": "verified for",
+}
+VALUES = {"serves": "healthy", "no answer": "unreachable", "not watched": "not probed"}
+"""What the table shows for the keys and values of `--json`, which are a released interface."""
 FIRST_S = 0.8
 """Until a node has heard from the others."""
 
 
 def top(
     url: Url = "",
-    every: Annotated[float, typer.Option(min=0.2, max=60, help="Seconds between two looks.")] = 1.0,
-    once: Annotated[bool, typer.Option("--once", help="Look once, and end.")] = False,
+    every: Annotated[float, typer.Option(min=0.2, max=60, help="Refresh interval in seconds.")] = 1.0,
+    once: Annotated[bool, typer.Option("--once", help="Print one sample and exit.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Show for each node and each keyspace how many commands a second there are, how long they take, and what
-    that costs. Ctrl-C ends it."""
+    """Show live load per node and keyspace.
+
+    Displays throughput, latency, WAL fsync latency, CPU and memory. Press Ctrl-C to exit.
+
+    \b
+    Example:
+        comity top
+        comity top --once --json
+    """
     from rich.console import Console
     from rich.live import Live
 
@@ -71,12 +88,17 @@ def _page(*tables: Sequence[Row]) -> Any:
 
     shown: list[Any] = []
     for rows in tables:
-        table = Table(*(name.replace("_", " ") for name in rows[0]), box=None)
+        table = Table(*(HEADINGS.get(name, name) for name in rows[0]), box=None)
         for row in rows:
             wrong = row.get("state", "serves") != "serves" or str(row.get("held", "")).startswith(BROKEN)
-            table.add_row(*(escape(str(value)) for value in row.values()), style="red" if wrong else "")
+            table.add_row(*(escape(_shown(*cell)) for cell in row.items()), style="red" if wrong else "")
         shown += [table, ""]
     return Group(*shown)
+
+
+def _shown(column: str, value: object) -> str:
+    text = str(value)
+    return VALUES.get(text, text).replace(BROKEN, "VIOLATED", 1) if column in ("state", "held") else text
 
 
 def _nodes(before: Cluster, now: Cluster) -> list[Row]:
@@ -168,4 +190,4 @@ def _held(verdict: dict[str, Any] | None, now_s: float) -> str:
         return "not watched"
     if not verdict["holds"]:
         return f"{BROKEN}, see {verdict['history']}"
-    return f"{int(now_s - verdict['since_s'])} s, {verdict['operations']:,} asked"
+    return f"{int(now_s - verdict['since_s'])} s, {verdict['operations']:,} ops"

@@ -26,14 +26,20 @@ Span = dict[str, Any]
 
 def trace(
     command: Annotated[
-        list[str], typer.Argument(help="A Redis command; put -- before it if a word begins with a hyphen.")
+        list[str],
+        typer.Argument(help="The Redis command. Put -- before it if an argument starts with a hyphen."),
     ],
     url: Url = "",
     as_json: AsJson = False,
 ) -> None:
-    """Carry out a Redis command, and show its steps at every node, each by that node's clock.
+    """Run a Redis command and show its trace across all nodes.
 
-    Exit status 1 where its reply is an error.
+    The command takes effect. Each span is timed by its own node's clock. Exits with status 1 if the
+    command returns an error.
+
+    \b
+    Example:
+        comity trace SET city Lisbon
     """
     name, spans, refused = token_hex(16), [], ""
     try:
@@ -52,22 +58,22 @@ def trace(
     except NobodyAnswers as error:
         fail("trace", str(error), 1)
     except (redis.RedisError, OSError) as error:
-        fail("trace", f"{error}; the command may have been carried out", 1)
+        fail("trace", f"{error}; the command may have taken effect", 1)
     typer.echo(json.dumps(spans, indent=2) if as_json else "\n".join(waterfall(spans)))
     if refused:
-        fail("trace", f"the reply was an error: {refused}", 1)
+        fail("trace", f"the command returned an error: {refused}", 1)
 
 
 def waterfall(spans: Sequence[Span]) -> Iterator[str]:
     """A line for each step, below the step that caused it."""
     if not spans:
-        yield "no node has recorded a step"
+        yield "no spans were recorded"
         return
     first_us = min(span["began_us"] for span in spans)
     whole_us = max(span["began_us"] + span["took_us"] for span in spans) - first_us + 1
     known = {span["span"] for span in spans}
     waiting = [("", span) for span in spans if span["parent"] not in known]
-    yield f"{'step':24} node  took ms"
+    yield f"{'span':24} node  time ms"
     while waiting:
         indent, span = waiting.pop(0)
         waiting[:0] = [(indent + "  ", each) for each in spans if each["parent"] == span["span"]]

@@ -23,10 +23,13 @@ CALL_S = 5.0
 def verify(config: str | None, flags: dict[str, Any], charter: str, key: str, stop_with_stdin: bool) -> None:
     """Serve until SIGINT or SIGTERM. Raises `StartError`."""
     if not charter or not key:
-        raise SettingsError("--gateway, --charter and --client-key go together")
+        raise SettingsError("--charter and --client-key must be used together, and with --gateway")
     settings = load(config, flags)
     if is_open(settings.redis) and not settings.insecure:
-        raise SettingsError("this gateway signs for whoever reaches it", "have --redis on the loopback")
+        raise SettingsError(
+            "this gateway signs requests for any client that can reach it",
+            "bind --redis to a loopback address",
+        )
     try:
         quorum = quorum_of(charter, key, CALL_S, os.environ.get("COMITY_CA", ""))
     except (OSError, ValueError) as error:

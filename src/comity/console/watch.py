@@ -32,37 +32,42 @@ TELL_S = 2.0
 def watch(
     url: Url = "",
     rate: Annotated[
-        float, typer.Option(min=0.1, max=1000, help="Operations a second, of all keyspaces together.")
+        float, typer.Option(min=0.1, max=1000, help="Total operations per second across all keyspaces.")
     ] = RATE,
-    keyspace: Annotated[
-        list[str] | None, typer.Option(help="Only this one; may be given several times.")
-    ] = None,
+    keyspace: Annotated[list[str] | None, typer.Option(help="Probe only this keyspace. Repeatable.")] = None,
     keep: Annotated[
-        Path, typer.Option(help="Where the history of a broken promise is put, for `comity check`.")
+        Path, typer.Option(help="Directory for the histories of violations, for use with `comity check`.")
     ] = Path("comity-watch"),
-    seconds: Annotated[float, typer.Option(min=0, help="End after so long; 0 for never.")] = 0.0,
+    seconds: Annotated[
+        float, typer.Option(min=0, help="Stop after this many seconds; 0 runs until interrupted.")
+    ] = 0.0,
     as_json: AsJson = False,
     stop_with_parent: Annotated[
-        int, typer.Option(metavar="PID", help="Stop when this process, the parent, is gone; 0 for never.")
+        int, typer.Option(metavar="PID", help="Stop when this parent process exits; 0 disables the check.")
     ] = 0,
 ) -> None:
-    """Write and read a few keys in every keyspace, through all nodes, and judge what is seen by the models of
-    `comity check`, as it grows.
+    """Continuously check that a running cluster meets its consistency guarantees.
 
-    The nodes are told, so that the dashboard shows it. Exit code 1 when a promise was broken.
+    The probe reads and writes a few keys of its own in every keyspace, through all nodes, and checks the
+    history as `comity check` does. The dashboard and `comity top` show the results. Exits with status 1
+    if it detected a violation.
+
+    \b
+    Example:
+        comity probe --url redis://127.0.0.1:7001 --seconds 60
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         nodes = _sessions(url, [])
     except ValueError as error:
-        fail("watch", str(error), 2)
+        fail("probe", str(error), 2)
     except NobodyAnswers as error:
-        fail("watch", str(error), 1)
+        fail("probe", str(error), 1)
     watcher = Watcher(url, rate, keyspace or [], keep, as_json, nodes)
     watcher.look()
     if missing := set(keyspace or ()) - watcher.watched.keys():
-        fail("watch", f"there is no keyspace {min(missing)!r}", 2)
-    typer.echo(f"comity watch: {rate:g} operations a second at {len(nodes)} nodes", err=True)
+        fail("probe", f"keyspace {min(missing)!r} does not exist; see `comity keyspace list`", 2)
+    typer.echo(f"comity probe: {rate:g} operations per second on {len(nodes)} nodes", err=True)
     ended_s = time.monotonic() + seconds if seconds else float("inf")
     parent = Parent(stop_with_parent)
     try:
@@ -134,8 +139,10 @@ class Watcher:
             if self.as_json:
                 typer.echo(msgspec.json.encode(verdict).decode())
                 continue
-            words = "held" if verdict.holds else f"BROKEN, see {verdict.history}"
-            away = f", away for {verdict.unavailable_ms / 1000:.1f} s" if verdict.unavailable_ms else ""
+            words = "verified" if verdict.holds else f"VIOLATED, see {verdict.history}"
+            away = (
+                f", unavailable for {verdict.unavailable_ms / 1000:.1f} s" if verdict.unavailable_ms else ""
+            )
             typer.echo(
                 f"{verdict.keyspace}: {verdict.level} {words}, {verdict.operations:,} operations{away}"
             )
@@ -198,4 +205,4 @@ class Watcher:
             )
         else:
             typer.echo(f"keyspace {watched.name} is not {watched.level}: {analysis.explanation}")
-            typer.echo(f"  what was seen: comity check {watched.kept}")
+            typer.echo(f"  inspect the history: comity check {watched.kept}")

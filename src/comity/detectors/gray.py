@@ -163,7 +163,8 @@ class GrayFailures:
             factor = self.options.well_factor if held else self.options.slow_factor
             if median_ns > 0 and own_ns >= factor * median_ns:
                 detail = (
-                    f"an fsync takes {own_ns / 1e6:.1f} ms, the others' median is {median_ns / 1e6:.1f} ms"
+                    f"fsync takes {own_ns / 1e6:.1f} ms; the median of the other nodes is "
+                    f"{median_ns / 1e6:.1f} ms"
                 )
                 seen[key] = (1000 * own_ns // median_ns, detail)
 
@@ -185,14 +186,22 @@ class GrayFailures:
         mute = {node for node, count in unheard.items() if count >= 2 and 2 * count >= links}
         deaf = {node for node, count in unhearing.items() if count >= 2 and 2 * count >= links}
         for node in sorted(mute):
-            detail = f"{unheard[node]} of {links} nodes that it hears do not hear it"
+            detail = (
+                f"its messages do not reach {unheard[node]} of {links} nodes, although it receives theirs"
+            )
             seen[node, Reason.MUTE, 0] = (1000 * unheard[node], detail)
         for node in sorted(deaf):
-            detail = f"it does not hear {unhearing[node]} of {links} nodes, which hear it"
+            detail = (
+                f"it receives no messages from {unhearing[node]} of {links} nodes, although they "
+                "receive its own"
+            )
             seen[node, Reason.DEAF, 0] = (1000 * unhearing[node], detail)
         for source, target in lost:
             if source not in mute and target not in deaf:
-                detail = f"node {source} hears node {target}, which does not hear node {source}"
+                detail = (
+                    f"node {source} receives messages from node {target}, but node {target} receives "
+                    f"none from node {source}"
+                )
                 seen[source, Reason.ONE_WAY, target] = (0, detail)
 
     def _one_way(self, source: Report, target: Report) -> bool:

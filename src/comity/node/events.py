@@ -58,7 +58,7 @@ class Events:
         time = HybridTime.unpack(self.newest).tick(self._clocks.wall_ms * 1_000_000)
         self.newest, self.untold = time.pack(), True
         said = {name: _shown(value) for name, value in list(fields.items())[:MOST_FIELDS]}
-        self.kept.append(Event(self.newest, self.node, level_of(event), event, said))
+        self.kept.append(Event(self.newest, self.node, level_of(event, fields), event, said))
 
     def since(self, time: int) -> list[Event]:
         """Those that came later, the oldest first."""

@@ -49,34 +49,32 @@ def counter(text: str) -> int:
 class Metrics:
     """Everything a host counts."""
 
-    batches: int = counter("Batches made of clients' commands.")
+    batches: int = counter("Batches of client commands created.")
     batched_commands: int = counter(
-        "Commands in those batches; divided by the former: how well batching works."
+        "Commands in batches. Divide by `comity_batches` for the mean batch size."
     )
-    forwarded_batches: int = counter("Batches sent to a leader elsewhere.")
-    resent_batches: int = counter("Batches sent again: lost messages or a change of leader.")
-    read_rounds: int = counter("Confirmations asked of the leader for reads.")
-    local_reads: int = counter("Reads served without asking anybody.")
+    forwarded_batches: int = counter("Batches forwarded to a leader on another node.")
+    resent_batches: int = counter("Batches resent after a timeout or a leader change.")
+    read_rounds: int = counter("ReadIndex requests sent to the leader.")
+    local_reads: int = counter("Reads served without contacting another node.")
     connections: int = counter("Connections accepted.")
-    connections_refused: int = counter("Connections refused at the limit.")
+    connections_refused: int = counter("Connections rejected at the connection limit.")
     protocol_errors: int = counter("Connections closed for malformed requests.")
     peer_frames: int = counter("Frames received from peers.")
-    peer_messages_refused: int = counter("Messages of peers not understood.")
-    peers_lost: int = counter("Links to peers that went down: a node was killed, or cut off.")
-    leaders_lost: int = counter("Times a keyspace had no leader any more, as this node saw it.")
-    quorums_lost: int = counter("Times too few of the voters could be reached from here.")
-    journal_failures: int = counter("Writes of the log refused by a full disk.")
-    state_failures: int = counter(
-        "Attempts of the state engine to write that the disk or the system refused."
+    peer_messages_refused: int = counter("Peer messages rejected as invalid.")
+    peers_lost: int = counter("Peer connections lost.")
+    leaders_lost: int = counter(
+        "Times this node saw a keyspace without a leader, including leadership transfers."
     )
-    defects: int = counter("Commands that failed by a defect of comity itself; the log has where.")
-    logins_refused: int = counter("Passwords and tokens that were not right.")
-    commands_denied: int = counter("Commands refused for want of rights.")
-    audit_failures: int = counter(
-        "Writes of the audit log that the disk refused: lines may be lost, see `comity-audit-failure`."
-    )
-    received_bytes: int = counter("Bytes of clients that have gone since.")
-    sent_bytes: int = counter("Bytes of answers to them.")
+    quorums_lost: int = counter("Times this node lost contact with a quorum of the metadata group.")
+    journal_failures: int = counter("WAL writes that failed because the disk was full.")
+    state_failures: int = counter("Storage engine writes that failed.")
+    defects: int = counter("Commands that failed with an internal error. The log has the traceback.")
+    logins_refused: int = counter("Failed authentication attempts.")
+    commands_denied: int = counter("Commands denied by ACL rules.")
+    audit_failures: int = counter("Failed audit log writes. Records may be lost; see `comity-audit-failure`.")
+    received_bytes: int = counter("Bytes received on client connections that have since closed.")
+    sent_bytes: int = counter("Bytes sent on client connections that have since closed.")
     latency: dict[str, Histogram] = field(default_factory=dict)
     """By command, from its arrival to its answer; a run of pipelined commands counts under its first."""
     groups: dict[int, Histogram] = field(default_factory=dict)

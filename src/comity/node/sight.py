@@ -31,6 +31,7 @@ from comity.node.metrics import BUCKETS_NS, Histogram
 from comity.node.peers import Peers
 from comity.node.served.directory import Directory
 from comity.node.served.served import Served
+from comity.observe.messages import message_of
 from comity.placement import WHOLE, Shards
 
 ASK_NS = 700 * MILLISECOND_NS
@@ -247,7 +248,7 @@ class Sights:
                 "state": "active",
                 "stage": "",
                 "trouble": ", ".join(
-                    f"node {node} has voted twice" for node in served.core.ledger.double_votes
+                    f"node {node} sent conflicting votes" for node in served.core.ledger.double_votes
                 ),
                 "partition": WHOLE,
                 "shards": [{"number": served.number, "start": ""}],
@@ -258,6 +259,7 @@ def _event(event: Event) -> dict[str, Any]:
     """For JSON. at: as text, for it is too large a number for JavaScript."""
     return {
         "at": str(event.at),
+        "message": message_of(event.name, event.fields),
         **{name: getattr(event, name) for name in ("node", "level", "name", "fields")},
     }
 

@@ -5,8 +5,11 @@ from __future__ import annotations
 import json
 import sys
 import traceback
+from collections.abc import Mapping
 from datetime import UTC, datetime  # noqa: TID251 - only shells write a log, and people read the time in it
 from typing import Any, TextIO
+
+from comity.observe.messages import message_of, shown_fields
 
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40}
 FORMATS = ("auto", "json", "console")
@@ -42,11 +45,11 @@ _BURST = 20
 _WINDOW_NS = 10_000_000_000
 
 
-def level_of(event: str) -> str:
-    """How bad it is: what failed is an error, what is missing a warning."""
+def level_of(event: str, fields: Mapping[str, Any] | None = None) -> str:
+    """How bad it is: what failed is an error, what is missing a warning, unless it was planned."""
     if "failed" in event:
         return "error"
-    return "warning" if event in WARNINGS else "info"
+    return "warning" if event in WARNINGS and not (fields and fields.get("planned")) else "info"
 
 
 class Restraint:
@@ -86,7 +89,7 @@ class EventLog:
         """Add fields to every event from now on."""
         self._bound |= fields
 
-    def emit(self, level: str, event: str, now_ns: int, **fields: Any) -> None:
+    def emit(self, level: str, event: str, now_ns: int, /, **fields: Any) -> None:
         """One event; `now_ns` is any monotonic clock, for the limit. exc_info: the exception behind it."""
         if LEVELS[level] < self._threshold:
             return
@@ -101,7 +104,8 @@ class EventLog:
         if error is not None:
             fields["exception"] = "".join(traceback.format_exception(error)).rstrip()
         when = datetime.now(UTC).isoformat().replace("+00:00", "Z")
-        line = self._render({**self._bound, **fields, "event": event, "level": level, "timestamp": when})
+        own = {"event": event, "message": message_of(event, fields), "level": level, "timestamp": when}
+        line = self._render({**self._bound, **fields, **own})
         self._stream.write(line + "\n")
         self._stream.flush()
 
@@ -112,7 +116,8 @@ def _json(event: dict[str, Any]) -> str:
 
 def _plain(event: dict[str, Any]) -> str:
     """2024-05-01T10:00:00Z info    listening redis=127.0.0.1:7001"""
-    when, level, name = event.pop("timestamp", ""), event.pop("level", ""), event.pop("event", "")
+    when, level, message = event.pop("timestamp"), event.pop("level"), event.pop("message")
+    del event["event"]
     trouble = event.pop("exception", None)
-    fields = " ".join(f"{key}={value}" for key, value in event.items())
-    return f"{when} {level:7} {name} {fields}".rstrip() + (f"\n{trouble}" if trouble else "")
+    fields = " ".join(f"{key}={value}" for key, value in shown_fields(event).items())
+    return f"{when} {level:7} {message} {fields}".rstrip() + (f"\n{trouble}" if trouble else "")

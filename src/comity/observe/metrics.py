@@ -58,7 +58,7 @@ class _Collector:
         metrics = self.host.metrics
         latency = HistogramMetricFamily(
             "comity_request_duration_seconds",
-            "From a command's arrival to its answer; pipelined commands count under the first.",
+            "Command latency from arrival to reply. Pipelined commands count under the first command.",
             labels=["command"],
         )
         for command, histogram in sorted(metrics.latency.items()):
@@ -66,22 +66,31 @@ class _Collector:
             latency.add_metric([command], buckets, total)
         yield latency
         yield from self._by_keyspace()
-        calls = CounterMetricFamily("comity_commands", "Commands taken.", labels=["command"])
+        calls = CounterMetricFamily("comity_commands", "Commands received.", labels=["command"])
         for route in self.host.gate.routes.by_name.values():
             if route.calls:
                 calls.add_metric([route.name], route.calls)
         yield calls
-        errors = CounterMetricFamily("comity_errors", "Error replies, by their first word.", labels=["error"])
+        errors = CounterMetricFamily("comity_errors", "Error replies by error code.", labels=["error"])
         for prefix, count in sorted(metrics.errors.items()):
             errors.add_metric([prefix], count)
         yield errors
         for name, text, value in (
             *metrics.counters(),
-            ("peer_frames_dropped", "Frames for peers that had no link, or a full one.", self.frames_dropped),
-            ("spans_dropped", "Steps of traces that no collector has got.", self.host.context.spans.dropped),
+            (
+                "peer_frames_dropped",
+                "Outgoing peer frames dropped because the connection was down or full.",
+                self.frames_dropped,
+            ),
+            (
+                "spans_dropped",
+                "Trace spans dropped before they reached a collector.",
+                self.host.context.spans.dropped,
+            ),
             (
                 "peer_links_refused",
-                "Links of others that were refused: another cluster or version, rubbish.",
+                "Incoming peer connections rejected, for example from another cluster or an "
+                "incompatible version.",
                 self.links_refused,
             ),
         ):
@@ -91,12 +100,12 @@ class _Collector:
         metrics = self.host.metrics
         by_keyspace = HistogramMetricFamily(
             "comity_keyspace_duration_seconds",
-            "The same by keyspace or shard; commands that are answered together count under the first.",
+            "Command latency by keyspace or shard. Commands answered together count under the first.",
             labels=["keyspace"],
         )
         failures = CounterMetricFamily(
             "comity_keyspace_errors",
-            "Error replies of its own; what a node refuses before it asks is in `comity_errors`.",
+            "Error replies by keyspace. Commands rejected before routing count only in `comity_errors`.",
             labels=["keyspace"],
         )
         for number, histogram in metrics.groups.items():
@@ -112,18 +121,18 @@ class _Collector:
         buckets, total = _buckets(host.metrics.sync)
         yield HistogramMetricFamily(
             "comity_journal_sync_seconds",
-            "One append and fdatasync of the log.",
+            "WAL append and fdatasync latency.",
             buckets=buckets,
             sum_value=total,
         )
         yield CounterMetricFamily(
-            "comity_journal_frames", "Frames written to the log.", value=host.journal.frames_written
+            "comity_journal_frames", "Frames written to the WAL.", value=host.journal.frames_written
         )
         yield CounterMetricFamily(
-            "comity_journal_bytes", "Bytes written to the log.", value=host.journal.bytes_written
+            "comity_journal_bytes", "Bytes written to the WAL.", value=host.journal.bytes_written
         )
         yield GaugeMetricFamily(
-            "comity_journal_segments", "Log segments on disk.", value=host.journal.segments
+            "comity_journal_segments", "WAL segments on disk.", value=host.journal.segments
         )
 
     def _groups(self) -> Iterable[Metric]:
@@ -132,11 +141,11 @@ class _Collector:
             "comity_raft_commit": ("The commit index.", "commit"),
             "comity_raft_last": ("The last log index.", "last"),
             "comity_applied": (
-                "The applied index; its distance to the commit index is this node's lag.",
+                "The applied index. The commit index minus this value is the apply lag.",
                 "applied",
             ),
-            "comity_durable": ("The applied index that is durable in the state engine.", "durable"),
-            "comity_waiting_commands": ("Commands not yet in a batch.", "waiting_commands"),
+            "comity_durable": ("The applied index that is durable in the storage engine.", "durable"),
+            "comity_waiting_commands": ("Commands queued for batching.", "waiting_commands"),
         }
         statuses = {name: group.status() for name, group in self._by_name()}
         for metric, (text, field) in names.items():
@@ -144,24 +153,26 @@ class _Collector:
             for name, status in statuses.items():
                 family.add_metric([name], float(status.get(field, 0)))
             yield family
-        served = GaugeMetricFamily("comity_served", "1 where this node can serve it.", labels=["keyspace"])
+        served = GaugeMetricFamily(
+            "comity_served", "1 if this node can serve the keyspace.", labels=["keyspace"]
+        )
         for name, group in self._by_name():
             served.add_metric([name], float(not group.health()))
         yield served
-        text = "How far the log's time is ahead of this node's; 0 up to five seconds."
+        text = "How far the log clock is ahead of this node's clock; 0 if at most 5 seconds."
         ahead = GaugeMetricFamily("comity_log_ahead_seconds", text, labels=["keyspace"])
         for name, group in self._by_name():
             ahead.add_metric([name], group.ahead_ms() / 1000)
         yield ahead
-        leads = GaugeMetricFamily("comity_leads", "1 where this node leads.", labels=["keyspace"])
+        leads = GaugeMetricFamily("comity_leads", "1 if this node is the leader.", labels=["keyspace"])
         for name, status in statuses.items():
             leads.add_metric([name], float(status.get("role") in LEADING))
         yield leads
         told = GaugeMetricFamily(
             "comity_keyspace",
-            "Every number that the protocol of a keyspace says of itself, as in `KEYSPACE INFO`: "
-            "`unreplicated_entries` of an asynchronous primary (what would be lost now), `reads_clean` of a "
-            "chain, `hints` and `tombstones` of quorums, lags of gossip, ...",
+            "Protocol statistics from `KEYSPACE INFO`, such as `unreplicated_entries` (writes that an "
+            "asynchronous primary could lose), `reads_clean` (chain), and `hints` and `tombstones` "
+            "(quorum).",
             labels=["keyspace", "protocol", "what"],
         )
         for name, group in self._by_name():
@@ -176,39 +187,41 @@ class _Collector:
     def _process(self) -> Iterable[Metric]:
         host = self.host
         yield GaugeMetricFamily(
-            "comity_connected_clients", "Clients now.", value=len(host.clients.connections)
+            "comity_connected_clients", "Open client connections.", value=len(host.clients.connections)
         )
-        yield GaugeMetricFamily(
-            "comity_linked_peers", "Peers that frames can be sent to now.", value=len(host.peers.up)
-        )
+        yield GaugeMetricFamily("comity_linked_peers", "Connected peers.", value=len(host.peers.up))
         yield GaugeMetricFamily(
             "comity_quorum",
-            "1 when a majority of the control group's voters can be reached from here.",
+            "1 if this node can reach a majority of the metadata group's voters.",
             value=float(host.peers.quorum),
         )
         yield GaugeMetricFamily(
-            "comity_ready", "1 when the node can serve every keyspace.", value=float(host.health()[0])
+            "comity_ready", "1 if this node can serve every keyspace.", value=float(host.health()[0])
         )
         told = host.sights.resources()
-        yield GaugeMetricFamily("comity_disk_bytes", "Size of the disk with the data.", value=told.disk_bytes)
-        yield GaugeMetricFamily("comity_disk_free_bytes", "What is free of it.", value=told.disk_free_bytes)
+        yield GaugeMetricFamily("comity_disk_bytes", "Size of the data disk.", value=told.disk_bytes)
+        yield GaugeMetricFamily(
+            "comity_disk_free_bytes", "Free space on the data disk.", value=told.disk_free_bytes
+        )
         if told.certificate_ends_s:
             yield GaugeMetricFamily(
                 "comity_certificate_ends_seconds",
-                "When this node's certificate ends, in Unix seconds; only with `--secrets`.",
+                "Expiry of this node's TLS certificate, in Unix seconds. Present only with `--secrets`.",
                 value=told.certificate_ends_s,
             )
         yield GaugeMetricFamily(
-            "comity_time_seconds", "The clock of this node.", value=host.context.system_ms / 1000
+            "comity_time_seconds",
+            "System time of this node, in Unix seconds.",
+            value=host.context.system_ms / 1000,
         )
         yield GaugeMetricFamily(
             "comity_waiting_commands_most",
-            "So many commands of a keyspace may wait at a node.",
+            "Limit on queued commands per keyspace on this node.",
             value=host.config.bounds.commands_waiting,
         )
         holds = GaugeMetricFamily(
             "comity_promise_holds",
-            "0 where `comity watch` has seen a promise broken within the last hour.",
+            "0 if the consistency probe detected a violation in the last hour, otherwise 1.",
             labels=["keyspace"],
         )
         for name, verdict in host.sights.verdicts.items():
@@ -217,12 +230,12 @@ class _Collector:
         backup = host.backup.progress()
         yield GaugeMetricFamily(
             "comity_backup_age_seconds",
-            "Of the newest moment that can be restored whole; 0 where no back-up was started.",
+            "Age of the latest complete recovery point; 0 if no backup is configured.",
             value=backup.age_ms / 1000 if backup else 0,
         )
         yield GaugeMetricFamily(
             "comity_backup_unverified",
-            "1 where the last verification of the back-up has failed.",
+            "1 if the last backup verification failed.",
             value=bool(backup and backup.refuted),
         )
         yield GaugeMetricFamily(
@@ -232,17 +245,17 @@ class _Collector:
         )
         yield GaugeMetricFamily(
             "comity_hottest_key_share",
-            "Which part of the commands of this node is about its hottest key, where one is hot.",
+            "Fraction of this node's commands that access its hottest key; 0 if no key is hot.",
             value=max((key.share for key in host.clients.traced.keys.told()), default=0.0),
         )
         yield CounterMetricFamily(
             "comity_processor_lacked_seconds",
-            "How long this node could have gone on, and had no processor.",
+            "Time this node was runnable but waiting for a CPU.",
             value=told.lacked_ns / 1e9,
         )
         usage = resource.getrusage(resource.RUSAGE_SELF)
         yield CounterMetricFamily(
-            "process_cpu_seconds", "User and system time.", value=usage.ru_utime + usage.ru_stime
+            "process_cpu_seconds", "User and system CPU time.", value=usage.ru_utime + usage.ru_stime
         )
         yield GaugeMetricFamily("process_resident_memory_bytes", "Resident memory.", value=resident_bytes())
         yield GaugeMetricFamily(

@@ -141,14 +141,14 @@ def _steps(group: Placed, node: int, takers: Collection[int], costs: _Costs) -> 
         for other in group.nodes[1:]:
             if other in takers:
                 nodes = (other, *(each for each in group.nodes if each != other))
-                reason = f"node {node} is busier than node {other}, which leads it now"
+                reason = f"moved the leader from node {node} to the less loaded node {other}"
                 less, more = costs.of(group.commands, node), costs.of(group.commands, other)
                 yield Step(group.name, group.nodes, nodes, reason, node, less, other, more)
     work = group.work(node)
     for other in group.homes:
         if other in takers and other not in group.nodes:
             nodes = tuple(other if each == node else each for each in group.nodes)
-            reason = f"node {node} has more to do than node {other}, which has it now"
+            reason = f"moved a replica from node {node} to the less loaded node {other}"
             less, more = costs.of(work, node) + costs.idle, costs.of(work, other) + costs.idle
             yield Step(group.name, group.nodes, nodes, reason, node, less, other, more)
 

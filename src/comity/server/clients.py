@@ -259,13 +259,15 @@ class ClientPort:
             size = pace.client.waiting_bytes
             standstill_s = pace.standstill_s(now_s)
             if size > self.bounds.connection_output_bytes and standstill_s >= patience_s:
-                self._drop(pace.client, f"it has taken nothing for {standstill_s:.0f} s")
+                self._drop(pace.client, f"the client has read nothing for {standstill_s:.0f} s")
             else:
                 waiting[number] = (standstill_s > STOPPED_S, size)
         total = sum(size for _, size in waiting.values())
         while total > self.bounds.output_bytes:
             most = max(waiting, key=waiting.__getitem__)
-            self._drop(self.paces[most].client, f"{total} bytes wait for all clients, most of them for it")
+            self._drop(
+                self.paces[most].client, f"output buffers hold {total} bytes, and this client has the largest"
+            )
             total -= waiting.pop(most)[1]
 
     def _drop(self, client: Client, reason: str) -> None:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import hiredis
 
 from comity.keyspaces.definition import ACTIVE
+from comity.observe.messages import message_of, shown_fields
 from comity.server.clients import Loopback
 from comity.server.errors import SettingsError, StartError
 from comity.server.node import Node
@@ -396,8 +397,8 @@ def _note(event: str, **fields: Any) -> None:
     error = fields.pop("exc_info", None)
     level = logging.ERROR if "failed" in event else logging.INFO
     if _LOG.isEnabledFor(level):
-        text = " ".join(f"{name}={value}" for name, value in fields.items())
-        _LOG.log(level, "%s %s", event, text, exc_info=error)
+        text = " ".join(f"{name}={value}" for name, value in shown_fields(fields).items())
+        _LOG.log(level, "%s %s", message_of(event, fields), text, exc_info=error)
 
 
 def _closed() -> ClosedError:

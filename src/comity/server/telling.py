@@ -67,10 +67,10 @@ def _send(address: str, cluster: str, message: bytes) -> None:
         post_json(address, json.dumps(content).encode(), TIMEOUT_S)
         return
     mail = EmailMessage()
-    state = "" if content["firing"] else "over: "
+    state = "" if content["firing"] else "resolved: "
     mail["Subject"] = f"comity {cluster}: {state}{content['alert']}, {content['subject']}"
     mail["From"] = mail["To"] = unquote(parts.path.strip("/"))
-    mail.set_content(f"{content['subject']}: {content['text']}\n\nNode {content['node']} has told this.\n")
+    mail.set_content(f"{content['subject']}: {content['text']}\n\nSent by node {content['node']}.\n")
     with smtplib.SMTP(parts.hostname or "", parts.port or SMTP_PORT, timeout=TIMEOUT_S) as server:
         if parts.username:
             server.starttls(context=ssl.create_default_context())  # The default verifies nothing.

@@ -40,7 +40,7 @@ def test_any_flipped_byte_is_refused_by_name(key: bytes) -> None:
     for name, at in draw.sample(places, 1000):
         whole = objects[name]
         objects[name] = whole[:at] + bytes([whole[at] ^ draw.randint(1, 255)]) + whole[at + 1 :]
-        with pytest.raises(DamageError, match=re.escape(f"{name} is damaged")):
+        with pytest.raises(DamageError, match=re.escape(f"{name} is corrupt")):
             backup.archive.check(list(backup.archive.listing()), lambda *_: None)
         with suppress(DamageError):  # Unless this moment does not need that pack.
             assert held(backup.image(names[-1])) == wanted

@@ -172,7 +172,7 @@ def test_a_replay_that_differs_from_a_live_replica_is_refused() -> None:
     backup.do("SET", "b", 1)
     for host in backup.cluster.hosts.values():
         host.default.machine.context.put(b"a", b"rotten", 0)
-    with pytest.raises(DamageError, match="not what a live replica had"):
+    with pytest.raises(DamageError, match="does not match the live replica"):
         backup.image(backup.moment())
 
 

@@ -80,7 +80,7 @@ def test_recover_says_so_where_keys_have_moved_and_the_survivor_does_not_know_wh
     recover.recover([directory_of(cluster, survivor, tmp_path)], yes=True, as_json=True)
     report = json.loads(capsys.readouterr().out)
     assert sum(report["keys"].values()) < 20
-    assert any("however old" in group["lost"] for group in report["groups"])
+    assert any("keys of any age" in group["lost"] for group in report["groups"])
 
 
 def test_what_is_encrypted_is_not_written_in_the_clear_to_verify_it(

@@ -58,7 +58,7 @@ def test_a_busy_node_is_relieved_and_it_is_told_why() -> None:
     assert sum(group.nodes == (2,) for group in catalogue(cluster).groups_of("k")) < held
     decisions = info(cluster)["decisions"]
     assert decisions
-    assert "node 2 has more to do than node" in decisions[0]["reason"]
+    assert "moved a replica from node 2 to" in decisions[0]["reason"]
     assert decisions[0]["at_ms"] > 1_700_000_000_000
 
 

@@ -57,9 +57,9 @@ def path(steps: list[dict[str, Any]], step: dict[str, Any]) -> list[str]:
 def test_a_write_is_followed_to_the_disk_of_every_node(cluster: Cluster) -> None:
     for node in (1, 2, 3):
         steps = traced(cluster, node, "SET", "a", "1")
-        writes = [step for step in steps if step["name"] == "log write"]
+        writes = [step for step in steps if step["name"] == "WAL write"]
         assert {step["node"] for step in writes} == {1, 2, 3}
-        assert all(path(steps, step) == ["SET", "batch", "entry", "log write"] for step in writes)
+        assert all(path(steps, step) == ["SET", "batch", "entry", "WAL write"] for step in writes)
         for host in cluster.hosts.values():
             host.context.spans.kept.clear()
 
@@ -72,12 +72,12 @@ def test_a_transaction_over_two_shards_relayed_by_a_third_node_is_one_tree(clust
     steps = traced(cluster, third, "MSET", "a:x", "1", "b:y", "2")
     known = {step["span"] for step in steps}
     assert [step["name"] for step in steps if step["parent"] not in known] == ["MSET"]
-    for name in ("COMITY.PREPARE", "COMITY.DECIDE"):
-        above = ["MSET", "transaction", name.removeprefix("COMITY.").lower(), "relay"]
+    for name in ("PREPARE", "DECIDE"):
+        above = ["MSET", "transaction", name.lower(), "proxy"]
         found = [step for step in steps if step["name"] == name]
         assert {step["node"] for step in found} == holders
         assert all(path(steps, step) == [*above, name] for step in found)
-    assert {step["node"] for step in steps if step["name"] == "log write"} == holders
+    assert {step["node"] for step in steps if step["name"] == "WAL write"} == holders
 
 
 @pytest.mark.parametrize("replication", ["quorum", "paxos", "gossip", "chain", "primary-backup"])
@@ -91,7 +91,7 @@ def test_commands_of_every_kind_of_keyspace_are_traced_and_none_stays_open(
         steps = traced(cluster, 2, *command)
         names = [step["name"] for step in steps]
         assert command[0] in names
-        assert ("log write" in names) == (command[0] in ("SET", "DEL"))
+        assert ("WAL write" in names) == (command[0] in ("SET", "DEL"))
     cluster.run(500)
     for host in cluster.hosts.values():
         assert not host.context.spans.open

@@ -32,21 +32,28 @@ QUIET_S = 3.0
 
 
 def rebuild(
-    node: Annotated[int, typer.Argument(min=1, help="The node's number, as its settings have it.")],
-    data: Annotated[Path, typer.Option(help="The --data of its `comity serve`, or of `comity up`.")] = Path(
+    node: Annotated[int, typer.Argument(min=1, help="Node ID, as in the node's configuration.")],
+    data: Annotated[Path, typer.Option(help="Data directory of the node, or of `comity up`.")] = Path(
         "comity-data"
     ),
     url: Url = "",
     force: Annotated[
         bool,
-        typer.Option("--force", help="Also a node that works, or that knows its cluster at other addresses."),
+        typer.Option(
+            "--force", help="Rebuild even if the node is healthy or all cluster addresses have changed."
+        ),
     ] = False,
-    seconds: Annotated[int, typer.Option(min=0, help="How long to wait for it to catch up.")] = 3600,
+    seconds: Annotated[int, typer.Option(min=0, help="Seconds to wait for the node to catch up.")] = 3600,
 ) -> None:
-    """Rebuild a node whose log or state is damaged or lost, from the others. Run it on that node's machine.
+    """Rebuild a node with lost or corrupt data from the other replicas.
 
-    The node keeps its settings and addresses, and gets a new number. Its damaged files are kept. Nothing is
-    changed where the others cannot do without it. After an interruption, run it again.
+    Run this on the node's machine. The node keeps its configuration and addresses and gets a new node ID.
+    Its damaged files are kept. The command changes nothing if a keyspace would lose its quorum. If it is
+    interrupted, run it again.
+
+    \b
+    Example:
+        comity rebuild 3 --data /var/lib/comity
     """
     local = bool(places_in(data))
     directory = data / f"node-{node}" if local else data
@@ -62,7 +69,9 @@ def rebuild(
         url = current().url(",".join(each.redis for each in standing.answering.values()))
         line = standing.in_place(node)
         if not line:
-            _refuse(f"node {node} is no member; `comity status` lists them, `comity member add` adds one")
+            _refuse(
+                f"node {node} is not a member; see `comity member list`, or add it with `comity member add`"
+            )
         under_way = len(line) > 1 or (standing.works(line[0]) and not force)
         if successor is None or successor.node != line[-1] or not under_way:
             _check_cluster(standing, line, addresses, force)
@@ -75,9 +84,9 @@ def rebuild(
     except ValueError as error:
         fail("rebuild", str(error), 2)
     _see_through(url, successor, seconds)
-    typer.echo(f"rebuilt: node {successor.node} serves in the place of node {node}")
+    typer.echo(f"rebuilt: node {successor.node} has replaced node {node}")
     for aside in sorted(directory.glob(f"{ASIDE}*")):
-        typer.echo(f"the damaged files are in {aside}; remove them when you need them no more")
+        typer.echo(f"the damaged files are in {aside}; remove them when you no longer need them")
 
 
 def _refuse(reason: str, code: int = 1) -> NoReturn:
@@ -87,17 +96,23 @@ def _refuse(reason: str, code: int = 1) -> NoReturn:
 def _check_directory(directory: Path, place: int, successor: Successor | None, local: bool) -> None:
     if local and not directory.exists():
         if place > STEP:
-            _refuse(f"there is no {directory}; a rebuilt node goes by its first number, {place % STEP}", 2)
+            _refuse(
+                f"{directory} does not exist; for a rebuilt node, pass its original ID, {place % STEP}", 2
+            )
         return
     if not directory.is_dir():
-        _refuse(f"there is no directory {directory}; name the node's --data, or make it if it is lost", 2)
+        _refuse(
+            f"directory {directory} does not exist; pass the node's --data, or create the directory if "
+            "it was lost",
+            2,
+        )
     if not os.access(directory, os.W_OK):
         _refuse(f"{directory} cannot be written; repair the disk, or run this as the node's user")
     names = set(os.listdir(directory)) - {"lock", "lost+found"}
     if names and not names & {"identity.json", "wal", "state", NAME}:
-        _refuse(f"{directory} is not a comity data directory; name the node's --data", 2)
+        _refuse(f"{directory} is not a comity data directory; pass the node's --data", 2)
     if successor is not None and successor.place != place:
-        _refuse(f"the settings of the node in {directory} call it {successor.place}, not {place}", 2)
+        _refuse(f"the node in {directory} is configured as node {successor.place}, not {place}", 2)
     owner = identity_of(str(directory)).get("node")
     if isinstance(owner, int) and (owner - place) % STEP:
         _refuse(f"{directory} belongs to node {owner}, not to node {place}", 2)
@@ -106,18 +121,19 @@ def _check_directory(directory: Path, place: int, successor: Successor | None, l
 def _check_cluster(standing: Standing, line: list[int], addresses: list[str], force: bool) -> None:
     if objections := list(dict.fromkeys(standing.objections(line))):
         _refuse(
-            f"the others cannot do without node {line[0]}: {'; '.join(objections[:5])}. Start the nodes that "
-            "are away; what no node has any more has to be dropped, and restored from a back-up"
+            f"the cluster still needs node {line[0]}: {'; '.join(objections[:5])}. Start the nodes that "
+            "are down. If a keyspace has permanently lost its replicas, drop it and restore it from a "
+            "backup"
         )
     if force:
         return
     if addresses and not {each["redis"] for each in standing.leader.addresses.values()} & set(addresses):
         _refuse(
-            f"this directory's cluster began at {', '.join(addresses)}, and the one that was asked has no "
-            "node there: correct --url, or say --force if all of them have moved"
+            f"this directory belongs to a cluster created at {', '.join(addresses)}, but the contacted "
+            "cluster has no node there; correct --url, or pass --force if all addresses have changed"
         )
     if standing.works(line[0]):
-        _refuse(f"node {line[0]} works; say --force to rebuild it all the same")
+        _refuse(f"node {line[0]} is healthy; pass --force to rebuild it anyway")
 
 
 def _standing(url: str) -> Standing | str:
@@ -126,7 +142,7 @@ def _standing(url: str) -> Standing | str:
         seen = survey(url)
         leader = leader_among(seen, "default")
         if leader is None:
-            return "the nodes that answer have no leader"
+            return "the reachable nodes have no leader"
         if {each.node for each in seen} != leader.addresses.keys():
             seen = survey(current().url(leader.redis))
         return Standing(leader, {each.node: each for each in seen if each.status}, known_at(leader.redis))
@@ -139,8 +155,8 @@ def _first_standing(url: str) -> Standing:
     while isinstance(standing := _standing(url), str):
         if time.monotonic() > deadline_s:
             _refuse(
-                f"{standing}. A rebuild needs a majority of the members at work: start them, or see "
-                "`comity recover` if they are lost for good"
+                f"{standing}. A rebuild needs a majority of the members: start them, or see `comity "
+                "recover` if they are permanently lost"
             )
         time.sleep(LOOK_S)
     return standing
@@ -161,8 +177,8 @@ def _appoint(
     moved = [each for each in line if leader.addresses[each]["peer"] != where["peer"]]
     for each in (*moved, node):
         if trouble := _order(leader, {"action": "add", "node": each, **where}):
-            fail("rebuild", f"the cluster does not take node {each} at {where['peer']}: {trouble}", 1)
-    typer.echo(f"node {node} takes the place of node {line[0]}, at {where['redis']}")
+            fail("rebuild", f"could not add node {each} at {where['peer']}: {trouble}", 1)
+    typer.echo(f"node {node} replaces node {line[0]} at {where['redis']}")
     for warning in standing.warnings():
         typer.echo(warning)
     if current().secure:
@@ -181,8 +197,8 @@ def _certify(secrets: Path, node: int, host: str) -> None:
         keeping.Keeping(secrets).issue_node(node, [host, "localhost", "127.0.0.1"])
     else:
         typer.echo(
-            f"it needs a certificate: `comity certs issue {node}={host}` where the authority is, then copy "
-            f"the files of node-{node} into this node's --secrets"
+            f"the node needs a certificate: run `comity certs issue {node}={host}` on the machine with "
+            f"the CA, then copy the files of node-{node} into this node's --secrets directory"
         )
 
 
@@ -193,14 +209,14 @@ def _stop_predecessor(directory: Path, process: int) -> None:
     if successor is not None and not successor.begun and user_of(str(directory)) == process:
         with suppress(ProcessLookupError):
             os.kill(process, signal.SIGTERM)
-        typer.echo(f"stopped process {process}, which ran under the old number")
+        typer.echo(f"stopped process {process}, which ran with the old node ID")
 
 
 def _order(leader: Seen, body: dict[str, Any]) -> str:
     """Why it was not done, "" where it was."""
     found = http.ask(leader.admin, "/status") if leader.admin else None
     if found is None or found["node"] != leader.node:
-        return f"node {leader.node} leads, and has no admin port that is reached from here: see its --admin"
+        return f"cannot reach the admin port of the leader, node {leader.node}; check its --admin"
     status, answer = http.order(leader.admin, "/members", body)
     return "" if status == 200 else str(answer.get("error", answer))
 
@@ -211,7 +227,11 @@ def _see_through(url: str, successor: Successor, seconds: int) -> None:
     while waiting := _step(url, successor):
         now_s = time.monotonic()
         if now_s - began_s >= seconds:
-            fail("rebuild", f"not finished after {seconds} s: {waiting}. The same command goes on", 1)
+            fail(
+                "rebuild",
+                f"not finished after {seconds} s: {waiting}. Run the same command again to resume",
+                1,
+            )
         if waiting != told and now_s - told_s > QUIET_S:
             told, told_s = waiting, now_s
             typer.echo(f"waiting: {waiting}")
@@ -224,7 +244,7 @@ def _step(url: str, successor: Successor) -> str:
     if isinstance(standing, str):
         return standing
     if node not in standing.answering or node not in standing.leader.addresses:
-        return f"node {node} does not answer; start it as always, unless that happens by itself"
+        return f"node {node} is unreachable; start it unless a supervisor restarts it"
     for log in standing.logs():
         step = standing.next_order(log, place, node)
         if not isinstance(step, str):
@@ -234,7 +254,7 @@ def _step(url: str, successor: Successor) -> str:
     for name, homes in standing.homes(place, node):
         words = ["ALTER", name, "NODES", ",".join(map(str, homes))]
         _, answer = http.order(standing.leader.admin, "/keyspaces", {"words": words})
-        return str(answer.get("error", f"keyspace {name!r} gets other nodes"))
+        return str(answer.get("error", f"keyspace {name!r} is moving to new nodes"))
     if names := standing.unfinished():
         return f"keyspaces are being copied: {', '.join(names[:5])}"
     status = standing.answering[node].status

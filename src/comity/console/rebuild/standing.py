@@ -58,8 +58,8 @@ class Standing:
             absent = [node for node in nodes if node in leaving or not self.works(node)]
             if len(absent) * (1 if one_survives(protocol) else 2) >= copies:
                 yield (
-                    f"keyspace {name!r} has each key on {copies} of the nodes {_listed(nodes)}, and too few "
-                    f"are left without {_listed(absent)}"
+                    f"keyspace {name!r} stores each key on {copies} of the nodes {_listed(nodes)}, and "
+                    f"too few remain without {_listed(absent)}"
                 )
 
     def warnings(self) -> Iterator[str]:
@@ -67,13 +67,21 @@ class Standing:
         for each in self.keyspaces:
             protocol = PROTOCOLS.get(each.replication)
             if protocol is None:
-                yield f"keyspace {each.name!r} gets its replica back only if its protocol changes members"
+                yield (
+                    f"keyspace {each.name!r} regains its replica only if its protocol supports "
+                    "membership changes"
+                )
             elif is_chartered(protocol):
-                yield f"keyspace {each.name!r} needs the new number in its charter: `comity charter amend`"
+                yield (
+                    f"keyspace {each.name!r} needs the new node ID in its charter; run `comity charter amend`"
+                )
             elif (replicas := each.info.get("replicas", 0)) > 1:
                 promise = promise_of(protocol, each.info["options"], replicas)
                 if promise is not None and promise.write_quorum == 1:
-                    yield f"keyspace {each.name!r} acknowledges at one node: what only this had is lost"
+                    yield (
+                        f"keyspace {each.name!r} acknowledges writes on one replica; writes held only "
+                        "by this node are lost"
+                    )
 
     def _holders(self) -> Iterator[tuple[str, str, Sequence[int]]]:
         """(name, protocol, nodes) of each group; of one that is moving, also the nodes that it leaves."""

@@ -104,7 +104,7 @@ class Alarm:
         elif now_ns - self._led_ns > LEADERLESS_NS and not self._alone:
             self._alone = True
             seconds = LEADERLESS_NS // SECOND_NS
-            text = f"node {self.context.node} has heard of no leader of the control group for {seconds} s"
+            text = f"node {self.context.node} has had no metadata group leader for {seconds} s"
             self._send(f"{LEADERLESS} cluster", text, self.context.wall_ms, firing=True)
 
     def _find(self, now_ns: int, found: Mapping[str, str]) -> None:
@@ -147,7 +147,7 @@ class Alarm:
                 self._told -= told
                 for name in ended:
                     self._found_ns.pop(name, None)
-                    self._send(name, "is over", self.context.wall_ms, firing=False)
+                    self._send(name, "resolved", self.context.wall_ms, firing=False)
 
         self.control.change(edit, "the alerts", lambda catalogue: edit(catalogue) is catalogue, done)
 

@@ -64,7 +64,7 @@ class Rule(NamedTuple):
 
 def node_away(picture: Picture) -> Found:
     """Nobody hears of a member."""
-    return {f"node {node}": "does not answer" for node in picture.members if node not in picture.sights}
+    return {f"node {node}": "unreachable" for node in picture.members if node not in picture.sights}
 
 
 def not_ready(picture: Picture) -> Found:
@@ -81,7 +81,7 @@ def unserved(picture: Picture) -> Found:
     return {
         f"keyspace {picture.names.get(number, number)}": known[0].trouble
         if known
-        else "no node that has it answers"
+        else "all of its replicas are unreachable"
         for number, known in groups.items()
         if all(group.trouble for group in known)
     }
@@ -97,7 +97,7 @@ def slow_disk(picture: Picture) -> Found:
         counts = [now - then for now, then in zip(sight.sync[1:], last.sync[1:], strict=True)]
         slow = sum(counts[sum(edge <= SLOW_NS for edge in BUCKETS_NS) :])
         if slow >= LEAST_SLOW and 100 * slow > sum(counts):
-            text = f"{slow} of {sum(counts)} writes of the log took over {SLOW_NS // 1_000_000} ms"
+            text = f"{slow} of {sum(counts)} WAL fsyncs took over {SLOW_NS // 1_000_000} ms"
             found[f"node {node}"] = text
     return found
 
@@ -105,7 +105,7 @@ def slow_disk(picture: Picture) -> Found:
 def disk_full_soon(picture: Picture) -> Found:
     """Little room is left."""
     return {
-        f"node {node}": f"{sight.disk_free_bytes >> 20:,} MiB of {sight.disk_bytes >> 20:,} are left"
+        f"node {node}": f"{sight.disk_free_bytes >> 20:,} MiB of {sight.disk_bytes >> 20:,} MiB free"
         for node, sight in picture.sights.items()
         if DISK_PART * sight.disk_free_bytes < sight.disk_bytes
     }
@@ -117,7 +117,7 @@ def certificate_ends(picture: Picture) -> Found:
     for node, sight in picture.sights.items():
         left_s = sight.certificate_ends_s - picture.wall_s
         if sight.certificate_ends_s and left_s < CERTIFICATE_S:
-            ended = "has ended" if left_s <= 0 else f"ends in {int(left_s // DAY_S)} days"
+            ended = "has expired" if left_s <= 0 else f"expires in {int(left_s // DAY_S)} days"
             found[f"node {node}"] = f"its certificate {ended}"
     return found
 
@@ -125,7 +125,7 @@ def certificate_ends(picture: Picture) -> Found:
 def promise_broken(picture: Picture) -> Found:
     """`comity watch` has seen it."""
     return {
-        f"keyspace {verdict.keyspace}": f"is not {verdict.level}: {verdict.history} has what was seen"
+        f"keyspace {verdict.keyspace}": f"is not {verdict.level}; the history is in {verdict.history}"
         for sight in picture.sights.values()
         for verdict in sight.verdicts
         if not verdict.holds and picture.wall_s - verdict.at_s < OLD_S
@@ -150,7 +150,8 @@ def log_time_ahead(picture: Picture) -> Found:
     """Find the logs whose time is ahead of the clocks, so that their keys do not expire."""
     return {
         f"keyspace {picture.names.get(group.number, group.number)}": (
-            f"its time is {group.ahead_ms // 1000:,} s ahead of the clocks, so its keys do not expire"
+            f"its log clock is {group.ahead_ms // 1000:,} s ahead of the node clocks, so its keys do "
+            "not expire"
         )
         for sight in picture.sights.values()
         for group in sight.groups
@@ -161,7 +162,9 @@ def log_time_ahead(picture: Picture) -> Found:
 def queue_full_soon(picture: Picture) -> Found:
     """More is asked than can be done."""
     return {
-        f"keyspace {picture.names.get(group.number, group.number)}": f"{group.waiting:,} wait at node {node}"
+        f"keyspace {picture.names.get(group.number, group.number)}": (
+            f"{group.waiting:,} commands are queued on node {node}"
+        )
         for node, sight in picture.sights.items()
         for group in sight.groups
         if group.waiting > FULL * picture.commands_waiting
@@ -177,7 +180,7 @@ def messages_lost(picture: Picture) -> Found:
         if last is not None and last.incarnation == sight.incarnation and passed_s > 0:
             rate = (sight.resent - last.resent) / passed_s
             if rate > RESENT_PER_S:
-                found[f"node {node}"] = f"{60 * rate:.0f} batches a minute were not answered in time"
+                found[f"node {node}"] = f"{60 * rate:.0f} batches per minute timed out and were resent"
     return found
 
 
@@ -190,7 +193,7 @@ def busy(last: Sight, sight: Sight, passed_s: float) -> bool:
 def hot_key(picture: Picture) -> Found:
     """Much of the work of a node that can do no more is for one key."""
     return {
-        f"node {node}": f"is busy, and {key.share:.0%} of its commands are about one key"
+        f"node {node}": f"CPU is saturated, and {key.share:.0%} of commands access one key"
         for node, sight in picture.sights.items()
         if node in picture.before and busy(picture.before[node], sight, picture.passed_s[node])
         for key in sight.keys
@@ -213,7 +216,7 @@ def hot_shard(picture: Picture) -> Found:
         if len(new) > 1 and most > HOT * new.total() > 0:
             name = picture.names.get(number, number)
             found[f"keyspace {name}"] = (
-                f"has {most / new.total():.0%} of the commands of node {node}, which is busy"
+                f"receives {most / new.total():.0%} of the commands on node {node}, whose CPU is saturated"
             )
     return found
 
@@ -222,7 +225,7 @@ def backup_old(picture: Picture) -> Found:
     """By what the node says that has heard of it last."""
     told = [(sight.backup.age_ms, sight.backup.trouble) for sight in picture.sights.values() if sight.backup]
     age_ms, trouble = min(told, default=(0, ""))
-    text = f"nothing of the last {age_ms // 1000} s can be restored whole: {trouble or 'the target is slow'}"
+    text = f"no complete recovery point in the last {age_ms // 1000} s: {trouble or 'the target is slow'}"
     return {"cluster": text} if age_ms > 1000 * BACKUP_S else {}
 
 
@@ -238,33 +241,32 @@ _BUSY = (
 RULES = (
     Rule(
         "node-away",
-        "A member of the cluster does not answer.",
-        "See whether its process runs, and its log. Keyspaces go on as long as most of their nodes work. If "
-        "it will not come back, [replace it](../operating/replacing-a-node.md).",
+        "A cluster member is unreachable.",
+        "Check that its process is running, and read its log. Keyspaces stay available while they have "
+        "a quorum. If the node is permanently lost, [replace it](../operating/replacing-a-node.md).",
         "up{job='comity'} == 0",
         node_away,
     ),
     Rule(
         "node-not-ready",
-        "A node runs and cannot serve every keyspace.",
-        "`/health` at its admin port says why.",
+        "A node is running but cannot serve every keyspace.",
+        "Request `/health` on its admin port for the reason.",
         "comity_ready == 0",
         not_ready,
         30,
     ),
     Rule(
         "keyspace-unserved",
-        "No node can serve a keyspace, or a shard of one.",
-        "Most often too many of its nodes are away: bring them back. `comity shards` says which have it.",
+        "A keyspace or one of its shards is unavailable on every node.",
+        "Usually too many replicas are down. Find their nodes with `comity shards` and restart them.",
         "max by (keyspace) (comity_served) == 0",
         unserved,
     ),
     Rule(
         "slow-disk",
-        "More than one write of the log in a hundred takes over 100 ms. Each acknowledged write waits for "
-        "the disks of most of its nodes.",
-        "See what else uses this disk, and whether it fails. Shards are led elsewhere meanwhile, where they "
-        "can be.",
+        "More than 1% of WAL fsyncs take over 100 ms, which can delay writes.",
+        "Check the disk for competing I/O and hardware errors. The cluster moves leaders off the node "
+        "where it can.",
         "histogram_quantile(0.99, sum by (instance, le) (rate(comity_journal_sync_seconds_bucket[1m]))) > "
         "0.1",
         slow_disk,
@@ -272,35 +274,35 @@ RULES = (
     ),
     Rule(
         "disk-full-soon",
-        "Less than a tenth of a node's disk is free. A full one takes no writes.",
-        "Make room, or give the node a larger disk. `comity shards` says what is large.",
+        "Less than 10% of a node's disk is free. A node with a full disk rejects writes.",
+        "Free some space or enlarge the disk. `comity shards` lists the shards.",
         "comity_disk_free_bytes < comity_disk_bytes / 10",
         disk_full_soon,
         60,
     ),
     Rule(
         "certificate-ends",
-        "The certificate of a node ends within two weeks, or has ended. Nobody listens to such a node.",
-        "`comity certs renew` makes new ones, which are taken up while the nodes run "
-        "([how](../operating/security.md)).",
+        "A node's TLS certificate expires within 14 days or has expired. Peers and clients reject an "
+        "expired certificate.",
+        "Run `comity certs renew`. Nodes reload [certificates](../operating/tls.md) without a restart.",
         "comity_certificate_ends_seconds - time() < 14 * 86400",
         certificate_ends,
         0,
     ),
     Rule(
         "promise-broken",
-        "`comity watch` has seen answers that a keyspace promises never to give.",
-        "Keep the history that is named, and look at it with `comity check --html`. Please report it: this "
-        "is a defect of comity, or of the disk or the memory of a node.",
+        "The consistency probe (`comity probe`) observed replies that violate a keyspace's guarantee.",
+        "Keep the history file and inspect it with `comity check --html`. Please report it: the cause "
+        "is a bug in comity, or a faulty disk or memory.",
         "min by (keyspace) (comity_promise_holds) == 0",
         promise_broken,
         0,
     ),
     Rule(
         "clocks-differ",
-        "The system clock of a node is more than two seconds off the cluster's time. The node uses the time "
-        "of the majority meanwhile.",
-        "See whether `chronyd` or `systemd-timesyncd` runs there.",
+        "A node's system clock differs from the cluster time by more than 2 s. The node uses the time "
+        "of the majority until its clock is correct.",
+        "Check that `chronyd` or `systemd-timesyncd` is running on the node.",
         "abs(comity_time_seconds - scalar(quantile(0.5, comity_time_seconds))) > 2",
         clocks_differ,
         30,
@@ -316,8 +318,8 @@ RULES = (
     ),
     Rule(
         "log-time-ahead",
-        "The time of a log is more than five seconds ahead of the clocks, because most clocks were ahead or "
-        "are behind now. Its keys do not expire until the clocks catch up.",
+        "The clock of a replicated log is more than 5 s ahead of the node clocks, because most clocks "
+        "were ahead or are behind now. Its keys do not expire until the clocks catch up.",
         "Correct the clocks, then run `comity fix-clock` ([details](../operating/clocks.md)).",
         "max by (keyspace) (comity_log_ahead_seconds) > 0",
         log_time_ahead,
@@ -325,53 +327,51 @@ RULES = (
     ),
     Rule(
         "queue-full-soon",
-        "More commands wait than four fifths of what may. Beyond that they are refused with `-TRYAGAIN`.",
-        "Ask less, or [divide the keyspace](../operating/scaling.md) over more nodes.",
+        "A command queue is more than 80% full. A full queue rejects commands with `-TRYAGAIN`.",
+        "Reduce the load, or [shard the keyspace](../operating/scaling.md) across more nodes.",
         "comity_waiting_commands > 0.8 * scalar(max(comity_waiting_commands_most))",
         queue_full_soon,
         5,
     ),
     Rule(
         "messages-lost",
-        "Batches have to be sent again, for nobody has answered them in time: a link loses messages, or a "
-        "node cannot keep up.",
-        "The dashboard shows which node is slow; `ping` between the machines whether the network is.",
+        "Command batches time out and are resent. The network is losing messages, or a node is overloaded.",
+        "Look for a slow node on the dashboard, and check the network between the machines.",
         f"rate(comity_resent_batches_total[1m]) > {RESENT_PER_S}",
         messages_lost,
         30,
     ),
     Rule(
         "hot-shard",
-        "One shard has most of the work of a node that is busy all the time.",
-        "[Divide the keyspace](../operating/scaling.md) further.",
+        "One shard receives most of the commands on a node whose CPU is saturated.",
+        "[Split the keyspace](../operating/scaling.md) into more shards.",
         f"{_BUSY} > {BUSY}",
         hot_shard,
         60,
     ),
     Rule(
         "hot-key",
-        "More than a quarter of the commands of a node are about one key, and the node is busy all the time.",
-        "The dashboard says which key, under Commands. Only the application can help: "
-        "keep the value in its memory for a moment "
-        "([client-side caching](commands.md)), or spread it over several keys.",
+        "One key receives more than 25% of the commands on a node whose CPU is saturated.",
+        "Find the key in the dashboard's Commands view. Use [client-side "
+        "caching](../developing/caching.md), or spread the value over several keys.",
         f"comity_hottest_key_share > {HOT_KEY} and on (instance) ({_BUSY} > {BUSY})",
         hot_key,
         60,
     ),
     Rule(
         "backup-old",
-        "The newest moment that can be restored whole is more than half a minute old.",
-        "`comity backup status` says why: its process is gone, the target takes nothing, or a keyspace "
-        "cannot be read ([what then](../operating/backup.md#when-something-is-wrong)).",
+        "The latest complete recovery point is more than 30 s old.",
+        "Run `comity backup status` for [the cause](../operating/backup.md#troubleshooting). Usually "
+        "the backup process stopped, the target rejects writes, or a keyspace is unavailable.",
         f"min(comity_backup_age_seconds) > {BACKUP_S}",
         backup_old,
         0,
     ),
     Rule(
         "backup-unverified",
-        "The back-up was restored into a scratch cluster, and that has failed.",
-        "`comity backup verify` names what is wrong. New snapshots are taken by themselves, so later moments "
-        "do not depend on what is damaged.",
+        "The periodic test restore of the backup failed.",
+        "Run `comity backup verify` for details. The backup takes new snapshots automatically, so "
+        "later recovery points do not depend on the damaged data.",
         "max(comity_backup_unverified) > 0",
         backup_refuted,
         0,

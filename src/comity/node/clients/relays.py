@@ -111,6 +111,7 @@ class Relays:
         connection.importing = relay.importing
         if relay.trace and (found := read_mark(relay.trace)) is not None:
             name = relay.commands[0][0][:64].decode("latin-1").upper() if relay.commands else "nothing"
+            name = name.removeprefix("COMITY.")  # Traces do not show the names of internal commands.
             connection.trace = self.context.spans.begin(name, found[0], commands=len(relay.commands))
         connection.answered = partial(self._answered, connection, relayed)
         return connection

@@ -252,7 +252,7 @@ class Across(Commands):
             traces = [trace for work in works if (trace := work.run.trace) is not None]
             if traces:
                 marks = [trace.mark for trace in traces]
-                self.context.spans.note("turn", marks[0], works[0].run.arrived_ns)
+                self.context.spans.note("lock wait", marks[0], works[0].run.arrived_ns)
                 joint.trace = self.context.spans.join("transaction", marks, groups=len(parts))
 
     # -- on its way
@@ -345,7 +345,7 @@ class Across(Commands):
             for request in asked:
                 self.core.failed(self.context.now_ns, request.name, request.participant)
             if trace is not None:
-                self.context.spans.end(trace, "not possible now")
+                self.context.spans.end(trace, "unavailable")
 
     def _trace(self, requests: Iterable[Request], served: Served) -> Open | None:
         """Note how long a group takes, where any of that is traced."""
@@ -417,7 +417,7 @@ class Across(Commands):
         if joint is None:
             return
         if joint.trace is not None:
-            self.context.spans.end(joint.trace, "" if decided.committed else "refused")
+            self.context.spans.end(joint.trace, "" if decided.committed else "aborted")
         works = [work for work in joint.works if not work.run.done]
         if decided.committed:
             self.clients.deliver([work.run for work in works], [work.answer() for work in works])
@@ -508,4 +508,4 @@ class Across(Commands):
             if len(late) == len(joint.works):
                 self._works.pop(name, None)
                 if joint.trace is not None:
-                    self.context.spans.end(joint.trace, "given up")
+                    self.context.spans.end(joint.trace, "timed out")

@@ -186,7 +186,8 @@ class ReplicatedLog(Served):
             self.context.note("keyspace has a leader", keyspace=self.name, leader=leader)
         elif self.leader:
             self.context.metrics.leaders_lost += 1
-            self.context.note("keyspace has no leader", keyspace=self.name, lost=self.leader)
+            planned = {"planned": True} if getattr(self.core, "transferring", False) else {}
+            self.context.note("keyspace has no leader", keyspace=self.name, lost=self.leader, **planned)
             self.context.changes.lose()  # Nobody knows how long it hears of none.
         self.leader = leader
         self.writes.leader_changed()

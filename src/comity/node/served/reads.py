@@ -126,7 +126,7 @@ class Reads:
             return
         if self.context.spans.open:
             for trace in [run.trace for run in found.runs if run.connection.trace and run.trace]:
-                self.context.spans.note("round", trace.mark, found.asked_ns, keyspace=self.log.name)
+                self.context.spans.note("read index", trace.mark, found.asked_ns, keyspace=self.log.name)
         if self._has_room() and self._may_be_carried_out(outcome.index, found.asked_ms):
             self._carry_out(found.runs)
         else:

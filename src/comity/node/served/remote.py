@@ -99,7 +99,7 @@ class Remote(Served):
         self.requests[request] = asked
         trace = ""
         if run.trace is not None:
-            asked.trace = context.spans.begin("relay", run.trace.mark, keyspace=self.name, to=asked.target)
+            asked.trace = context.spans.begin("proxy", run.trace.mark, keyspace=self.name, to=asked.target)
             trace = asked.trace.mark.write()
         relay = messages.Relay(
             context.incarnation,

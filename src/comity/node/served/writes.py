@@ -246,7 +246,7 @@ class Writes:
         spans, count = self.context.spans, len(pending.builder.commands)
         for run, mark in zip(runs, marks, strict=True):
             if run.arrived_ns < pending.closed_ns:
-                spans.note("gathering", mark, run.arrived_ns, keyspace=self.log.name)
+                spans.note("batch wait", mark, run.arrived_ns, keyspace=self.log.name)
         pending.trace = spans.join("batch", marks, pending.closed_ns, keyspace=self.log.name, commands=count)
 
     def _encode(self, sequence: int, after: int, builder: Builder) -> bytes:
@@ -477,7 +477,7 @@ class Writes:
         for sequence in abandoned:
             pending = self.pending.pop(sequence)
             if pending.trace is not None:
-                self.context.spans.end(pending.trace, "given up")
+                self.context.spans.end(pending.trace, "timed out")
         if abandoned or reduced:
             self._renumber()
         self._expire_waiting(limit)

@@ -39,7 +39,7 @@ class Requests:
 
     def gone(self, connection: Connection) -> None:
         """A client is gone."""
-        self._end(connection, "the client is gone")
+        self._end(connection, "client disconnected")
 
     def look(self, run: Run) -> None:
         """Commands are about to be carried out: they are part of something traced, or it is their turn to be
@@ -67,10 +67,10 @@ class Requests:
             step = self._begin(connection, run.route.name, since_ns or run.arrived_ns, parent)
             step.until += connection.outstanding + run.count
             if since_ns:
-                self.spans.note("held", step.mark, since_ns)
+                self.spans.note("blocked", step.mark, since_ns)
 
     def _begin(self, connection: Connection, name: str, began_ns: int, parent: Mark | None = None) -> Open:
-        step = self.spans.begin(name.upper(), parent, began_ns, client=connection.address or "here")
+        step = self.spans.begin(name.upper(), parent, began_ns, client=connection.address or "local")
         step.until = connection.commands
         connection.trace = step
         return step

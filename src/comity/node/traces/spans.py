@@ -20,7 +20,7 @@ MOST_OPEN, LONGEST_NS = 1000, 600_000_000_000
 gone."""
 MOST_LINKS = 32
 AT_ONCE = 128
-LOST = "nobody has seen its end"
+LOST = "span did not finish"
 _WRITTEN = re.compile(
     r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
 )
@@ -229,4 +229,4 @@ class Spans:
         """The write under way is durable."""
         done, self.writing = self.writing, []
         for parent, keyspace, began_ns in done:
-            self.note("log write", parent, began_ns, keyspace=keyspace)
+            self.note("WAL write", parent, began_ns, keyspace=keyspace)

@@ -642,8 +642,14 @@ class RaftCore(LoggedCore):
         if successor is not None:  # What it lacks is on its way, and comes before this.
             self.disk.send(successor.node, TimeoutNow(term))
         self.elections.become_follower(now_ns, term, 0)
+        self.elections.transferring = successor is not None
 
     # -- looking inside
+
+    @property
+    def transferring(self) -> bool:
+        """Whether there is no leader because of a planned leadership transfer."""
+        return self.elections.transferring
 
     @property
     def leader(self) -> NodeId:

@@ -91,6 +91,8 @@ class Elections:
         self.written = (self.term, self.vote)
         """The term and vote written last."""
         self.leader: NodeId = 0
+        self.transferring = False
+        """Whether the last leader handed over on purpose, and its successor is not known yet."""
         """The leader of the term, 0 while none is known."""
         self.changed = False
         self.contact_ns = LONG_AGO_NS
@@ -229,7 +231,7 @@ class Elections:
         self.history.remember(role.name, now_ns, self.term)
         self.role, self.leader, self.changed = role, leader, True
         if leader:
-            self.attempt, self.deferred = 0, False
+            self.attempt, self.deferred, self.transferring = 0, False, False
 
     def become_pre_candidate(self, now_ns: int) -> None:
         """Ask whether an election could be won (thesis 9.6); term and vote stay."""
@@ -243,6 +245,7 @@ class Elections:
     def become_candidate(self, now_ns: int, transfer: bool = False) -> None:
         """Start an election in a new term. The own vote counts once it is durable."""
         self.become(now_ns, CANDIDATE)
+        self.transferring = transfer
         self.enter_term(self.term + 1, self.node)
         self.votes = {}
         self.set_campaign_timer(now_ns)
@@ -371,6 +374,7 @@ class Elections:
         up_to_date = self.up_to_date(message.last_index, message.last_term)
         if message.term > self.term:
             self.become_follower(now_ns, message.term, 0, vote=sender if up_to_date else 0)
+            self.transferring = message.transfer
         elif up_to_date and self.vote == 0 and self.leader == 0:
             if self.role is PRE_CANDIDATE:
                 self.become_follower(now_ns, self.term, 0)

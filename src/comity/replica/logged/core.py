@@ -61,7 +61,7 @@ class LoggedCore(Core):
         """Illegal input from a peer: counted and noted, never raised."""
         self.dropped[reason] = self.dropped.get(reason, 0) + 1
         event = f"{self.protocol.replace('-', '_')}.dropped"
-        self.context.note(event, sender=sender, message=type(message).__name__, reason=reason)
+        self.context.note(event, sender=sender, message_type=type(message).__name__, reason=reason)
 
     def overburdened(self, payload: bytes) -> str:
         """Why no proposal of that size is taken now; empty where it is. One is always taken, however

@@ -32,7 +32,7 @@ class Report:
         """Illegal input from a peer is counted and noted, never raised."""
         self.dropped[reason] = self.dropped.get(reason, 0) + 1
         event = f"{self.protocol}.dropped"
-        self.context.note(event, sender=sender, message=type(message).__name__, reason=reason)
+        self.context.note(event, sender=sender, message_type=type(message).__name__, reason=reason)
 
     def remember(self, *event: Any) -> None:
         """Keep an event for the report of a broken invariant."""

@@ -75,9 +75,9 @@ class Chart {
 
 export class Charts {
   constructor(parent) {
-    this.rate = new Chart(parent, "Commands a second", ["all"], (value) => (value === null ? "–" : count(value)));
+    this.rate = new Chart(parent, "Throughput (ops/s)", ["all"], (value) => (value === null ? "–" : count(value)));
     this.latency = new Chart(parent, "Latency,", ["median", "p99"], milliseconds);
-    this.sync = new Chart(parent, "Writes of the log, p99", ["p99"], milliseconds);
+    this.sync = new Chart(parent, "WAL fsync latency, p99", ["p99"], milliseconds);
   }
 
   add(at, { rate, median, p99, sync }, marks) {

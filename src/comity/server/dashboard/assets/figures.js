@@ -1,5 +1,7 @@
 // What nodes count, as rates and percentiles: the difference between what they said now and before.
 
+import { commandName } from "./page.js";
+
 /** Milliseconds that so large a part took no longer than; null where there was nothing. buckets: how many took up
  * to each edge, and longer. */
 export function percentile(buckets, edges, share) {
@@ -75,7 +77,7 @@ export class Figures {
     const found = {};
     for (const node of this.nodes.values()) {
       for (const [name, { rate, buckets }] of Object.entries(node.commands)) {
-        const known = (found[name] ??= { rate: 0, buckets: [] });
+        const known = (found[commandName(name)] ??= { rate: 0, buckets: [] });
         known.rate += rate;
         known.buckets = sum([known.buckets, buckets]);
       }

@@ -28,17 +28,18 @@ function render() {
   if (!known.cluster) return;
   const found = views.troubles(known);
   const worst = found.some(({ kind }) => kind === "bad") ? "bad" : found.length ? "warn" : "";
+  const size = known.cluster.nodes.length;
   $("state").className = worst;
-  show($("state"), found.length ? found[0].text : `All ${known.cluster.nodes.length} nodes serve.`);
+  show($("state"), found.length ? found[0].text : `${size} of ${size} ${size > 1 ? "nodes" : "node"} healthy`);
   const item = ({ kind, text, remedy }) =>
     element("li", {}, element("span", { class: kind }, text), remedy && element("div", { class: "faint" }, remedy));
   const list = found.length > 0 && element("ul", { class: "troubles" }, found.map(item));
   const body = element("div", {}, name === "events" && tools(), list, views[name]({ ...known, act }));
   show($("view"), body);
   const { node, user, anybody } = known.cluster;
-  const open = "Nobody is asked here who he is, so nothing can be changed from this page.";
+  const open = "Read-only: authentication is disabled.";
   const who = user ? `Logged in as ${user}.` : anybody ? open : "";
-  show($("foot"), `As node ${node} knows it. ${who}`);
+  show($("foot"), `Served by node ${node}. ${who}`);
 }
 
 function tools() {
@@ -46,7 +47,7 @@ function tools() {
     known.filter[name] = value;
     render();
   };
-  const text = element("input", { type: "search", placeholder: "Find", "aria-label": "Find in events" });
+  const text = element("input", { type: "search", placeholder: "Search", "aria-label": "Search events" });
   text.oninput = () => change("text", text.value);
   const level = element("button", { type: "button", "aria-pressed": String(known.filter.level) }, "Warnings and errors only");
   level.onclick = () => change("level", !known.filter.level);
@@ -76,8 +77,8 @@ async function ask(text, label, words, check = () => "") {
     element(
       "div",
       { class: "tools" },
-      element("button", { value: "yes" }, "Do it"),
-      element("button", { value: "no", formnovalidate: true }, "Leave it"),
+      element("button", { value: "yes" }, "Confirm"),
+      element("button", { value: "no", formnovalidate: true }, "Cancel"),
     ),
   );
   form.onsubmit = async (event) => {
@@ -102,12 +103,12 @@ async function ask(text, label, words, check = () => "") {
 
 const act = {
   divide: (name, shards) =>
-    ask(`Keyspace ${name} is in ${shards} shard${shards > 1 ? "s" : ""}. Its keys move while they are used.`, "How many shards is it to have?", (said) => ["ALTER", name, "SHARDS", said]),
+    ask(`Keyspace ${name} has ${shards} shard${shards > 1 ? "s" : ""}. It stays online during resharding.`, "New number of shards:", (said) => ["ALTER", name, "SHARDS", said]),
   lead: (name) =>
-    ask(`Another node takes over what it holds of keyspace ${name}.`, "Which node is to lead it?", (said) => ["LEAD", name, said]),
+    ask(`Transfer leadership of keyspace ${name} to a node that holds a replica.`, "Node ID:", (said) => ["LEAD", name, said]),
   drop: (name) =>
-    ask(`Keyspace ${name} and all its keys will be deleted.`, "Its name, to be sure:", () => ["DROP", name, "DELETE"], (said) =>
-      said === name ? "" : `That is not its name, which is ${name}.`,
+    ask(`Keyspace ${name} and all its keys will be deleted.`, "Type the keyspace name to confirm:", () => ["DROP", name, "DELETE"], (said) =>
+      said === name ? "" : `The name does not match. Type ${name} to confirm.`,
     ),
 };
 
@@ -144,7 +145,7 @@ async function follow() {
     await fetchTrace();
     known.error = "";
   } catch (error) {
-    known.error = `This node does not answer: ${error.message}`;
+    known.error = `Cannot reach this node: ${error.message}`;
     $("state").className = "bad";
     show($("state"), known.error);
   }

@@ -94,4 +94,14 @@ export function duration(seconds) {
   return `${Math.floor(seconds)} s`;
 }
 
+/** Writes the internal name of a shard, `orders:2`, as `orders (shard 2)`. */
+export const shardName = (text) => `${text}`.replace(/^((?:keyspace )?[^\s:]+):(\d+)(?=:|$)/, "$1 (shard $2)");
+
+/** The name of a command, unless only comity's own tools send it. */
+export const commandName = (name) => (/^comity\.(?!at\b|siblings\b|token\b|quorum\b|session\b|consistency\b)/i.test(name) ? "(internal)" : name);
+
+/** The fields of an event or a span as [name, value] pairs. */
+export const shownFields = (fields) =>
+  Object.entries(fields).map(([name, value]) => (name === "keyspace" || name === "group" ? ["keyspace", shardName(value)] : [name, value]));
+
 export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB");

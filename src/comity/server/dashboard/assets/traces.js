@@ -1,9 +1,9 @@
 // What has become of a request: its steps in time, and how they went from node to node.
 
-import { clock, element, milliseconds, table } from "./page.js";
+import { clock, commandName, element, milliseconds, shownFields, table } from "./page.js";
 
 const MOST = 60;
-const DISK = "log write";
+const DISK = "WAL write";
 
 /** Steps in the order of a tree, each with its depth. */
 function tree(steps) {
@@ -29,15 +29,15 @@ function waterfall(steps) {
       style: { "--from": `${(100 * (began - from)) / length}%`, "--length": `${(100 * took) / length}%` },
     }));
   const about = ({ fields, failed }) =>
-    [failed, ...Object.entries(fields).map(([name, value]) => `${name} ${value}`)].filter(Boolean).join(", ");
+    [failed, ...shownFields(fields).map(([name, value]) => `${name} ${value}`)].filter(Boolean).join(", ");
   return table(
     [
-      ["Step", (step) => element("span", { class: "step", style: { "--depth": `${step.depth}` } }, step.name)],
+      ["Span", (step) => element("span", { class: "step", style: { "--depth": `${step.depth}` } }, commandName(step.name))],
       ["Node", ({ node }) => `${node}`, true],
-      ["Began after", ({ began_us: began }) => milliseconds((began - from) / 1000), true],
-      ["Took", ({ took_us: took }) => milliseconds(took / 1000), true],
-      ["In time", bar],
-      ["", (step) => element("span", { class: "faint" }, about(step))],
+      ["Start", ({ began_us: began }) => milliseconds((began - from) / 1000), true],
+      ["Duration", ({ took_us: took }) => milliseconds(took / 1000), true],
+      ["Timeline", bar],
+      ["Details", (step) => element("span", { class: "faint" }, about(step))],
     ],
     tree(steps),
   );
@@ -72,7 +72,7 @@ function diagram(steps) {
     return element("line", { class: "message", x1: x(Math.min(left, step.began_us)), x2: x(step.began_us), y1: y(cause.node), y2: y(step.node), "marker-end": "url(#arrow)" });
   });
   const arrow = element("marker", { id: "arrow", viewBox: "0 0 8 8", refX: 8, refY: 4, markerWidth: 7, markerHeight: 7, orient: "auto" }, element("path", { d: "M0 0 8 4 0 8z" }));
-  const label = "Steps of the request at each node, from left to right";
+  const label = "Timeline of the request's spans on each node";
   return element(
     "svg",
     { class: "diagram", viewBox: `0 0 ${margin + width + 10} ${apart * nodes.length + 10}`, role: "img", "aria-label": label },
@@ -85,23 +85,23 @@ function diagram(steps) {
 
 export function traces({ cluster, trace }) {
   const requests = cluster.nodes.flatMap(({ sight }) => sight?.requests ?? []).sort((one, other) => other.began_us - one.began_us);
-  const link = ({ trace: id, name }) => element("a", { href: `#traces/${id}` }, element("code", {}, name));
+  const link = ({ trace: id, name }) => element("a", { href: `#traces/${id}` }, element("code", {}, commandName(name)));
   const chosen = trace && [
     element("h2", {}, "Trace ", element("code", {}, trace.name)),
     trace.steps.length
       ? [diagram(trace.steps), waterfall(trace.steps)]
-      : element("p", { class: "faint" }, "No node remembers it: each keeps its last 4,096 steps."),
+      : element("p", { class: "faint" }, "Trace not found. Each node keeps only its last 4,096 spans."),
   ];
   return [
     chosen,
-    element("h2", {}, "Requests that were traced lately"),
+    element("h2", {}, "Recent traces"),
     table(
       [
         ["Command", link],
-        ["When", ({ began_us: began }) => clock(began / 1000)],
-        ["Took", ({ took_us: took }) => milliseconds(took / 1000), true],
+        ["Time", ({ began_us: began }) => clock(began / 1000)],
+        ["Duration", ({ took_us: took }) => milliseconds(took / 1000), true],
         ["Node", ({ node }) => `${node}`, true],
-        ["Failed", ({ failed }) => element("span", { class: "bad" }, failed)],
+        ["Error", ({ failed }) => element("span", { class: "bad" }, failed)],
         ["Client", ({ fields }) => fields.client],
       ],
       requests.slice(0, MOST),

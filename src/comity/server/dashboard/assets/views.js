@@ -1,7 +1,7 @@
 // The views, each a function from what is known to what is to be seen.
 
 import { percentile } from "./figures.js";
-import { bytes, clock, count, duration, element, milliseconds, table } from "./page.js";
+import { bytes, clock, commandName, count, duration, element, milliseconds, shardName, shownFields, table } from "./page.js";
 
 export { traces } from "./traces.js";
 
@@ -28,22 +28,22 @@ export function troubles({ cluster, error }) {
   const now = cluster.at_ms / 1000;
   for (const row of cluster.nodes) {
     const { node, sight } = row;
-    if (away(cluster, row)) add("bad", "node-away", `Node ${node} does not answer.`);
+    if (away(cluster, row)) add("bad", "node-away", `Node ${node} is unreachable.`);
     else if (sight) {
       const left = sight.certificate_ends_s - now;
       if (!sight.ready) add("bad", "node-not-ready", `Node ${node}: ${sight.health}.`);
       if (sight.disk_bytes && sight.disk_free_bytes < sight.disk_bytes / 10)
-        add("warn", "disk-full-soon", `The disk of node ${node} is full soon: ${bytes(sight.disk_free_bytes)} are left.`);
+        add("warn", "disk-full-soon", `Node ${node} is low on disk space: ${bytes(sight.disk_free_bytes)} free.`);
       if (sight.certificate_ends_s && left < SOON_S)
-        add("warn", "certificate-ends", `The certificate of node ${node} ends in ${duration(Math.max(0, left))}.`);
+        add("warn", "certificate-ends", `The TLS certificate of node ${node} ${left > 0 ? `expires in ${duration(left)}` : "has expired"}.`);
     }
   }
   for (const { keyspace, level, holds, history } of verdicts(cluster).values()) {
-    if (!holds) add("bad", "promise-broken", `Keyspace ${keyspace} is not ${level}: ${history} has what was seen.`);
+    if (!holds) add("bad", "promise-broken", `Keyspace ${keyspace} is not ${level}. The history is in ${history}.`);
   }
   for (const { name, text, since_ms: since } of cluster.alerts) {
     const [rule, ...subject] = name.split(" ");
-    if (!OWN.has(rule)) add("bad", rule, `${subject.join(" ")}: ${text}, for ${duration((cluster.at_ms - since) / 1000)}.`);
+    if (!OWN.has(rule)) add("bad", rule, `${shardName(subject.join(" "))}: ${text} (active for ${duration((cluster.at_ms - since) / 1000)}).`);
   }
   for (const { name, trouble } of cluster.keyspaces)
     if (trouble) found.push({ kind: "warn", text: `Keyspace ${name}: ${trouble}` });
@@ -68,42 +68,42 @@ export function overview({ cluster, figures }) {
   const rates = ({ node }) => figures.nodes.get(node);
   const of = (tell) => (row) => (row.sight && rates(row) ? tell(rates(row), row.sight) : "–");
   const state = (row) => {
-    if (away(cluster, row)) return word("bad", "no answer");
+    if (away(cluster, row)) return word("bad", "unreachable");
     if (!row.sight) return "–";
-    return row.sight.ready ? word("good", "serves") : word("bad", "not ready");
+    return row.sight.ready ? word("good", "healthy") : word("bad", "not ready");
   };
   return [
     Object.entries(cluster.silences).map(([rule, until]) =>
-      element("p", { class: "faint" }, `Nobody is told of ${rule}${until ? ` until ${new Date(1000 * until).toLocaleString("en-GB")}` : ""}.`),
+      element("p", { class: "faint" }, `Alert ${rule} is silenced${until ? ` until ${new Date(1000 * until).toLocaleString("en-GB")}` : ""}.`),
     ),
     element("h2", {}, "Nodes"),
     table(
       [
-        ["Node", ({ node }) => [`${node}`, node === cluster.leader ? word("faint", " leads the cluster") : ""]],
+        ["Node", ({ node }) => [`${node}`, node === cluster.leader ? word("faint", " (metadata leader)") : ""]],
         ["State", state],
-        ["Leads", (row) => (row.sight ? `${leads(row)} of ${row.sight.groups.length}` : "–"), true],
-        ["Commands/s", of((each) => count(each.rate)), true],
-        ["p99", of((each) => milliseconds(percentile(each.buckets, cluster.edges_ns, 0.99))), true],
-        ["Log write p99", of((each) => milliseconds(percentile(each.sync, cluster.edges_ns, 0.99))), true],
-        ["Busy", of((each) => `${Math.round(100 * each.busy)} %`), true],
+        ["Shards led", (row) => (row.sight ? `${leads(row)} of ${row.sight.groups.length}` : "–"), true],
+        ["ops/s", of((each) => count(each.rate)), true],
+        ["Latency p99", of((each) => milliseconds(percentile(each.buckets, cluster.edges_ns, 0.99))), true],
+        ["WAL fsync p99", of((each) => milliseconds(percentile(each.sync, cluster.edges_ns, 0.99))), true],
+        ["CPU", of((each) => `${Math.round(100 * each.busy)} %`), true],
         ["Memory", ({ sight }) => bytes(sight?.memory_bytes), true],
-        ["Disk left", ({ sight }) => bytes(sight?.disk_free_bytes), true],
+        ["Disk free", ({ sight }) => bytes(sight?.disk_free_bytes), true],
         ["Clients", ({ sight }) => (sight ? count(sight.clients) : "–"), true],
-        ["Up for", ({ sight }) => (sight ? duration(sight.uptime_s) : "–"), true],
+        ["Uptime", ({ sight }) => (sight ? duration(sight.uptime_s) : "–"), true],
         ["Version", ({ sight }) => sight?.version ?? "–"],
       ],
       cluster.nodes,
     ),
-    element("h2", {}, "What the cluster has decided by itself"),
+    element("h2", {}, "Automatic actions"),
     cluster.decisions.length
       ? table(
           [
-            ["When", ({ at_ms: at }) => new Date(at).toLocaleString("en-GB")],
-            ["What and why", ({ reason }) => reason],
+            ["Time", ({ at_ms: at }) => new Date(at).toLocaleString("en-GB")],
+            ["Action", ({ reason }) => shardName(reason)],
           ],
           cluster.decisions.slice(-8).reverse(),
         )
-      : element("p", { class: "faint" }, "Nothing lately."),
+      : element("p", { class: "faint" }, "None"),
   ];
 }
 
@@ -123,14 +123,14 @@ function placed(cluster, number) {
 
 function promise(cluster, { name, level }) {
   const verdict = verdicts(cluster).get(name);
-  if (!verdict) return [level, word("faint", " not watched")];
+  if (!verdict) return [level, word("faint", " (not probed)")];
   const [now, checked] = [cluster.at_ms / 1000, verdict.at_s];
-  if (!verdict.holds) return word("bad", `not ${verdict.level}: see ${verdict.history}`);
-  const held = `${verdict.level}: held for ${duration(now - verdict.since_s)}, ${count(verdict.operations)} operations`;
+  if (!verdict.holds) return word("bad", `${verdict.level}: violated, see ${verdict.history}`);
+  const held = `${verdict.level}: verified for ${duration(now - verdict.since_s)}, ${count(verdict.operations)} operations`;
   return [
     word(now - checked < 60 ? "good" : "warn", held),
     word("faint", `, checked ${duration(Math.max(0, now - checked))} ago`),
-    verdict.unavailable_ms ? word("warn", `, away for ${milliseconds(verdict.unavailable_ms)}`) : "",
+    verdict.unavailable_ms ? word("warn", `, unavailable for ${milliseconds(verdict.unavailable_ms)}`) : "",
   ];
 }
 
@@ -139,17 +139,17 @@ export function keyspaces({ cluster, figures, act }) {
   const where = (shard) => placed(cluster, shard.number);
   const actions = ({ name, partition, replication, shards }) =>
     element("span", { class: "tools" }, [
-      partition && element("button", { type: "button", onclick: () => act.divide(name, shards.length) }, "Divide"),
-      replication === "raft" && name !== "default" && element("button", { type: "button", onclick: () => act.lead(name) }, "Lead"),
+      partition && element("button", { type: "button", onclick: () => act.divide(name, shards.length) }, "Reshard"),
+      replication === "raft" && name !== "default" && element("button", { type: "button", onclick: () => act.lead(name) }, "Transfer leader"),
       name !== "default" && element("button", { type: "button", onclick: () => act.drop(name) }, "Drop"),
     ]);
   const columns = [
     ["Keyspace", ({ name }) => element("strong", {}, name)],
-    ["Replication", ({ replication }) => replication],
-    ["Promise", (row) => promise(cluster, row)],
+    ["Replication mode", ({ replication }) => replication],
+    ["Guarantee", (row) => promise(cluster, row)],
     ["State", ({ state, stage }) => (stage ? word("warn", `${state}: ${stage}`) : state)],
     ["Shards", ({ shards }) => count(shards.length), true],
-    ["Commands/s", (row) => count(rate(row)), true],
+    ["ops/s", (row) => count(rate(row)), true],
     ["Size", ({ shards }) => bytes(shards.reduce((all, shard) => all + where(shard).size, 0)), true],
   ];
   if (cluster.user) columns.push(["", actions]);
@@ -160,14 +160,14 @@ export function keyspaces({ cluster, figures, act }) {
   return [
     element("h2", {}, "Keyspaces"),
     table(columns, cluster.keyspaces),
-    divided.map((each) => [element("h2", {}, `Where in ${each.name} there is much to do`), heat(each, figures)]),
+    divided.map((each) => [element("h2", {}, `Load by shard: ${each.name} (ops/s)`), heat(each, figures)]),
     element("h2", {}, all.length > MOST_SHARDS ? `The ${MOST_SHARDS} busiest of ${all.length} shards` : "Shards"),
     table(
       [
         ["Keyspace", ({ keyspace }) => keyspace.name],
-        ["Keys", ({ keyspace, start }) => keysFrom(keyspace, start)],
-        ["Led by", (shard) => (where(shard).leader ? `node ${where(shard).leader}` : "–")],
-        ["Commands/s", ({ number }) => count(figures.of(number)), true],
+        ["Key range", ({ keyspace, start }) => keysFrom(keyspace, start)],
+        ["Leader", (shard) => (where(shard).leader ? `node ${where(shard).leader}` : "–")],
+        ["ops/s", ({ number }) => count(figures.of(number)), true],
         ["Replicas", (shard) => element("div", {}, where(shard).replicas.map(replicaOf))],
       ],
       busiest,
@@ -178,7 +178,7 @@ export function keyspaces({ cluster, figures, act }) {
 function keysFrom({ partition, shards }, start) {
   if (shards.length === 1) return "all";
   if (partition === "hash") return `from slot ${start}`;
-  return start === "" ? "from the first" : `from ${start}`;
+  return start === "" ? "from the first key" : `from ${start}`;
 }
 
 function replicaOf({ node, behind, trouble, role }) {
@@ -192,11 +192,11 @@ function heat({ shards }, figures) {
   const most = Math.max(1, ...rates);
   return element(
     "div",
-    { class: "slots", role: "img", "aria-label": "Commands a second by slot" },
+    { class: "slots", role: "img", "aria-label": "Operations per second by slot range" },
     shards.map(({ start }, at) => {
       const end = shards[at + 1]?.start ?? 16384;
       const style = { "flex-grow": `${end - start}`, "--heat": `${Math.round((100 * rates[at]) / most)}%` };
-      return element("span", { style, title: `slots ${start} to ${end - 1}: ${count(rates[at])} a second` }, count(rates[at]));
+      return element("span", { style, title: `slots ${start} to ${end - 1}: ${count(rates[at])} ops/s` }, count(rates[at]));
     }),
   );
 }
@@ -211,11 +211,11 @@ export function commands({ cluster, figures }) {
   const keys = cluster.nodes.flatMap(({ node, sight }) => (sight?.keys ?? []).map((each) => ({ node, share: 0, bytes: 0, ...each })));
   keys.sort((one, other) => other.share - one.share || other.bytes - one.bytes);
   return [
-    element("h2", {}, "Commands, now"),
+    element("h2", {}, "Current traffic"),
     table(
       [
         ["Command", ([name]) => element("code", {}, name)],
-        ["A second", ([, { rate }]) => count(rate), true],
+        ["ops/s", ([, { rate }]) => count(rate), true],
         ["Median", ([, { buckets }]) => milliseconds(percentile(buckets, edges, 0.5)), true],
         ["p99", ([, { buckets }]) => milliseconds(percentile(buckets, edges, 0.99)), true],
         ["p99.9", ([, { buckets }]) => milliseconds(percentile(buckets, edges, 0.999)), true],
@@ -226,26 +226,26 @@ export function commands({ cluster, figures }) {
     table(
       [
         ["Key", ({ key }) => element("code", {}, key)],
-        ["Of the commands", ({ node, share }) => (share ? `${Math.round(100 * share)} % at node ${node}` : "–"), true],
+        ["% of traffic", ({ node, share }) => (share ? `${Math.round(100 * share)} % on node ${node}` : "–"), true],
         ["Size", ({ bytes: size }) => bytes(size), true],
       ],
       keys.slice(0, 20),
     ),
-    element("h2", {}, "Errors since the nodes started"),
+    element("h2", {}, "Errors since node start"),
     table(
       [
         ["Error", ([name]) => element("code", {}, name)],
-        ["Times", ([, times]) => count(times), true],
+        ["Count", ([, times]) => count(times), true],
       ],
       Object.entries(errors),
     ),
     element("h2", {}, "Slow commands"),
     table(
       [
-        ["When", ({ at_s: at }) => new Date(1000 * at).toLocaleString("en-GB")],
-        ["Took", ({ took_us: took }) => milliseconds(took / 1000), true],
+        ["Time", ({ at_s: at }) => new Date(1000 * at).toLocaleString("en-GB")],
+        ["Duration", ({ took_us: took }) => milliseconds(took / 1000), true],
         ["Node", ({ node }) => `${node}`, true],
-        ["Command", ({ words }) => element("code", {}, words)],
+        ["Command", ({ words }) => element("code", {}, commandName(words))],
         ["Client", ({ client }) => client],
       ],
       slow.slice(0, 40),
@@ -254,12 +254,12 @@ export function commands({ cluster, figures }) {
 }
 
 /** An event as it can be searched: as it is seen. */
-const words = ({ at, node, name, fields }) =>
-  [clock(at / 1e6), `node ${node}`, name, ...Object.entries(fields).flat()].join(" ").toLowerCase();
+const words = ({ at, node, name, message, fields }) =>
+  [clock(at / 1e6), `node ${node}`, message, name, ...shownFields(fields).flat()].join(" ").toLowerCase();
 
 export function events({ events: known, filter }) {
   const fields = ({ fields: given }) =>
-    Object.entries(given).map(([name, value]) => element("span", {}, word("faint", `${name} `), `${value} `));
+    shownFields(given).map(([name, value]) => element("span", {}, word("faint", `${name} `), `${value} `));
   const chosen = known.filter(
     (event) =>
       (!filter.level || event.level !== "info") &&
@@ -269,14 +269,14 @@ export function events({ events: known, filter }) {
     element(
       "p",
       { class: "faint" },
-      `${count(chosen.length)} of ${count(known.length)} events that the nodes remember. What is above may follow from what is below, never the other way round.`,
+      `${count(chosen.length)} of ${count(known.length)} recent events. Newest first, in causal order.`,
     ),
     table(
       [
-        ["When", ({ at }) => clock(at / 1e6)],
+        ["Time", ({ at }) => clock(at / 1e6)],
         ["Node", ({ node }) => `${node}`, true],
-        ["What", ({ level, name }) => word(level, name)],
-        ["", fields],
+        ["Event", ({ level, message }) => word(level, message)],
+        ["Details", fields],
       ],
       chosen.slice(-300).reverse(),
     ),

@@ -1,0 +1,158 @@
+"""The message that users read for each log event.
+
+Event names are a released interface and never change. Messages may change in any release.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+MESSAGES = {
+    "a command failed by a defect of comity: please report this": "Internal error; please report this bug",
+    "a replica has voted twice": "Byzantine replica sent conflicting votes",
+    "admin request failed": "Admin HTTP request failed",
+    "alert": "Alert fired",
+    "alert failed to be told": "Could not deliver an alert notification",
+    "audit log cannot be written": "Cannot write the audit log",
+    "audit log is written again": "Audit log writes resumed",
+    "balanced": "Rebalancing a shard",
+    "catalogue adopted": "Applied new cluster metadata",
+    "certificates cannot be taken up; those of before are in use": (
+        "Could not reload TLS certificates; keeping the previous ones"
+    ),
+    "certificates taken up": "Loaded TLS certificates",
+    "chain.view_refused": "Rejected an invalid chain configuration",
+    "charter in force": "Activated a charter version",
+    "client closed: it does not take its answers": "Disconnected a client that is not reading its replies",
+    "client closed: malformed request": "Disconnected a client after a protocol error",
+    "clock adjusted": "Adjusted the clock offset to match the cluster",
+    "command failed": "Could not apply a replicated command",
+    "compaction failed and will be retried": "Compaction failed; retrying later",
+    "connections are not accepted for now": "Temporarily unable to accept connections",
+    "data keys taken up": "Loaded data encryption keys",
+    "data keys were changed, and are not open to this node's key: start it with the new one": (
+        "Cannot decrypt the rotated data keys; restart this node with the new encryption key"
+    ),
+    "disk full, reserve in use": "Disk is full; using the reserved space",
+    "disk has room again": "Disk space is available again",
+    "divided anew": "Splitting or merging shards",
+    "engine failed": "External backend request failed",
+    "engine is back": "External backend is available again",
+    "erasing in an engine failed, and is tried again": (
+        "Could not delete old data from an external backend; retrying"
+    ),
+    "fewer clients are taken than bounds.connections says: this process may not have more open files": (
+        "Lowered the connection limit to fit the open file limit"
+    ),
+    "format of the cluster": "Activated a cluster format version",
+    "gateway not known yet": "Gateway is waiting to register with the cluster",
+    "gossip.clock": "Rejected a gossip write with a timestamp in the future",
+    "gossip.start_over": "Gossip replica is restarting synchronization",
+    "gossip.transfer": "Started a full resync of a gossip replica",
+    "gray failure": "Detected a degraded node or connection",
+    "host started": "Node started",
+    "host stopping": "Node is shutting down",
+    "insecure: whoever reaches a port of this node may do everything, unless there are users": (
+        "Running in insecure mode; without ACL users, anyone who can reach this node has full access"
+    ),
+    "journal write failed": "WAL write failed",
+    "keyspace failed to start": "Could not start a keyspace",
+    "keyspace has a leader": "Leader elected",
+    "keyspace has no leader": "Leader lost",
+    "keyspace of the settings failed": "Could not create a keyspace from the configuration",
+    "leftover of a keyspace removed": "Deleted the data of a removed replica",
+    "library cannot be loaded": "Could not load a function library",
+    "link failed": "Internal error on a peer connection",
+    "log time reset proposed": "Proposed a reset of the log clock",
+    "member alive": "Member is reachable",
+    "member dead": "Member is down",
+    "member suspect": "Member is missing heartbeats",
+    "members of the settings are for a new node only": (
+        "Ignoring the configured member list; this node uses its stored membership"
+    ),
+    "move begins anew": "Migration restarted",
+    "move given up": "Migration aborted",
+    "move is over": "Migration finished",
+    "move opened again": "Migration resumed client commands",
+    "move sealed": "Migration paused client commands for the cutover",
+    "move switched": "Migration cut over to the new replicas",
+    "node failed": "Node stopped after a fatal error",
+    "node failed, and goes on with chartered keyspaces only": (
+        "Fatal error; this node now serves only Byzantine keyspaces"
+    ),
+    "nothing heard of the control group: nobody's rights are honoured": (
+        "ACL lease expired; rejecting clients until the leader is reachable"
+    ),
+    "other members hold a keyspace": "Reassigning the replicas of a keyspace",
+    "paxos.behind": "Paxos replica has an outdated configuration",
+    "peer cannot be reached": "Cannot connect to a peer",
+    "peer link refused": "Rejected a peer connection",
+    "peer linked": "Connected to a peer",
+    "peer lost": "Lost the connection to a peer",
+    "peer message refused": "Rejected an invalid peer message",
+    "peer refused the link": "Peer rejected the connection from this node",
+    "primary_backup.diverged": "Replica log diverged from the primary",
+    "primary_backup.superseded": "Replica learned of a newer primary-backup epoch",
+    "promise broken": "Consistency probe detected a violation",
+    "protocol failed to load": "Could not load a protocol plugin",
+    "quorum lost": "Lost the quorum of the metadata group",
+    "quorum reached": "Connected to a quorum of the metadata group",
+    "raft.no_quorum": "Raft leader lost its quorum and stepped down",
+    "raft.role": "Raft role changed",
+    "script says": "Script log message",
+    "snapshot refused": "Rejected a snapshot",
+    "state engine cannot write, and is tried until it can": "Storage engine cannot write; retrying",
+    "state engine failed": "Storage engine failed",
+    "state engine writes again": "Storage engine writes resumed",
+    "the certificate of this node ends soon: see comity certs renew": (
+        "TLS certificate expires soon; run comity certs renew"
+    ),
+    "the clock of a peer is far ahead": "Peer clock is far ahead of this node's clock",
+    "the cluster's key cannot be kept": "Could not save the cluster key",
+    "the cluster's key is known": "Saved the cluster key",
+    "the graceful stop took too long; stopping at once, nothing acknowledged is lost": (
+        "Graceful shutdown timed out; stopping now without losing acknowledged writes"
+    ),
+    "this node was removed from the cluster": "This node was removed from the cluster",
+    "torn end of the log cut": "Truncated an incomplete record at the end of the WAL",
+    "traces failed to be sent": "Could not export traces",
+    "transaction left undecided": "Resolving an in-doubt transaction",
+    "user cannot be read, and may do nothing": "Invalid ACL rules; denying all commands to this user",
+    "view": "Changing the replica configuration",
+}
+
+PLANNED = {
+    "keyspace has no leader": "Leadership transfer in progress",
+}
+"""Messages for events that have the field `planned`: they belong to a normal operation, not to a failure."""
+
+_SHARD = re.compile(r"([^\s:]+):(\d+)")
+
+
+def message_of(event: str, fields: Mapping[str, Any]) -> str:
+    """The message for an event. An unknown event, such as one from a protocol plugin, keeps its name."""
+    if fields.get("planned") and event in PLANNED:
+        return PLANNED[event]
+    if event.endswith(".dropped"):
+        return "Dropped a stale or invalid replication message"
+    return MESSAGES.get(event, event)
+
+
+def shown_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """The fields of an event as text output shows them: `orders:2` becomes a keyspace and a shard."""
+    shown: dict[str, Any] = {}
+    for name, value in fields.items():
+        if name not in ("keyspace", "group"):
+            shown[name] = value
+        elif shard := _SHARD.fullmatch(str(value)):
+            shown |= {"keyspace": shard[1], "shard": int(shard[2])}
+        else:
+            shown["keyspace"] = value
+    return shown
+
+
+def shown_subject(subject: str) -> str:
+    """The subject of an alert as text output shows it: `keyspace orders (shard 2)`."""
+    return _SHARD.sub(r"\1 (shard \2)", subject)
