@@ -78,7 +78,7 @@ def test_one_command_brings_every_kind_of_keyspace_back_to_a_damaged_node(tmp_pa
             ask(base, "KEYSPACE", "CREATE", name, *words.split())
         for key in keys:
             ask(base, "SET", key, key)
-        assert "node 3 works" in comity("rebuild", 3, "--data", tmp_path, code=1)
+        assert "node 3 is healthy" in comity("rebuild", 3, "--data", tmp_path, code=1)
         comity("kill", 3, "--data", tmp_path)
         segment, content = damage(tmp_path / "node-3")
         assert f"-> comity rebuild 3 --data {tmp_path}" in comity("doctor", "--data", tmp_path, code=1)

@@ -67,7 +67,7 @@ def test_top_shows_every_node_and_keyspace(cluster: Cluster) -> None:
     found = json.loads(comity(cluster, "top", "--once", "--json"))
     assert [(each["node"], each["state"]) for each in found["nodes"]] == [(n, "serves") for n in (1, 2, 3)]
     assert [each["name"] for each in found["keyspaces"]] == ["default"]
-    assert "serves" in comity(cluster, "top", "--once")
+    assert "healthy" in comity(cluster, "top", "--once")
 
 
 def test_logs_tell_of_all_nodes_in_one_order(cluster: Cluster) -> None:
@@ -75,13 +75,11 @@ def test_logs_tell_of_all_nodes_in_one_order(cluster: Cluster) -> None:
     assert {event["node"] for event in events} == {1, 2, 3}
     assert [event["at"] for event in events] == sorted(event["at"] for event in events)
     assert comity(cluster, "logs", "--log-level", "error") == ""
-    assert "quorum reached" in comity(cluster, "logs", "--since", "1h")
+    assert "Connected to a quorum" in comity(cluster, "logs", "--since", "1h")
 
 
 def test_alerts_are_silent_for_as_long_as_one_wants(cluster: Cluster) -> None:
-    assert "nobody is told of slow-disk until" in comity(
-        cluster, "alerts", "--silence", "slow-disk", "--for", "1h"
-    )
+    assert "slow-disk is silenced until" in comity(cluster, "alerts", "--silence", "slow-disk", "--for", "1h")
     assert list(json.loads(comity(cluster, "alerts", "--json"))["silences"]) == ["slow-disk"]
     assert "slow-disk" not in comity(cluster, "alerts", "--hear", "slow-disk")
     comity(cluster, "alerts", "--silence", "slow-disks", code=2)

@@ -1,5 +1,7 @@
 """`comity trace`: one command, followed through all nodes."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json

@@ -1,5 +1,7 @@
 """`comity watch`: does a running cluster keep its promises?"""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json
