@@ -79,7 +79,7 @@ def main() -> int:
     with Recording() as broken:
         work(broken, Cached(LockedDict()))
     analysis = broken.analyse("register")
-    print(f"a cache filled late: {', '.join(analysis.strongest) or 'nothing'} is the strongest that holds")
+    print(f"a stale cache: strongest model satisfied: {', '.join(analysis.strongest) or 'none'}")
     print(f"  {analysis.explanation}")
     return 0 if analysis.exit_status == 1 else 1
 

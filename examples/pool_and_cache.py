@@ -20,9 +20,9 @@ def remember(url: str) -> None:
     with comity.Client.from_url(url, level="session", near_cache=100) as client:
         for _ in range(1000):
             client.get("example-visits")
-        print(f"of 1000 reads, {client.near.hits} came from memory")
+        print(f"{client.near.hits} of 1000 reads were served by the near cache")
         client.incr("example-visits")
-        print(f"after one more visit it reads {int(client.get('example-visits'))}")
+        print(f"after one more INCR, GET returns {int(client.get('example-visits'))}")
 
 
 if __name__ == "__main__":

@@ -110,7 +110,7 @@ def main() -> int:
     with server(folder) as address:
         for level, promised in LEVELS.items():
             analysis = history_at(address, level)
-            print(f"{level}: the strongest that holds: {', '.join(analysis.strongest) or 'undecided'}")
+            print(f"{level}: strongest model satisfied: {', '.join(analysis.strongest) or 'undecided'}")
             print(f"  anomalies: {', '.join(analysis.anomalies) or 'none'}")
             skew = "write-skew" in analysis.anomalies
             wrong += analysis.models[promised].value == "violation"

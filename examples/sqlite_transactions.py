@@ -82,7 +82,7 @@ def main() -> int:
     print(f"BEGIN IMMEDIATE: {len(sound.history)} transactions, strictly serializable")
     analysis = history_with("").analyse("list-append")
     print(f"no transactions: {', '.join(analysis.anomalies) or 'no anomaly'}")
-    print(f"  the strongest that holds: {', '.join(analysis.strongest) or 'nothing'}")
+    print(f"  strongest model satisfied: {', '.join(analysis.strongest) or 'none'}")
     return 0 if analysis.exit_status == 1 else 1
 
 

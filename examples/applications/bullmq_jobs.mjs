@@ -1,4 +1,4 @@
-// BullMQ (`npm install bullmq`): gives itself a thousand jobs, and does them: `node bullmq_jobs.mjs`.
+// BullMQ (`npm install bullmq`): enqueues 1,000 jobs and processes them. Run `node bullmq_jobs.mjs`.
 import { Queue, Worker } from "bullmq";
 import { Redis } from "ioredis";
 
@@ -11,7 +11,7 @@ queue.on("error", () => {});
 
 let done = 0;
 const worker = new Worker("visits", async (job) => redis.incr(`visits:${job.data.page}`), { connection, concurrency: 20 });
-worker.on("error", () => {}); // It connects again by itself.
+worker.on("error", () => {}); // The worker reconnects automatically.
 worker.on("completed", async () => {
   if (++done === jobs) {
     await worker.close();

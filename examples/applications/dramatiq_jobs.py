@@ -11,7 +11,7 @@ dramatiq.set_broker(RedisBroker(url=URL))
 
 @dramatiq.actor
 def later(page: int) -> None:
-    """A job of dramatiq returns nothing."""
+    """Run the job and discard its result."""
     count_visit(page)
 
 

@@ -14,5 +14,5 @@ limiter = Limiter(lambda: "everybody", app=app, storage_uri=URL)
 @app.get("/")
 @limiter.limit("100 per hour")
 def page() -> str:
-    """A page that a hundred may see."""
+    """A page limited to 100 requests per hour across all clients."""
     return "hello"

@@ -1,7 +1,4 @@
-"""rq, as it is: give it a thousand jobs with `python rq_jobs.py`, and do them with
-
-rq worker -u redis://127.0.0.1:7001
-"""
+"""rq. Enqueue 1,000 jobs with `python rq_jobs.py`. Workers: `rq worker -u redis://127.0.0.1:7001`."""
 
 import sys
 

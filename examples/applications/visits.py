@@ -1,11 +1,11 @@
-"""What the queues in these examples are given to do: count a visit to a page."""
+"""The job that the queue examples run: it counts a visit to a page."""
 
 import os
 
 import redis
 
 URL = os.environ.get("REDIS_URL", "redis://127.0.0.1:7001/0")
-"""Any node will do: each takes every command."""
+"""Any node works, because every node accepts every command."""
 
 
 def count_visit(page: int) -> int:

@@ -43,7 +43,7 @@ def test_everything_is_there_and_the_same(source: int, tmp_path: Path) -> None:
         command += ["--url", f"redis://127.0.0.1:{port}"]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
         assert done.returncode == 0, done.stdout + done.stderr
-        assert re.search(r"^1,800 keys in \d+ s$", done.stdout, re.MULTILINE)
+        assert re.search(r"^imported 1,800 keys in \d+ s$", done.stdout, re.MULTILINE)
         assert new.dbsize() == 1800
         assert new.hgetall("h299") == old.hgetall("h299")
         assert abs(new.pttl("s1") - old.pttl("s1")) < 5000
@@ -79,7 +79,7 @@ def test_the_file_of_a_redis_is_read_as_well(source: int, tmp_path: Path) -> Non
         ]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
         assert done.returncode == 0, done.stdout + done.stderr
-        assert done.stdout.startswith("1,200 keys in ")
+        assert done.stdout.startswith("imported 1,200 keys in ")
         assert new.fcall("one", 0) == 1
         assert new.zrange("z199", 0, -1, withscores=True) == old.zrange("z199", 0, -1, withscores=True)
         assert new.xpending("x7", "g")["pending"] == 1

@@ -62,7 +62,7 @@ def test_a_client_that_trusts_no_node_has_types_and_transactions(cluster: Cluste
             pipe.set("vault:n", 0).execute()
         with pytest.raises(redis.ResponseError, match="begin with 'vault:'"):
             client.get("other")
-        with pytest.raises(redis.ResponseError, match="word of one node"):
+        with pytest.raises(redis.ResponseError, match="reply would come from a single node"):
             client.eval("return 1", 0)
 
 

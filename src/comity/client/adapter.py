@@ -32,7 +32,7 @@ OLDEST, FIRST_UNSUPPORTED = (5, 2), (9, 0)
 
 
 class IncompatibleRedisError(RuntimeError):
-    """The installed redis-py cannot be used. Nothing was sent."""
+    """The installed version of redis-py is not supported. Nothing was sent."""
 
 
 def version() -> tuple[int, ...]:

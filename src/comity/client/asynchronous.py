@@ -21,7 +21,10 @@ from comity.client.trust import trusting
 
 
 class AsyncClient(Calling, redis.asyncio.Redis):  # type: ignore[misc]
-    """All that `redis.asyncio.Redis` can do, at any node of a cluster. For the options see `Client`."""
+    """A `redis.asyncio.Redis` that discovers all nodes of a cluster, fails over, and retries writes safely.
+
+    It accepts the same keywords as `comity.Client`.
+    """
 
     def __init__(self, **given: Any) -> None:
         adapter.check()
@@ -39,12 +42,20 @@ class AsyncClient(Calling, redis.asyncio.Redis):  # type: ignore[misc]
 
     @classmethod
     def from_url(cls, url: str, **given: Any) -> Self:  # type: ignore[override]
-        """As redis-py has it, with any number of nodes: redis://user:password@one:7001,two:7002/0"""
+        """Create a client from a URL that lists one or more nodes.
+
+        For example: `redis://user:password@one:7001,two:7002/0`. Use `rediss://` for TLS. Other keywords go
+        to the constructor. If both give the same option, the URL takes precedence.
+        """
         return cls(**{**given, **of_url(url, parse_url)})
 
     @property
     def session(self) -> Awaitable[str]:
-        """What this client has seen, for another to go on with: `other.session = await client.session`."""
+        """A session token that covers everything this client has read and written.
+
+        Continue the session in another client with `other.session = await client.session`. Reading the
+        token takes one round trip to each node.
+        """
         return self.caller.token()
 
     @session.setter
@@ -52,19 +63,27 @@ class AsyncClient(Calling, redis.asyncio.Redis):  # type: ignore[misc]
         self.caller.session.join(token)
 
     async def get(self, name: Any) -> Any:
-        """As redis-py has it; from memory where that may be."""
+        """Return the value of a key, or None if it does not exist. Uses the near cache if enabled."""
         near = self.near
         if near is not None and type(name) in PLAIN and (known := near.look(("GET", name))) is not MISSING:
             return known
         return await super().get(name)
 
     def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> Any:
-        """As redis-py has it; what is tried again is done once."""
+        """Return a pipeline that fails over, and whose writes take effect at most once.
+
+        transaction: run the commands atomically, in MULTI and EXEC. Pass False if you only want to save
+        round trips. shard_hint: unused, as in redis-py.
+        """
         kind = _Pipeline if self._travels else Pipeline
         return kind(self.connection_pool, self.response_callbacks, transaction, shard_hint)
 
     async def execute_command(self, *args: Any, **options: Any) -> Any:
-        """One command, tried until it is answered or patience ends."""
+        """Send one command and return its reply, retrying on other nodes for up to `call_s` seconds.
+
+        A failed write raises `NotDoneError` if it was not executed, and `UnknownOutcomeError` if it may
+        have been.
+        """
         if self._is_plain():
             return await super().execute_command(*args, **options)  # type: ignore[no-untyped-call]
 

@@ -173,10 +173,14 @@ class Call:
         )
         found: Exception
         if self.unknown:
-            found = UnknownOutcomeError(f"{what} may have been done, or may yet be: {error}")
+            found = UnknownOutcomeError(
+                f"{what} may have been executed, or may still be; check before retrying: {error}"
+            )
         elif self.replies:
-            found = UnknownOutcomeError(f"only {len(self.replies)} commands of {what} were done: {error}")
+            found = UnknownOutcomeError(
+                f"only the first {len(self.replies)} commands of {what} were executed: {error}"
+            )
         else:
-            found = NotDoneError(f"{what} was not done: {error}")
+            found = NotDoneError(f"{what} was not executed and is safe to retry: {error}")
         found.__cause__ = error
         return found

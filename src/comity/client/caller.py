@@ -68,7 +68,10 @@ class Caller:
         while not self.guide.ready:
             self.guide.begin()
             if patience.left_s() <= 0:
-                raise NotDoneError(f"no node has answered within {self.options.call_s:g} s")
+                raise NotDoneError(
+                    f"no node responded within {self.options.call_s:g} s, so the command was not sent; "
+                    "check the addresses and that the cluster is running"
+                )
             await self._bell().wait(GLANCE_S)
         return patience
 
@@ -225,7 +228,9 @@ class Caller:
 
     async def _open(self, connection: Travelling, call: Call, patience: Patience) -> None:
         if call.tied:
-            raise redis.ConnectionError("the connection of a transaction was closed")
+            raise redis.ConnectionError(
+                "the connection closed during a transaction; start the transaction again"
+            )
         connection.drop()
         if connection.near is not None and connection.opened_s:
             self.members.hint()  # The news that a level has changed may be lost.
@@ -311,18 +316,20 @@ class Calling:
 
     @property
     def caller(self) -> Caller:
-        """It carries out the commands."""
+        """The object that routes and retries commands. Applications do not need it."""
         if not self._travels:
-            raise AttributeError("this client speaks to one node, as redis-py does")
+            raise AttributeError(
+                "this client uses a plain redis-py connection pool and has no cluster routing"
+            )
         caller: Caller = self.connection_pool.caller
         return caller
 
     @property
     def near(self) -> Near | None:
-        """The near cache, with its `hits`, `misses` and `size`; None where this client uses none."""
+        """The near cache, with the counters `hits`, `misses` and `size` (bytes); None if it is disabled."""
         return self.connection_pool.caller.near if self._travels and self.connection is None else None
 
     @property
     def gauges(self) -> dict[str, float]:
-        """Connections that are `open`, `free` and `in_use`, calls `waiting`, and their `longest_wait_s`."""
+        """Pool statistics: `open`, `free` and `in_use` connections, `waiting` calls, `longest_wait_s`."""
         return self.caller.pool.gauges if self._travels else {}

@@ -22,11 +22,23 @@ from comity.client.trust import trusting
 
 
 class Client(Calling, redis.Redis):
-    """All that `redis.Redis` can do, at any node of a cluster.
+    """A `redis.Redis` that discovers all nodes of a cluster, fails over, and retries writes safely.
 
-    It takes redis-py's keywords and those of `comity.client.options.Options`. With a pool of redis-py, a Unix
-    socket or redis-py's own cache it is `redis.Redis`, and speaks to one node. With `trust="quorum"`,
-    `charter` and `key` it serves one Byzantine keyspace, and believes no single node.
+    It accepts the keywords of `redis.Redis`, and these:
+
+    nodes: seed addresses as "host:port". One is enough to discover the others.
+    call_s: deadline for one call in seconds, including all retries (default 5).
+    wait_s: longest wait for a free connection of the pool, in seconds (default 5).
+    level: consistency level of reads (default: the level of the keyspace).
+    balancer: how reads are spread over replicas (default "two-choices").
+    zone: prefer nodes that have this zone label.
+    near_cache: number of replies to cache in this process (default 0, disabled).
+    near_cache_bytes: memory limit of the near cache (default 64 MiB).
+    trust, charter, key: for a Byzantine keyspace, pass trust="quorum", the charter file and this client's
+        key file. The client then accepts a reply only if enough replicas have signed it.
+
+    With `connection_pool`, a Unix socket or `cache_config`, it behaves as plain `redis.Redis`: it uses
+    one node, and raises `ValueError` for the cluster options above.
     """
 
     def __init__(self, *args: Any, single_connection_client: bool = False, **given: Any) -> None:
@@ -51,12 +63,20 @@ class Client(Calling, redis.Redis):
 
     @classmethod
     def from_url(cls, url: str, **given: Any) -> Self:
-        """As redis-py has it, with any number of nodes: redis://user:password@one:7001,two:7002/0"""
+        """Create a client from a URL that lists one or more nodes.
+
+        For example: `redis://user:password@one:7001,two:7002/0`. Use `rediss://` for TLS. Other keywords go
+        to the constructor. If both give the same option, the URL takes precedence.
+        """
         return cls(**{**given, **of_url(url, parse_url)})
 
     @property
     def session(self) -> str:
-        """What this client has seen, for another to go on with: set it there."""
+        """A session token that covers everything this client has read and written.
+
+        Continue the session in another client with `other.session = client.session`. Reading the token
+        takes one round trip to each node.
+        """
         return finish(self.caller.token())
 
     @session.setter
@@ -64,19 +84,27 @@ class Client(Calling, redis.Redis):
         self.caller.session.join(token)
 
     def get(self, name: Any) -> Any:
-        """As redis-py has it; from memory where that may be."""
+        """Return the value of a key, or None if it does not exist. Uses the near cache if enabled."""
         near = self.near
         if near is not None and type(name) in PLAIN and (known := near.look(("GET", name))) is not MISSING:
             return known
         return super().get(name)
 
     def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> Any:
-        """As redis-py has it; what is tried again is done once."""
+        """Return a pipeline that fails over, and whose writes take effect at most once.
+
+        transaction: run the commands atomically, in MULTI and EXEC. Pass False if you only want to save
+        round trips. shard_hint: unused, as in redis-py.
+        """
         kind = _Pipeline if self._travels else redis.client.Pipeline
         return kind(self.connection_pool, self.response_callbacks, transaction, shard_hint)
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
-        """Send one command, and retry until it is answered or its deadline passes."""
+        """Send one command and return its reply, retrying on other nodes for up to `call_s` seconds.
+
+        A failed write raises `NotDoneError` if it was not executed, and `UnknownOutcomeError` if it may
+        have been.
+        """
         if self.connection is None:
             return self._run_command(args, options)
         with self._exclusive:

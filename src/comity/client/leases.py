@@ -1,8 +1,8 @@
-"""Locks, semaphores and leadership: leases with a number that only grows.
+"""Distributed locks, semaphores and leader election, built on leases with fencing tokens.
 
-A lease alone is no lock: its holder may stand still, and go on after another has it. So each holder gets a
-number above all that were given before. What is guarded remembers the highest that it has seen and refuses
-lower ones: see `read` and `write`.
+A holder can be paused until its lease expires, and then continue as if it still held the lease. Each holder
+therefore gets a fencing token that is higher than all earlier ones. The protected resource stores the highest
+token it has seen and rejects lower ones. `read` and `write` do this for a value stored in comity.
 """
 
 from __future__ import annotations
@@ -71,28 +71,29 @@ PAUSE_S = 0.02, 0.25
 
 
 class NotHeldError(Exception):
-    """The lease is another's by now, or nobody's."""
+    """`release` was called on a lease that has expired, was already released, or was never acquired."""
 
 
 class Lease:
-    """One of `count` places under a name, for as long as its holder lives and is not cut off.
+    """A lease that a background thread renews until it is released. Usable as a context manager.
 
-    With one place it is a lock, or leadership; with several, a semaphore. lease_s: after so long without a
-    word from its holder a place is free. holder: who that is, for people (`holders`).
+    client: a synchronous client. name: the prefix of the lease's keys. count: the maximum number of holders;
+    1 gives a lock or a leader election, and more gives a semaphore. lease_s: the lease expires this many
+    seconds after its last renewal. holder: a label for `holders` to report.
     """
 
     def __init__(
         self, client: redis.Redis, name: str, *, count: int = 1, lease_s: float = 10.0, holder: str = ""
     ) -> None:
         if count < 1 or lease_s <= 0 or not name:
-            raise ValueError("a lease needs a name, one place at least, and some time")
+            raise ValueError("a lease requires a non-empty name, count >= 1 and lease_s > 0")
         prefix, colon, rest = name.rpartition(":")
         tagged = name if "{" in name else f"{prefix}{colon}{{{rest}}}"
         self.client = client
         self.name = name
         self.lease_s = lease_s
         self.number = 0
-        """Higher than that of every holder before, 0 while it is not held."""
+        """The fencing token: higher than every earlier holder's. 0 before `acquire` and after `release`."""
         self._counter = f"{tagged}.number"
         self._places = [f"{tagged}.{place}" for place in range(count)]
         self._label = holder.replace(" ", "_")
@@ -102,14 +103,16 @@ class Lease:
 
     @property
     def held(self) -> bool:
-        """Whether it is surely held at this moment. In the next it may be another's: so give `number` to what
-        it guards."""
+        """Whether the lease is still valid according to the local clock.
+
+        It can expire right after this check, so protect writes with the fencing token `number`.
+        """
         return bool(self.number) and elapsed_s() < self._ends_s
 
     def acquire(self, timeout_s: float | None = None) -> bool:
-        """Wait for a place; False where none was free for so long."""
+        """Wait for the lease. Return True, or False after `timeout_s` seconds (None: wait forever)."""
         if self._owner:
-            raise RuntimeError(f"{self.name} is held by this lease already")
+            raise RuntimeError(f"lease {self.name!r} is already acquired by this object; release it first")
         began_s = elapsed_s()
         owner = f"{secrets.token_hex(8)} {self._label}".rstrip()
         while True:
@@ -129,15 +132,17 @@ class Lease:
         return True
 
     def release(self) -> None:
-        """Let others have it. Raises `NotHeldError` where they have it already."""
+        """Release the lease. Raises `NotHeldError` if it had expired or was not acquired."""
         owner, self._owner, self.number = self._owner, "", 0
         self._released.set()
         # A release that is sent twice finds the place free, though the lease has not run out.
         if not owner or not (self._run(KEEP, self._places, owner, 0) or elapsed_s() < self._ends_s):
-            raise NotHeldError(f"{self.name} was not held any more")
+            raise NotHeldError(
+                f"lease {self.name!r} is not held: it expired, was released, or was never acquired"
+            )
 
     def holders(self) -> list[str]:
-        """Who has it now, by the names that they gave."""
+        """Return the `holder` labels of the current holders."""
         found = [value for value in self.client.mget(self._places) if value]
         words = [value.decode() if isinstance(value, bytes) else str(value) for value in found]
         return [" ".join(word.split(" ")[1:-1]) for word in words]
@@ -191,11 +196,13 @@ class Lease:
 
 
 def read(client: redis.Redis, key: str, number: int) -> Any:
-    """Read what a lease guards. From now on no earlier holder can write it, so what was read stays true."""
+    """Return the value that `write` stored, or None. Later writes with a token below `number` fail."""
     return client.eval(READ, 1, key, number)
 
 
 def write(client: redis.Redis, key: str, value: str | bytes, number: int) -> bool:
-    """Write what a lease guards, into the field `value` of a hash; False where a later holder was there, or
-    the lease is not held."""
+    """Store a value under the fencing token `number`, in the field `value` of the hash `key`.
+
+    Return False, and write nothing, if `number` is 0 or a higher token has been used on the key.
+    """
     return number > 0 and bool(client.eval(WRITE, 1, key, number, value))

@@ -92,7 +92,7 @@ class Members:
 
     def __init__(self, seeds: Iterable[tuple[str, int]], balancer: str, zone: str) -> None:
         if balancer not in BALANCERS:
-            raise ValueError(f"there is no balancer {balancer!r}; there are {', '.join(BALANCERS)}")
+            raise ValueError(f"unknown balancer {balancer!r}; use one of: {', '.join(BALANCERS)}")
         self.zone = zone
         self.balancer = BALANCERS[balancer](random.random)
         self.seeds = [Member(host, port) for host, port in seeds]
@@ -223,5 +223,5 @@ def place(node: str) -> tuple[str, int]:
     if not colon or "]" in port:
         host, port = node, str(PORT)
     if not port.isdigit():
-        raise ValueError(f"{node!r} is no host:port")
+        raise ValueError(f"invalid node address {node!r}; use host:port")
     return host.strip("[]"), int(port)

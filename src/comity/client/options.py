@@ -41,15 +41,15 @@ class Options:
         nodes = found.get("nodes", ())
         nodes = tuple(nodes.split(",") if isinstance(nodes, str) else nodes)
         if not all(isinstance(node, str) for node in nodes):
-            raise ValueError(f"nodes are {nodes}; each has to be a text, 'host:port'")
+            raise ValueError(f"invalid nodes {nodes}; pass each address as a 'host:port' string")
         return cls(**{**found, "nodes": nodes})
 
     def expect_none(self) -> None:
         """Raise `ValueError` where an option was given that would be ignored."""
         if self != Options(retry=self.retry, socket_timeout=self.socket_timeout):
             raise ValueError(
-                "the options of a cluster do not go with connection_pool, a Unix socket or redis-py's cache; "
-                "near_cache keeps answers in a cluster"
+                "cluster options cannot be combined with connection_pool, a Unix socket or redis-py's cache; "
+                "for client-side caching with failover, use near_cache"
             )
 
 

@@ -54,11 +54,14 @@ _IN_PIPELINE = " of pipeline caused error: "
 
 
 class NotDoneError(redis.ConnectionError):
-    """Nobody could be reached who could do it, and it was not done."""
+    """The command was not executed, because no node could serve it in time. It is safe to retry."""
 
 
 class UnknownOutcomeError(redis.ConnectionError, redis.TimeoutError):
-    """It may have been done, or may yet be: nobody could tell in time."""
+    """The write may have been executed, or may still be. A pipeline may have been executed in part.
+
+    Retry only if the write is idempotent, or after checking whether it took effect.
+    """
 
 
 def reply_code(error: BaseException) -> str | None:

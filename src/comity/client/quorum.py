@@ -57,7 +57,7 @@ class Quorum:
         size = sum(map(len, words)) + WORD_BYTES * (len(words) + 1)
         if size > self.most_bytes:
             reply.set_result(
-                resp.error(f"ERR a command has {self.most_bytes} bytes at the most: nothing was done")
+                resp.error(f"ERR command exceeds the limit of {self.most_bytes} bytes: nothing was done")
             )
         else:
             self._waiting.append(Waiting(words, protocol, size, time.monotonic() + self.call_s, reply))
@@ -76,9 +76,9 @@ class Quorum:
                 if fresh or await self._agreed([], 2, until_s) is not None:
                     taken = self._take()
                     replies = await self._agreed([each.words for each in taken], taken[0].protocol, until_s)
-                    replies = replies or [self._error("INDETERMINATE", "it may be done, or yet be")] * len(
-                        taken
-                    )
+                    replies = replies or [
+                        self._error("INDETERMINATE", "the command may have been executed, or may still be")
+                    ] * len(taken)
                 else:
                     taken, replies = (
                         [self._waiting.popleft()],
@@ -120,12 +120,12 @@ class Quorum:
     def _error(self, code: str, outcome: str) -> bytes:
         said = "".join(f"; node {node}: {text}" for node, text in sorted(self.troubles.items()))
         return resp.error(
-            f"{code} no {self.charter.liars + 1} replicas gave the same answer in time: {outcome}{said}"
+            f"{code} did not receive {self.charter.liars + 1} matching replies in time: {outcome}{said}"
         )
 
     async def _keep_line(self, node: int) -> None:
         """Give one replica the newest order, whenever it has answered the one before."""
-        silent = "no answer" if self.tls else "no answer, or it speaks TLS"
+        silent = "no response" if self.tls else "no response (if the node uses TLS, pass its CA certificate)"
         while await self._due[node].wait():
             try:
                 await self._converse(node)

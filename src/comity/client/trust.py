@@ -22,13 +22,19 @@ def trusting(client: Any, given: dict[str, Any], retry: Any) -> Iterator[None]:
         yield
         return
     if trust != "quorum" or not (charter and key):
-        raise ValueError('trust is "node", or "quorum" with the files charter= and key=: see comity charter')
+        raise ValueError(
+            'trust must be "node" (the default), or "quorum" together with the files charter= and key=; '
+            "see comity charter --help"
+        )
     if useless := ELSEWHERE & given.keys():
         raise ValueError(
-            f'trust="quorum" takes no {min(useless)}: the charter says whom to ask, the key who asks'
+            f'{min(useless)} cannot be used with trust="quorum": '
+            "the charter lists the replicas, and the key identifies the client"
         )
     if given.pop("ssl", False) and not given.get("ssl_ca_certs"):
-        raise ValueError("say with ssl_ca_certs which authority the certificates of the replicas have")
+        raise ValueError(
+            "ssl=True requires ssl_ca_certs, the CA certificate that signed the replicas' certificates"
+        )
     from comity.client.verifier import Verifier, quorum_of  # It knows all commands, which takes a while.
 
     call_s, ca = given.pop("call_s", Options.call_s), given.pop("ssl_ca_certs", "")

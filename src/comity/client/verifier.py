@@ -73,7 +73,7 @@ class Conversation:
             return self._refuse(unknown_command(args) if command is None else wrong_arity(command))
         if not all(key.startswith(self.prefix) for key in keys_of(command, args)):
             return self._refuse(
-                resp.error(f"ERR only keys that begin with '{self.prefix.decode()}' are served here")
+                resp.error(f"ERR this client can only access keys that begin with '{self.prefix.decode()}'")
             )
         if name in (b"EXEC", b"DISCARD"):
             return self._end(name)
@@ -86,7 +86,7 @@ class Conversation:
         self.size += sum(map(len, args)) + len(args)
         if self.size > self.quorum.most_bytes:
             return self._refuse(
-                resp.error(f"ERR a transaction has {self.quorum.most_bytes} bytes at the most")
+                resp.error(f"ERR transaction exceeds the limit of {self.quorum.most_bytes} bytes")
             )
         self.queued.append(args)
         return resp.simple("QUEUED")
@@ -133,7 +133,7 @@ class Conversation:
     async def _watch(self, args: list[bytes]) -> bytes:
         size = self.size + sum(map(len, args))
         if len(self.watches) + len(args) > WATCHED_KEYS or size > self.quorum.most_bytes:
-            return resp.error("ERR too many keys are watched")
+            return resp.error("ERR too many watched keys")
         reply = await self.quorum.ask(args, 2)
         if reply[:1] == b"-":
             return reply
@@ -146,7 +146,8 @@ def _unordered(command: Command) -> bytes | None:
     if NOT_ORDERED.isdisjoint(command.flags):
         return None
     return resp.error(
-        f"ERR '{command.title.lower()}' would rest on the word of one node, and is not served here"
+        f"ERR '{command.title.lower()}' is not supported by a verifying client, "
+        "because its reply would come from a single node"
     )
 
 
@@ -156,7 +157,7 @@ def quorum_of(charter: str | Path, key: str | Path, call_s: float, ca: str = "")
     newest, secret = read_charters(Path(charter).read_bytes())[-1], read_secret(Path(key).read_bytes())
     if key_of(secret) not in newest.clients.values():
         raise CharterError(
-            f"{charter} names no client with the key {key}: see comity charter amend --add-client"
+            f"{charter} does not list the client key {key}; add it with comity charter amend --add-client"
         )
     tls = ssl.create_default_context(cafile=ca) if ca else None
     if tls is not None:

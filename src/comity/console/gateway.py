@@ -27,7 +27,7 @@ def join(settings: Settings, note: Callable[..., None]) -> None:
     others = [member.redis for member in settings.membership() if member.node != settings.node]
     if not others:
         raise SettingsError(
-            "--gateway has no cluster to pass commands on to", "name its nodes with --members"
+            "--gateway requires a cluster to forward commands to", "list its nodes with --members"
         )
     url = "redis://" + ",".join(others)
     threading.Thread(target=_join, args=(url, settings, note), daemon=True).start()
@@ -54,11 +54,11 @@ def _add(url: str, settings: Settings) -> str:
         return str(error)
     leader = next((each for each in seen if _leads(each)), None)
     if leader is None:
-        return "nobody leads the cluster now"
+        return "the cluster has no leader"
     if settings.node in leader.addresses:
         return ""
     if not leader.admin:
-        return f"node {leader.node} leads and has no admin port: use `comity member add`"
+        return f"the leader, node {leader.node}, has no admin port; add the gateway with `comity member add`"
     where = {"node": settings.node, "peer": settings.peer, "redis": settings.redis}
     status, answer = order(leader.admin, "/members", {"action": "add", "keyspace": "default", **where})
     return "" if status == 200 else str(answer.get("error", answer))

@@ -40,7 +40,7 @@ _CONNECTION_COMMANDS = frozenset({b"HELLO", b"RESET", b"QUIT"})
 
 
 class CommandError(Exception):
-    """The store refused a command; nothing of it happened. prefix: its first word, such as WRONGTYPE."""
+    """A command returned an error. `prefix` is the error code, such as WRONGTYPE."""
 
     def __init__(self, text: str) -> None:
         self.prefix = text.partition(" ")[0]
@@ -48,11 +48,11 @@ class CommandError(Exception):
 
 
 class IndeterminateError(CommandError):
-    """It cannot be known whether the command happened; read before repeating it."""
+    """The command may or may not have been executed. Check its effect before retrying."""
 
 
 class ClosedError(CommandError):
-    """The store was closed before the command was given; nothing of it happened."""
+    """The store is closed. The command was not executed."""
 
 
 def _error_of(text: str) -> CommandError:
@@ -60,9 +60,9 @@ def _error_of(text: str) -> CommandError:
 
 
 class Session:
-    """One connection's worth of state in an embedded node: MULTI, WATCH, COMITY.CONSISTENCY are its own.
+    """The equivalent of one client connection, with its own MULTI, WATCH and COMITY.CONSISTENCY state.
 
-    Commands of a session are carried out in the order in which they were given. Any thread may use it.
+    A session is thread-safe, and executes commands in the order in which they were submitted.
     """
 
     def __init__(self, store: Embedded) -> None:
@@ -72,18 +72,18 @@ class Session:
         self._loopback: Loopback | None = None
 
     def execute(self, *command: Argument) -> Any:
-        """One command; its answer as a Python value (bytes, int, None, list, dict ...).
+        """Execute one command and return its reply as bytes, int, None or a list.
 
-        Raises `CommandError` where it was refused and `IndeterminateError` where that cannot be known.
+        Raises `CommandError` for an error reply, and `IndeterminateError` if the outcome is unknown.
         """
         return _one(self.submit([command]).result()[0])
 
     async def aexecute(self, *command: Argument) -> Any:
-        """`execute` for a caller on an event loop of its own."""
+        """The asyncio version of `execute`."""
         return _one((await asyncio.wrap_future(self.submit([command])))[0])
 
     def submit(self, commands: Iterable[Command]) -> Future[list[Any]]:
-        """Send commands together; a future of their answers. Errors are among the answers, not raised."""
+        """Pipeline commands and return a future of their replies. Errors are returned, not raised."""
         encoded = [_encode(command) for command in commands]
         future: Future[list[Any]] = Future()
         future.set_running_or_notify_cancel()  # A command given cannot be taken back.
@@ -96,7 +96,7 @@ class Session:
         return future
 
     def close(self) -> None:
-        """End the session; a transaction that was not executed is forgotten."""
+        """Close the session and discard any open transaction."""
         self._store.call(self.leave)
 
     def __enter__(self) -> Session:
@@ -144,7 +144,10 @@ class Session:
 
 
 class Embedded:
-    """An open store. Thread-safe; a context manager; see `open`."""
+    """A comity node that runs inside this process. Create it with `comity.open`.
+
+    It is thread-safe. Used as a context manager, it closes at the end of the block.
+    """
 
     def __init__(self, path: str, settings: Mapping[str, Any]) -> None:
         loaded = load(None, {"data": path, "admin": "", **settings}, {})
@@ -171,22 +174,26 @@ class Embedded:
     # -- commands
 
     def execute(self, *command: Argument) -> Any:
-        """One command; see `Session.execute`. Its answer is durable when this returns."""
+        """Execute one command and return its reply. A write is durable when this returns.
+
+        Raises `CommandError` for an error reply, and `IndeterminateError` if the outcome is unknown. Raises
+        `ValueError` for MULTI, EXEC, DISCARD, WATCH and UNWATCH (use `session`), and HELLO, RESET and QUIT.
+        """
         _refuse_stateful(command)
         return self._shared.execute(*command)
 
     async def aexecute(self, *command: Argument) -> Any:
-        """`execute` for a caller on an event loop of its own."""
+        """The asyncio version of `execute`."""
         _refuse_stateful(command)
         return await self._shared.aexecute(*command)
 
     def execute_many(
         self, commands: Iterable[Command], *, atomic: bool = False, errors: bool = False
     ) -> list[Any]:
-        """Commands sent together, which is much faster than one by one; their answers in order.
+        """Pipeline commands and return their replies in order. This is faster than separate calls.
 
-        atomic: as one transaction, all at one moment. errors: return errors among the answers
-        instead of raising the first (the others are carried out in any case).
+        atomic: run them as one MULTI/EXEC transaction. errors: return errors among the replies instead of
+        raising the first one. As in Redis, a command that fails while executing does not stop the others.
         """
         given = [tuple(command) for command in commands]
         for command in given:
@@ -205,17 +212,22 @@ class Embedded:
         return list(result)
 
     def session(self) -> Session:
-        """A session with state of its own, for MULTI, WATCH and consistency levels."""
+        """Return a new `Session`, for MULTI, WATCH or its own consistency level."""
         return Session(self)
 
     def transaction(self) -> Transaction:
-        """`with store.transaction() as t:` reads, computes and writes. All of it holds, or `ConflictError`
-        says that nothing was done, for somebody has changed what it had read."""
+        """Return an optimistic `Transaction`, for use as `with store.transaction() as t:`.
+
+        It commits at the end of the block. If a key that it read has changed, it writes nothing and raises
+        `ConflictError`.
+        """
         return Transaction(Session(self))
 
     def transact(self, work: Callable[[Transaction], Result], *, attempts: int = 100) -> Result:
-        """`work(transaction)` in a transaction, again where others were faster; what it returned in the end.
-        Raises `ConflictError` after so many attempts."""
+        """Call `work(transaction)` in a transaction, retry on conflicts, and return its result.
+
+        Raises `ConflictError` if all `attempts` conflict. An exception in `work` discards the transaction.
+        """
         for left in range(attempts, 0, -1):
             try:
                 with self.transaction() as transaction:
@@ -228,27 +240,27 @@ class Embedded:
         raise ValueError(f"attempts must be 1 or more, not {attempts}")
 
     def get(self, key: Argument) -> bytes | None:
-        """The value of a key, None where there is none."""
+        """Return the value of a key, or None if it does not exist."""
         value: bytes | None = self._shared.execute("GET", key)
         return value
 
     def set(self, key: Argument, value: Argument, *, expire_ms: int | None = None) -> None:
-        """Set a key, for `expire_ms` milliseconds or for ever."""
+        """Set a key. expire_ms: its TTL in milliseconds; by default it does not expire."""
         if expire_ms is None:
             self._shared.execute("SET", key, value)
         else:
             self._shared.execute("SET", key, value, "PX", expire_ms)
 
     def delete(self, *keys: Argument) -> int:
-        """Delete keys; how many there were."""
+        """Delete keys and return how many of them existed."""
         return int(self._shared.execute("DEL", *keys)) if keys else 0
 
     def incr(self, key: Argument, by: int = 1) -> int:
-        """Add to an integer; the sum."""
+        """Add `by` to the integer in a key and return the new value."""
         return int(self._shared.execute("INCRBY", key, by))
 
     def expire(self, key: Argument, milliseconds: int) -> bool:
-        """Have a key expire; False where there is none."""
+        """Set a key's TTL. Return False if the key does not exist."""
         return bool(self._shared.execute("PEXPIRE", key, milliseconds))
 
     # -- keyspaces
@@ -262,10 +274,11 @@ class Embedded:
         replicas: int | None = None,
         options: Mapping[str, object] | None = None,
     ) -> None:
-        """Have keys that begin with "name:" replicated in a way of their own: KEYSPACE CREATE.
+        """Create a keyspace for the keys that begin with "name:" (KEYSPACE CREATE).
 
-        consistency: what it gives unless asked for less; the strongest level of the protocol if left out.
-        options: of the protocol. Raises `CommandError` with the reason where it cannot be.
+        replication: the replication mode. consistency: the default consistency level; if omitted, the
+        strongest that the mode supports. replicas: the number of replicas. options: options of the mode.
+        Raises `CommandError` if the keyspace cannot be created.
         """
         words: list[Argument] = ["REPLICATION", replication]
         if consistency is not None:
@@ -277,17 +290,17 @@ class Embedded:
         self.execute("KEYSPACE", "CREATE", name, *words)
 
     def drop_keyspace(self, name: str) -> None:
-        """Delete a keyspace with everything in it: KEYSPACE DROP name DELETE."""
+        """Delete a keyspace and all its keys (KEYSPACE DROP name DELETE)."""
         self.execute("KEYSPACE", "DROP", name, "DELETE")
 
     def keyspaces(self) -> list[dict[str, str]]:
-        """name, replication, level and state of each keyspace, `default` first: KEYSPACE LIST."""
+        """Return the name, replication, level and state of each keyspace, `default` first."""
         columns = ("name", "replication", "level", "state")
         rows = self.execute("KEYSPACE", "LIST")
         return [dict(zip(columns, map(bytes.decode, row), strict=True)) for row in rows]
 
     def explain(self, name: str) -> dict[str, Any]:
-        """What a keyspace promises: KEYSPACE EXPLAIN name JSON, as values. See `comity explain --json`."""
+        """Return a keyspace's guarantees as a dict (KEYSPACE EXPLAIN name JSON)."""
         found: dict[str, Any] = json.loads(self.execute("KEYSPACE", "EXPLAIN", name, "JSON"))
         return found
 
@@ -295,11 +308,11 @@ class Embedded:
 
     @property
     def closed(self) -> bool:
-        """Whether commands are no longer taken."""
+        """Whether the store has been closed or has failed."""
         return self.over is not None
 
     def close(self) -> None:
-        """Make the state durable, let go of the directory and end the thread. Closing twice does nothing."""
+        """Flush the state to disk, stop the node and unlock the directory. Safe to call twice."""
         with self._closing:
             loop, ended = self._loop, self._ended
             if loop is not None and ended is not None and not loop.is_closed():
@@ -318,7 +331,7 @@ class Embedded:
         self.close()
 
     def call(self, function: Any, *arguments: Any) -> None:
-        """Call something on the node's loop, soon."""
+        """Schedule `function(*arguments)` on the node's event loop. Applications do not need it."""
         assert self._loop is not None
         try:
             self._loop.call_soon_threadsafe(function, *arguments)
@@ -367,8 +380,8 @@ class Embedded:
         except TimeoutError:
             reason = node.shell.host.health()[1] if node.shell is not None else "not started"
             raise StartError(
-                f"the store in {self.path} does not serve after {READY_TIMEOUT_S:g} s: {reason}",
-                "if the directory was a cluster's, start that cluster instead",
+                f"the store in {self.path} is not ready after {READY_TIMEOUT_S:g} s: {reason}",
+                "if the directory belongs to a node of a cluster, start that cluster instead",
             ) from None
         finally:
             for session in list(self.sessions):
@@ -414,9 +427,13 @@ def _one(answer: Any) -> Any:
 def _refuse_stateful(command: Command) -> None:
     name = _bytes(command[0]).upper() if command else b""
     if name in _SESSION_COMMANDS:
-        raise ValueError(f"{name.decode()} needs a session of its own: use store.session(), or atomic=True")
+        raise ValueError(
+            f"{name.decode()} requires a session: use store.session(), or execute_many(atomic=True)"
+        )
     if name in _CONNECTION_COMMANDS:
-        raise ValueError(f"{name.decode()} is about a network connection; there is none here")
+        raise ValueError(
+            f"{name.decode()} is not available in embedded mode, which has no network connection"
+        )
 
 
 def _bytes(argument: Argument) -> bytes:
@@ -431,7 +448,7 @@ def _bytes(argument: Argument) -> bytes:
 
 def _encode(command: Command) -> bytes:
     if not command:
-        raise ValueError("a command needs a name")
+        raise ValueError("the command is empty")
     parts = [b"*%d\r\n" % len(command)]
     for argument in command:
         data = _bytes(argument)
@@ -440,10 +457,10 @@ def _encode(command: Command) -> bytes:
 
 
 def open(path: str, **settings: Any) -> Embedded:  # noqa: A001 - comity.open, as one opens a file
-    """Open the store in a directory, which is created where it does not exist.
+    """Start an embedded node with its data in the directory `path`, which is created if necessary.
 
-    settings: those of `comity serve` that make sense without ports (engine, cache_bytes, cluster,
-    node, keyspaces, keyspace, bounds, raft). Raises `StartError` when the directory is in use, foreign or
-    corrupt, or a setting cannot be used.
+    settings: the node settings that do not concern ports (engine, cache_bytes, cluster, node, keyspaces,
+    keyspace, bounds, raft). Raises `StartError` if a setting is invalid, or if the directory is in use, is
+    corrupt, or belongs to another node.
     """
     return Embedded(str(path), settings)

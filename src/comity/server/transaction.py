@@ -27,57 +27,66 @@ class Session(Protocol):
 
 
 class ConflictError(Exception):
-    """Somebody else has changed what the transaction had read; nothing of it happened."""
+    """A key that the transaction read was changed by another writer. Nothing was written; retry it."""
 
 
 class Transaction:
-    """What it reads is read at once; what it writes is done together in the end, unless what was read has
-    changed by then. Its keys may be in any keyspaces that have a log."""
+    """An optimistic transaction. Reads run immediately; writes are queued and applied atomically on commit.
+
+    The commit fails if a key that was read has changed. Keys may be in any log-replicated keyspaces.
+    """
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._writes: list[tuple[Argument, ...]] = []
         self._written: set[bytes] = set()
         self.answers: list[Any] = []
-        """Those of the writes, once it is over."""
+        """The replies to the writes, after the commit."""
 
     def execute(self, *command: Argument) -> Any:
-        """One command: the answer of a read; None for a write, which is done in the end. Raises `ValueError`
-        for a read of what the transaction itself has written."""
+        """Execute a read and return its reply, or queue a write and return None.
+
+        Raises `ValueError` for a command without keys, and for a read of a key that has a queued write.
+        """
         if not command:
-            raise ValueError("a command has a name")
+            raise ValueError("the command is empty")
         words = [word if isinstance(word, bytes) else str(word).encode() for word in command]
         found = find(words[0])
         if found is None or not {"write", "readonly"} & found.flags:
-            raise ValueError(f"{command[0]!r} is neither a read nor a write of keys")
+            raise ValueError(
+                f"{command[0]!r} is not allowed in a transaction: it does not read or write keys"
+            )
         keys = keys_of(found, words)
         if not keys:
-            raise ValueError(f"{command[0]!r} is about no key that could be watched")
+            raise ValueError(f"{command[0]!r} is not allowed in a transaction: it names no key")
         if "write" in found.flags:
             self._writes.append(command)
             self._written.update(keys)
             return None
         if late := self._written.intersection(keys):
-            raise ValueError(f"{late.pop()!r} is written by this transaction: read before you write")
+            raise ValueError(f"cannot read {late.pop()!r}, which has a queued write: read before you write")
         self._session.execute("WATCH", *keys)
         return self._session.execute(*command)
 
     def get(self, key: Argument) -> bytes | None:
-        """The value of a key, None where there is none."""
+        """Return the value of a key, or None if it does not exist."""
         value: bytes | None = self.execute("GET", key)
         return value
 
     def set(self, key: Argument, value: Argument) -> None:
-        """Set a key in the end."""
+        """Queue a SET."""
         self.execute("SET", key, value)
 
     def commit(self) -> None:
-        """Do it. Raises `ConflictError`; and the error of a command that could not be carried out on what its
-        key holds, which is no reason for the others not to be, as ever in Redis: see `answers`."""
+        """Apply the queued writes. The `with` block calls this when it ends without an exception.
+
+        Raises `ConflictError` if a key that was read has changed. As in Redis, a command that fails while
+        executing does not roll back the others: its error is raised, and `answers` has all replies.
+        """
         answers = self._session.submit([("MULTI",), *self._writes, ("EXEC",)]).result()
         result = answers[-1]
         if result is None:
-            raise ConflictError("a key that it has read was changed; nothing was done: try again")
+            raise ConflictError("a key read by the transaction has changed: nothing was done; retry it")
         refused = next((answer for answer in answers if isinstance(answer, Exception)), None)
         if refused is not None:
             raise refused

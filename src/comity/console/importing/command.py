@@ -29,24 +29,29 @@ def import_(
         str,
         typer.Argument(
             metavar="redis://HOST:PORT|FILE",
-            help="The Redis to copy from, or a dump.rdb that it has written.",
+            help="The URL of the source server, or the path of an RDB file.",
         ),
     ],
     url: Url = "",
-    match: Annotated[str, typer.Option(help="Only keys that match this pattern.")] = "*",
-    passes: Annotated[
-        int, typer.Option(min=1, help="So often at most it looks for what has changed meanwhile.")
-    ] = 10,
-    database: Annotated[int, typer.Option(min=0, help="Of a file: which database.")] = 0,
+    match: Annotated[str, typer.Option(help="Import only keys that match this glob pattern.")] = "*",
+    passes: Annotated[int, typer.Option(min=1, help="Maximum number of passes over a running source.")] = 10,
+    database: Annotated[int, typer.Option(min=0, help="The database to import from an RDB file.")] = 0,
     as_json: AsJson = False,
 ) -> None:
-    """Copy what a Redis, Valkey or another cluster holds into a cluster, types and times to live included.
+    """Import keys from a running Redis, Valkey or comity server, or from an RDB file.
 
-    The source may be written meanwhile: what has changed is copied again, in passes, until one finds nothing
-    new; so stop the writers, and it ends. A source that allows it tells which keys are written (its
-    `notify-keyspace-events` is set meanwhile). At the end a thousand keys are compared. Keys that are there
-    already are replaced. Exit status 0: all is there; 1: something was refused, or still changed; 2: not
-    reachable, or no such file.
+    Copies all data types, TTLs and functions, and replaces keys that already exist. A running source can keep
+    accepting writes: each pass copies the keys that changed, until a pass finds none. Stop the writers to let
+    the import finish. To detect changes, the import temporarily sets notify-keyspace-events on the source, if
+    permitted. Finally it compares a sample of up to 1,000 keys.
+
+    Exit code 0: complete. 1: keys were rejected, differ, or were still changing. 2: a server is unreachable,
+    or the file cannot be read.
+
+    \b
+    Example:
+      comity import redis://old-host:6379 --url redis://127.0.0.1:7001
+      comity import dump.rdb --match 'session:*'
     """
     import redis
     from redis.retry import Retry
@@ -71,7 +76,10 @@ def import_(
             _whole(file)
             keys, different = file.keys, file.differences()
             if file.elsewhere:
-                typer.echo(f"{file.elsewhere:,} keys of other databases: see --database", err=True)
+                typer.echo(
+                    f"skipped {file.elsewhere:,} keys in other databases; select one with --database",
+                    err=True,
+                )
     except (redis.RedisError, ValueError, OSError, FormatError) as error:
         fail("import", f"{redact_url(source)}: {error}" if isinstance(error, FormatError) else str(error), 2)
     seconds = time.monotonic() - began
@@ -79,16 +87,17 @@ def import_(
         lost = {"refused": len(target.refused), "different": len(different), "changing": changed}
         typer.echo(json.dumps({"keys": keys, "seconds": round(seconds, 1), **lost}))
     else:
-        typer.echo(f"{keys:,} keys in {seconds:.0f} s")
+        typer.echo(f"imported {keys:,} keys in {seconds:.0f} s")
     for key, reason in islice(target.refused.items(), SHOWN):
-        typer.echo(f"refused: {key.decode('utf-8', 'backslashreplace')}: {reason}", err=True)
+        typer.echo(f"rejected: {key.decode('utf-8', 'backslashreplace')}: {reason}", err=True)
     if len(target.refused) > SHOWN:
-        typer.echo(f"and {len(target.refused) - SHOWN:,} more were refused", err=True)
+        typer.echo(f"and {len(target.refused) - SHOWN:,} more were rejected", err=True)
     for key in different:
-        typer.echo(f"different: {key.decode('utf-8', 'backslashreplace')}", err=True)
+        typer.echo(f"differs from the source: {key.decode('utf-8', 'backslashreplace')}", err=True)
     if changed:
         typer.echo(
-            f"{changed:,} keys still changed in the last pass: stop the writers, and do it again", err=True
+            f"{changed:,} keys changed during the last pass; stop the writers and run the import again",
+            err=True,
         )
     if target.refused or different or changed:
         raise typer.Exit(1)
@@ -126,7 +135,7 @@ def _passes(copy: Copy, most: int, quiet: bool) -> int:
             changed = copy.everything(advance) if told is None else copy.once(told, advance)
             progress.remove_task(task)
             if not quiet:
-                typer.echo(f"pass {number}: {changed:,} keys copied, changed or deleted")
+                typer.echo(f"pass {number}: {changed:,} keys copied, updated or deleted")
             if not changed:
                 break
     return changed

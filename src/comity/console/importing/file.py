@@ -46,7 +46,7 @@ class File:
         matches = matcher(self.match.encode())
         now_ms = int(time.time() * 1000)
         if not self.path.stat().st_size:
-            raise FormatError("it is empty")
+            raise FormatError("the file is empty")
         with (
             self.path.open("rb") as opened,
             mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as data,

@@ -45,7 +45,7 @@ class Target:
                 sent = []
                 for key, expires_ms, dump in items:
                     if len(dump) > MOST_BYTES:
-                        self.refused[key] = f"{len(dump):,} bytes are too many for one request"
+                        self.refused[key] = f"value too large: {len(dump):,} bytes (limit {MOST_BYTES:,})"
                         continue
                     data = dump[:-8] + UNCHECKED
                     if self.checked:
