@@ -28,7 +28,7 @@ that is reported in the same way.
 replicated as its result. Its notifications are `restore`, `set` or `del`, instead of the command's own.
 - Where a node cannot observe changes to a key, `CLIENT TRACKING` invalidates the key as soon as it is read.
 - The `volatile-*` eviction policies are supported in the same modes as `noeviction`. See \
-[how the limit applies](../developing/frameworks.md#a-cache-that-stays-small).
+[how the limit applies](../developing/caching.md).
 
 ## How the table is tested
 

@@ -1,4 +1,4 @@
-"""docs/reference/python-api.md lists every public member and parameter of the clients and the embedded node."""
+"""docs/reference/python-api.md lists every public member and parameter of the Python API."""
 
 import dataclasses
 import inspect

@@ -128,7 +128,7 @@ class Copy:
                 continue
             if protocol not in LOGS:
                 self.target.refused[name + b":*"] = (
-                    f"{protocol.decode()} keyspaces cannot be imported; copy them with examples/copy_data.py"
+                    f"{protocol.decode()} keyspaces are not created by import; use examples/copy_data.py"
                 )
                 continue
             self.patterns.append(f"{name.decode()}:*")
