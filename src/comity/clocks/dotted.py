@@ -89,9 +89,9 @@ class VersionSet(msgspec.Struct, Generic[V], frozen=True):
         previous: int | None = None
         for node, count, values in self.entries:
             if previous is not None and node <= previous:
-                raise ValueError(f"entries must rise by node: {node} follows {previous}")
+                raise ValueError(f"entries must be sorted by node: {node} follows {previous}")
             if count < max(1, len(values)):
-                raise ValueError(f"node {node} has {len(values)} values of {count} writes")
+                raise ValueError(f"node {node} has {len(values)} values but a count of {count} writes")
             previous = node
 
     def context(self) -> VectorClock:

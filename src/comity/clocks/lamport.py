@@ -20,7 +20,7 @@ class LamportTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=F
 
     def __post_init__(self) -> None:
         if self.counter < 0:
-            raise ValueError(f"a Lamport counter is 0 or more, not {self.counter}")
+            raise ValueError(f"a Lamport counter must be 0 or more, not {self.counter}")
 
     def tick(self) -> LamportTime:
         """The time of the next local or send event of this node (rule IR1)."""

@@ -29,7 +29,7 @@ class DepartureNotSeen(ValueError):
 
     def __init__(self, node: int, seen: int, final: int) -> None:
         super().__init__(
-            f"cannot forget node {node}: {seen} of its {final} events are in this past; "
+            f"cannot forget node {node}: this clock has seen {seen} of its {final} events; "
             "merge a clock that has seen them all first"
         )
         self.node = node
@@ -58,9 +58,9 @@ class VectorClock(msgspec.Struct, frozen=True):
         previous: int | None = None
         for node, count in self.entries:
             if previous is not None and node <= previous:
-                raise ValueError(f"entries must rise by node: {node} follows {previous}")
+                raise ValueError(f"entries must be sorted by node: {node} follows {previous}")
             if count < 1:
-                raise ValueError(f"the count of node {node} is {count}: leave it out instead")
+                raise ValueError(f"the count of node {node} is {count}; omit the entry instead")
             previous = node
 
     @classmethod

@@ -32,13 +32,13 @@ def play_commitment(simulations: Simulations, seeds: int, seed: int | None, diag
         typer.echo(json.dumps(told, indent=2))
     else:
         torn, say = len(told["torn"]), simulations.console.print
-        say(f"{protocol}: {told['transactions']:,} transactions whose coordinator crashed for a second")
-        say(f"  {told['committed']:,} committed, {told['aborted']:,} aborted, {torn} torn apart")
-        say(f"  others waited for the keys until it was back: {told['blocked']:,} times")
+        say(f"{protocol}: {told['transactions']:,} transactions with a one-second coordinator crash")
+        say(f"  {told['committed']:,} committed, {told['aborted']:,} aborted, {torn} partially committed")
+        say(f"  keys blocked until the coordinator restarted: {told['blocked']:,} times")
         say(f"  longest wait: {told['longest_wait_ms']:.0f} ms")
         if told["blocked"] and seed is None:
             one = f"--seed {told['first_blocked']} --diagram blocked.svg"
-            say(f"  see one: comity simulate --replication {protocol} {one}")
+            say(f"  example: comity simulate --replication {protocol} {one}")
         if "diagram" in told:
             say(f"diagram: {diagram}")
     if not told["transactions"]:

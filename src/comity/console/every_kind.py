@@ -22,7 +22,7 @@ def simulate_every_kind(
 
     table = Table()
     for heading in (
-        "keyspace",
+        "mode",
         "level",
         "seeds passed",
         "faults",
@@ -58,7 +58,7 @@ def simulate_every_kind(
             f"{sum(summary.operations.values()):,}",
             f"{summary.confidence.states.seen:,}",
             f"seed {summary.confidence.behaviours.last_new_seed}" if summary.covered.behaviours else "",
-            f"{summary.speed:.0f}/s and core",
+            f"{summary.speed:.0f}/s per core",
         )
     if simulations.as_json:
         typer.echo(json.dumps(outcomes, indent=2))

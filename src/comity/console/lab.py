@@ -29,10 +29,11 @@ app = typer.Typer(add_completion=False)
 CONTROL_STEPS = 300
 PROVABLE = [name for name, experiment in flp.EXPERIMENTS.items() if experiment.provable]
 
-Seed = Annotated[int, typer.Option(min=0, help="The seed; of several runs, that of the first.")]
-Seeds = Annotated[int, typer.Option(min=1, help="How many runs.")]
+Seed = Annotated[int, typer.Option(min=0, help="Random seed, or the first seed of several runs.")]
+Seeds = Annotated[int, typer.Option(min=1, help="Number of runs.")]
 Diagram = Annotated[
-    Path | None, typer.Option(help="Draw the run of --seed into this SVG file.", callback=ending_in(".svg"))
+    Path | None,
+    typer.Option(help="Write a diagram of the --seed run to this SVG file.", callback=ending_in(".svg")),
 ]
 
 
@@ -41,25 +42,37 @@ def starve(
     experiments: Annotated[
         list[str] | None,
         typer.Argument(
-            help=f"Some of {', '.join(flp.EXPERIMENTS)}; by default all.",
+            help=f"Experiments to run: {', '.join(flp.EXPERIMENTS)} (default: all).",
             autocompletion=among(*flp.EXPERIMENTS),
         ),
     ] = None,
     steps: Annotated[
-        int, typer.Option(min=1, help=f"When a run ends; a control that is not named has {CONTROL_STEPS}.")
+        int,
+        typer.Option(
+            min=1, help=f"Step limit per run. Controls stop at {CONTROL_STEPS} steps unless you name them."
+        ),
     ] = 10_000,
-    seeds: Annotated[int, typer.Option(min=1, help="How many runs each way out has.")] = 20,
+    seeds: Annotated[int, typer.Option(min=1, help="Number of runs of coins, detector and raft.")] = 20,
     seed: Seed = 0,
     adversary: Annotated[
         Path | None,
-        typer.Option(exists=True, dir_okay=False, help="Run this Python file, and ask its choose(system)."),
+        typer.Option(
+            exists=True,
+            dir_okay=False,
+            help="Use the choose(system) function in this Python file as the adversary.",
+        ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Keep consensus undecided by delays; try the ways out.
+    """Demonstrate the FLP result: message delays alone can prevent consensus.
 
-    The ways out are coins, detector and raft. Their controls, whose names have a hyphen, take away what they
-    rest on. Ends with 3 where a way out has not decided, or another run was not starved to its end.
+    The coins, detector and raft experiments each add an assumption that lets consensus finish. Their
+    controls, whose names contain a hyphen, remove it again. Exit status 3: an experiment that should decide
+    did not, or one that should stay undecided did not.
+
+    \b
+    Example:
+      comity lab flp deterministic coins --steps 1000 --seeds 5
     """
     chosen = {name: _named(name, list(flp.EXPERIMENTS)) for name in experiments or flp.EXPERIMENTS}
     make: Callable[[], flp.Adversary] = partial(_load, adversary) if adversary else Bivalent
@@ -77,12 +90,19 @@ def starve(
                 met = row["steps_undecided"] == most and row["proved_bivalent"] in (None, most)
             rows.append(row)
             if not met:
-                unmet.append(f"{name} {'has not always decided' if experiment.way_out else 'got away'}.")
+                unmet.append(
+                    f"{name} "
+                    f"{'did not decide in every run' if experiment.way_out else 'escaped the adversary'}."
+                )
     notes = [f"{name}: {experiment.summary}" for name, experiment in chosen.items()]
-    notes += ["", "Delays are in steps. Of several seeds the longest run and delay are shown.", *unmet]
+    notes += [
+        "",
+        "Delays are in steps. With several seeds, the table shows the longest run and delay.",
+        *unmet,
+    ]
     if proved := next((row for row in rows if row["proved_bivalent"]), None):
         words = f"{proved['experiment']} --seed {seed} --step {proved['proved_bivalent']}"
-        notes.append(f"See a proof: comity lab replay {words}")
+        notes.append(f"Show the witnesses: comity lab replay {words}")
     _report(rows, as_json, "\n".join(notes))
     raise typer.Exit(exits.UNDECIDED if unmet else exits.HELD)
 
@@ -92,107 +112,151 @@ def replay(
     experiment: Annotated[
         str, typer.Argument(help=f"One of {', '.join(PROVABLE)}.", autocompletion=among(*PROVABLE))
     ] = "deterministic",
-    step: Annotated[int, typer.Option(min=1, help="After which step of `comity lab flp`.")] = 6,
+    step: Annotated[int, typer.Option(min=1, help="Step of `comity lab flp` to examine.")] = 6,
     seed: Seed = 0,
     diagram: Diagram = None,
     as_json: AsJson = False,
 ) -> None:
-    """Run the two continuations that show a step bivalent."""
+    """Show that an FLP step is bivalent by replaying one continuation per decision.
+
+    \b
+    Example:
+      comity lab replay --step 6 --diagram bivalent.svg
+    """
     adversary, told, panels = Bivalent(), [], []
     with _working(as_json) as bar:
         run = flp.Run(_named(experiment, PROVABLE), seed, adversary)
         run.play(step, partial(bar.advance, bar.add_task(experiment, total=step)))
     if run.proved != step:
         fail("lab", f"only {run.proved} of {step} steps have two witnesses", exits.UNDECIDED)
-    lines = [f"The inputs are {run.system.inputs}. After step {step:,} nobody has decided."]
+    lines = [f"The inputs are {run.system.inputs}. After step {step:,} no node has decided."]
     for opening, bit in (("Either", 0), ("Or", 1)):
         witness = adversary.witnesses[bit]
         decisions, panel = flp.replay(run, witness)
         told.append({"steps": list(map(str, witness)), "decisions": decisions})
         panels.append(panel)
         lines += [f"{opening}:", *(f"  {event}" for event in witness), f"  {panel.heading}."]
-    _draw(diagram, f"One past (grey), two futures (blue): after step {step:,}", panels)
+    _draw(diagram, f"Two continuations (blue) of the same run (grey) after step {step:,}", panels)
     whole = {"inputs": run.system.inputs, "schedule": list(map(str, run.schedule)), "witnesses": told}
     typer.echo(json.dumps(whole, indent=2) if as_json else "\n".join(lines))
 
 
 @app.command("generals")
 def two_generals(
-    messengers: Annotated[int, typer.Option(min=1, max=16, help="Up to how many are sent.")] = 6,
+    messengers: Annotated[int, typer.Option(min=1, max=16, help="Maximum number of messengers.")] = 6,
     as_json: AsJson = False,
 ) -> None:
-    """Try every rule by which two generals might attack."""
-    note = "Safe: nobody attacks alone. Useful: both attack if all arrive, the second never without an order."
+    """Demonstrate the Two Generals problem by trying every decision rule.
+
+    \b
+    Example:
+      comity lab generals --messengers 4
+    """
+    note = (
+        "Safe: neither general attacks alone.\nUseful: both attack if all messengers arrive, and the "
+        "second never attacks without an order."
+    )
     _report([generals.try_all(most) for most in range(1, messengers + 1)], as_json, note)
 
 
 @app.command()
 def two_phase(seeds: Seeds = 200, seed: Seed = 0, as_json: AsJson = False) -> None:
-    """Crash the coordinator of a two-phase commit."""
-    rows, note = [], "Blocked: others waited for the keys until the coordinator was back."
+    """Show how a coordinator crash blocks two-phase commit.
+
+    \b
+    Example:
+      comity lab two-phase --seeds 20
+    """
+    rows, note = [], "Blocked: keys stayed locked until the coordinator restarted."
     with _working(as_json) as bar:
         for kind in commitment.KINDS:
             numbers = bar.track(range(seed, seed + seeds), description=kind)
             told = commitment.summary(kind, commitment.run(kind, numbers))
             if told["torn"]:
-                raise Refuted(f"{kind} is not atomic with the seeds {told['torn']}")
+                raise Refuted(f"{kind} violated atomicity with seeds {told['torn']}")
             rows.append({key: told[key] for key in ("protocol", "committed", "aborted", "blocked")})
             if told["blocked"]:
                 words = f"--replication {kind} --seed {told['first_blocked']} --diagram blocked.svg"
-                note += f"\nSee one: comity simulate {words}"
+                note += f"\nExample: comity simulate {words}"
     _report(rows, as_json, note)
 
 
 @app.command("clocks")
 def three_clocks(
-    events: Annotated[int, typer.Option(min=2, max=500, help="How many; the first 12 are drawn.")] = 100,
+    events: Annotated[
+        int, typer.Option(min=2, max=500, help="Number of events. The diagram shows the first 12.")
+    ] = 100,
     seed: Seed = 0,
     diagram: Diagram = None,
     as_json: AsJson = False,
 ) -> None:
-    """Hold wall, Lamport and vector clocks against causality."""
+    """Compare how wall, Lamport and vector clocks order events.
+
+    \b
+    Example:
+      comity lab clocks --seed 2 --diagram clocks.svg
+    """
     talked = clocks.talk(seed, events)
-    _draw(diagram, "What happened before what", [clocks.panel(talked[:12])])
+    _draw(diagram, "The happened-before relation", [clocks.panel(talked[:12])])
     rows = [clocks.judge(talked, clock) for clock in ("wall", "lamport", "vector")]
-    _report(rows, as_json, "A pair is causal where steps and messages lead from one event to the other.")
+    _report(rows, as_json, "A pair of events is causal if one happened before the other.")
 
 
 @app.command("split-brain")
 def two_holders(
     seeds: Seeds = 1000, seed: Seed = 0, diagram: Diagram = None, as_json: AsJson = False
 ) -> None:
-    """Pause the holder of a lease, without fencing and with it."""
+    """Pause a lease holder, with and without fencing tokens.
+
+    \b
+    Example:
+      comity lab split-brain --seed 5 --diagram brain.svg
+    """
     both = (False, True)
-    _draw(diagram, "A worker outlives its lease", [split_brain.Play(seed, each).panel for each in both])
+    _draw(
+        diagram,
+        "A paused worker writes after its lease has expired",
+        [split_brain.Play(seed, each).panel for each in both],
+    )
     rows = [split_brain.count(range(seed, seed + seeds), fencing) for fencing in both]
-    _report(rows, as_json, "Lost: increments that were acknowledged and are not in the counter.")
+    _report(rows, as_json, "Lost: acknowledged increments that are missing from the counter.")
 
 
 @app.command()
 def detectors(seed: Seed = 1, as_json: AsJson = False) -> None:
-    """See that a failure detector is either late or wrong."""
+    """Compare the detection time and false positives of failure detectors.
+
+    \b
+    Example:
+      comity lab detectors
+    """
     rows = [
         {"detector": row.detector, "knows_after_ms": round(row.first.median_ms)}
         | {f"wrong_if_{name}": round(wrong.deaths) for name, wrong in row.wrong.items()}
         for row in detection.measure([3], seed=seed)
     ]
-    note = "Wrong: how often in an hour one of three nodes takes a living one for dead,\n"
-    _report(rows, as_json, note + "if every tenth message is lost, if nodes pause, or if one is slow.")
+    note = "Wrong: false positives per node per hour in a three-node cluster,\n"
+    _report(rows, as_json, note + "with 10% message loss, with process pauses, or with one slow node.")
 
 
 @app.command("hashing")
 def one_more_node(
-    nodes: Annotated[int, typer.Option(min=1, max=100, help="How many there are before.")] = 9,
+    nodes: Annotated[int, typer.Option(min=1, max=100, help="Number of nodes before the addition.")] = 9,
     as_json: AsJson = False,
 ) -> None:
-    """Add a node, and count the keys that have to move."""
+    """Count the keys that each hashing scheme moves when a node is added.
+
+    \b
+    Example:
+      comity lab hashing --nodes 9
+    """
     rows = [hashing.grow(rule, nodes) for rule in hashing.RULES]
     _report(rows, as_json, f"The new node's fair share is {hashing.KEYS // (nodes + 1):,}.")
 
 
 def _named(name: str, names: list[str]) -> flp.Experiment:
     if name not in names:
-        raise typer.BadParameter(f"{name!r} is none of {', '.join(names)}")
+        raise typer.BadParameter(f"{name!r} is not one of {', '.join(names)}")
     return flp.EXPERIMENTS[name]
 
 

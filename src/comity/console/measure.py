@@ -45,55 +45,71 @@ def measure(
     consistency: Consistency = "",
     option: ProtocolOption = None,
     replicas: Annotated[
-        int, typer.Option(min=0, max=15, help="One at a node; 0 for as many as the topology has nodes.")
+        int,
+        typer.Option(min=0, max=15, help="Number of replicas, one per node (0: all nodes of the topology)."),
     ] = 0,
-    every: Annotated[bool, typer.Option("--all", help="Every kind of keyspace, in one chart.")] = False,
+    every: Annotated[
+        bool, typer.Option("--all", help="Compare all modes except byzantine and engine.")
+    ] = False,
     gap: Annotated[
-        bool, typer.Option("--gap", help="Kill any one node: the longest time without a write.")
+        bool, typer.Option("--gap", help="Measure failover time for writes when one node is killed.")
     ] = False,
     locality: Annotated[
-        bool, typer.Option("--locality", help="One replica in each zone: how long reads take at every node.")
+        bool,
+        typer.Option("--locality", help="Measure read latency at every node, with one replica per zone."),
     ] = False,
     balance: Annotated[
-        bool, typer.Option("--balance", help="One slow node: who does the work, before and after balancing.")
+        bool,
+        typer.Option(
+            "--balance", help="Measure load per node before and after rebalancing, with one slow node."
+        ),
     ] = False,
     balancing: Annotated[
         bool,
-        typer.Option("--balancing", help="How clients choose a node: every balancer, over the same nodes."),
+        typer.Option("--balancing", help="Compare the client-side load balancers."),
     ] = False,
     topology: Annotated[
         str,
         typer.Option(
-            help="lan, two-zones, three-regions, five-regions, or a TOML or JSON file. By default "
-            "three-regions; two-zones with --locality, and lan with --balance."
+            help="Network topology: lan, two-zones, three-regions, five-regions, or a TOML or JSON "
+            "file (default: three-regions; two-zones with --locality; lan with --balance)."
         ),
     ] = "",
-    seeds: Annotated[int, typer.Option(min=1, help="Simulations of each kind.")] = 3,
+    seeds: Annotated[int, typer.Option(min=1, help="Number of simulations per replication mode.")] = 3,
     jobs: Jobs = 0,
     backend: Backend = "loky",
     address: Address = "",
     as_json: AsJson = False,
     output: Output = None,
-    svg: Annotated[Path | None, typer.Option(help="Draw the chart here.")] = None,
+    svg: Annotated[Path | None, typer.Option(help="Write the chart to this SVG file.")] = None,
 ) -> None:
-    """Simulate a keyspace over a topology, with and without a partition, and show what was measured beside
-    what `comity explain` claims.
+    """Measure the latency, availability and staleness of a replication mode in simulation.
 
-    Exit status 0: they agree; 1: they do not, or an invariant broke; 2: usage; 4: nothing was promised; 70:
-    some figures are missing, for a worker died.
+    Runs a keyspace with and without a network partition, and compares the results with the guarantees that
+    `comity explain` prints.
+
+    Exit status: 0 the results match; 1 they do not, or an invariant was violated; 2 usage error; 4 the
+    protocol declares no guarantees; 70 some results are missing because a worker died.
+
+    \b
+    Example:
+      comity measure --replication raft --topology five-regions
+      comity measure --gap --topology lan
     """
     command = _Command(jobs, backend, address, as_json, output, svg)
     if balancing:
         if keyspace or replication or every or gap or locality or balance:
-            command.refuse("--balancing is about clients: it goes with no keyspace and no other view")
+            command.refuse(
+                "--balancing cannot be combined with a keyspace, --replication or another measurement"
+            )
         command.balancing()
     described = bool(keyspace) + bool(replication) + every
     if locality or balance:
         if backend != "loky":
-            command.refuse("--locality and --balance run in this process: leave out --backend")
+            command.refuse("--locality and --balance run in this process; omit --backend")
         if locality + balance + gap > 1 or keyspace or every or svg:
             command.refuse(
-                "--locality or --balance goes with --replication, not with another view or a chart"
+                "--locality and --balance cannot be combined with a keyspace, --svg or another measurement"
             )
         where = command.topology(topology or ("two-zones" if locality else "lan"), replicas or 4 * balance)
         kind = command.described(replication.lower() or "raft", option, consistency.lower(), len(where.nodes))
@@ -101,9 +117,9 @@ def measure(
             command.locality(kind, where, range(seeds))
         command.balance(kind, where)
     if described > 1 or (not described and not gap):
-        command.refuse("name a keyspace of a running cluster, or give --replication P, --all or --gap")
+        command.refuse("pass one of: a keyspace of a running cluster, --replication MODE, --all or --gap")
     if gap and keyspace:
-        command.refuse("--gap goes with --replication or --all")
+        command.refuse("--gap does not take a keyspace; use --replication or --all")
     where = command.topology(topology or "three-regions", replicas)
     if keyspace:
         kinds = [command.running(keyspace, url)]
@@ -111,7 +127,7 @@ def measure(
         kinds = [command.described(replication.lower(), option, consistency.lower(), len(where.nodes))]
     else:
         if option or consistency:
-            command.refuse("--option and --consistency are of one keyspace; --all and --gap have their own")
+            command.refuse("--option and --consistency require --replication")
         kinds = command.kinds()
     if gap:
         command.gaps(kinds, where, range(seeds))
@@ -200,9 +216,7 @@ class _Command:
         from comity.workers import Unfinished
 
         if any(kind.replication == "byzantine" for kind in kinds):
-            self.refuse(
-                "only keyspaces of the catalogue are measured; see comity simulate --replication byzantine"
-            )
+            self.refuse("byzantine keyspaces cannot be measured; use comity simulate --replication byzantine")
         plans = [Plan(kind=kind, topology=topology) for kind in kinds]
         measured: list[Measured] = []
         lost = ""
@@ -228,7 +242,8 @@ class _Command:
         ]
         self.console.print(self.head(plans[0], seeds))
         self.console.print(
-            "latencies: median / 99th percentile of what succeeded; RTT: round trips from there to a majority"
+            "latencies: median / p99 of successful requests; RTT: latency in round trips to the nearest "
+            "majority"
         )
         for each in measured:
             self.console.print(kind_table(each, promises.get(each.kind)))
@@ -255,8 +270,8 @@ class _Command:
         longest_ms = plan.topology.longest_us() / 1000
         return (
             f"topology {plan.topology.name}: nodes in {regions}; longest round trip {longest_ms:g} ms; "
-            f"seeds: {len(seeds)}; requests have {plan.deadline_ms} ms; cut off for "
-            f"{plan.partition_ms / 1000:g} s, one minority after the other"
+            f"seeds: {len(seeds)}; request deadline {plan.deadline_ms} ms; each minority in turn is "
+            f"partitioned for {plan.partition_ms / 1000:g} s"
         )
 
     # -- failover
@@ -285,10 +300,12 @@ class _Command:
                     else:
                         advance()
         except Unfinished as unfinished:
-            typer.echo(f"comity measure: the longest gap is not known: {unfinished}", err=True)
+            typer.echo(f"comity measure: the failover time is unknown: {unfinished}", err=True)
             raise typer.Exit(exits.CRASHED) from None
-        table = Table(title="longest time without an acknowledged write, any one node killed")
-        for heading in ("keyspace", "killed", "worst", "median", "usual", "by who was killed"):
+        table = Table(
+            title="failover time: longest time without an acknowledged write after one node is killed"
+        )
+        for heading in ("keyspace", "killed", "worst", "median", "no fault", "by role of killed node"):
             table.add_column(heading, justify="left" if heading in ("keyspace", "killed") else "right")
         for gap in gaps:
             victims = ", ".join(f"{victim}: {longest:,.0f}" for victim, longest in gap.victims.items())
@@ -330,7 +347,7 @@ class _Command:
         except ViolationFound as broken:
             self.broken(broken)
         self.console.print(balance_table(kind.name, found))
-        self.console.print(f"balanced {found.took_ms / 1000:g} s after that was allowed:")
+        self.console.print(f"balanced {found.took_ms / 1000:g} s after rebalancing was enabled:")
         for decision in found.decisions:
             self.console.print(f"  {decision}")
         self.write("", [found], [])
@@ -387,10 +404,12 @@ def compared(
 ) -> tuple[int, list[str]]:
     """(exit status, sentences). measured: kinds that were; promised: those that promise anything."""
     sentences = [
-        f"{kind} promises nothing: there was nothing to compare" for kind in measured if kind not in promised
+        f"{kind} declares no guarantees, so there was nothing to compare"
+        for kind in measured
+        if kind not in promised
     ]
     if disagreements:
         return exits.BROKEN, sentences
     if not any(kind in promised for kind in measured):
         return exits.NOTHING_TESTED, sentences
-    return exits.HELD, [*sentences, "explain and measure agree"]
+    return exits.HELD, [*sentences, "the measurements match the declared guarantees"]

@@ -20,11 +20,11 @@ def kind_table(each: Measured, promise: Promise | None) -> Table:
     if promise is not None:
         title += f" (P{promise.partition}/E{promise.otherwise})"
     table = Table(title=title, title_justify="left", title_style="bold")
-    for heading in ("where", "reads", "writes", "answered", "stale reads", "promised"):
+    for heading in ("location", "reads", "writes", "available", "stale reads", "guarantee"):
         table.add_column(heading, overflow="fold")
     for region, phases in each.regions.items():
         for phase, pair in phases.items():
-            name = {MINORITY: "cut off", MAJORITY: "with the majority"}.get(phase, "no fault")
+            name = {MINORITY: "minority", MAJORITY: "majority"}.get(phase, "no fault")
             table.add_row(f"{region}, {name}", *_cells(pair))
     service = promise.at(each.level) if promise is not None else None
     rows = (
@@ -38,30 +38,30 @@ def kind_table(each: Measured, promise: Promise | None) -> Table:
     table.add_section()
     first = each.majority.first_answer_ms
     table.add_row(
-        "majority, after the cut",
+        "majority, failover",
         *(
             "",
             "",
-            f"first answer everywhere after {first:,.0f} ms" if first >= 0 else "not served everywhere",
+            f"all nodes serve after {first:,.0f} ms" if first >= 0 else "some nodes never serve",
             "",
         ),
         ""
         if promise is None
         else f"failover about {promise.failover_ns / 1e6:,.0f} ms"
-        + (" and the control group's" if promise.control_group else ""),
+        + (" plus metadata group failover" if promise.control_group else ""),
     )
     refusal = each.minority.slowest_refusal_ms
     table.add_row(
-        "minority, refusals",
+        "minority, rejections",
         *("", "", f"within {refusal:,.0f} ms" if refusal >= 0 else "none", ""),
         f"within {each.deadline_ms:,} ms",
     )
     table.add_row(
         "after healing",
-        *("", f"{each.lost} of {each.acknowledged:,} lost", f"alike after {each.converged_ms:,.0f} ms", ""),
+        *("", f"converged after {each.converged_ms:,.0f} ms", f"alike after {each.converged_ms:,.0f} ms", ""),
         ""
         if promise is None
-        else ("writes may be lost" if promise.loses else "nothing acknowledged is lost"),
+        else ("writes may be lost" if promise.loses else "no acknowledged write is lost"),
     )
     return table
 
@@ -108,16 +108,16 @@ def _claim(each: Measured, promise: Promise | None, *, majority: bool) -> str:
 
 
 def kinds_table(measured: Sequence[Measured], promises: dict[str, Promise]) -> Table:
-    table = Table(title="all kinds", title_justify="left", title_style="bold")
+    table = Table(title="all replication modes", title_justify="left", title_style="bold")
     for heading in (
         "keyspace",
         "class",
         "read, median",
         "write, median",
-        "cut-off side: reads / writes",
-        "stale by",
+        "minority available: reads / writes",
+        "max staleness",
         "lost",
-        "alike after",
+        "convergence",
     ):
         table.add_column(heading)
     for each in measured:

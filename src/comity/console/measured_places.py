@@ -32,8 +32,8 @@ def _milliseconds(value: float) -> str:
 
 def balance_table(kind: str, found: Balanced) -> Table:
     """What every node does, before and after."""
-    table = Table(title=f"{kind}: who does the work", title_justify="left", title_style="bold")
-    for heading in ("node", "speed", "fair", "work before", "work after", "busy before", "busy after"):
+    table = Table(title=f"{kind}: load per node", title_justify="left", title_style="bold")
+    for heading in ("node", "speed", "fair share", "load before", "load after", "CPU before", "CPU after"):
         table.add_column(heading, justify="right")
     speeds = sum(each.speed for each in found.workers)
     for each in found.workers:
@@ -45,9 +45,9 @@ def balance_table(kind: str, found: Balanced) -> Table:
 def balancing_table(found: Sequence[Served], moved: dict[str, float]) -> Table:
     """What clients see with each balancer."""
     scenes = list(dict.fromkeys(each.scene for each in found))
-    title = "99th percentile, and which part the slow node has answered"
+    title = "p99 latency, and the slow node's share of requests"
     table = Table(title=title, title_justify="left", title_style="bold")
-    for heading in ("balancer", *scenes, "keys moved by a new node"):
+    for heading in ("balancer", *scenes, "keys remapped by a new node"):
         table.add_column(heading, justify="left" if heading == "balancer" else "right")
     for balancer, part in moved.items():
         cells = [

@@ -72,12 +72,12 @@ def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
         _show(simulations.console, hunted_all)
         caught = len(hunted_all) - len(survivors)
         rest = len(names) - len(hunted_all)
-        unknown = f"; {rest} more were not tried to the end" if rest else ""
+        unknown = f"; {rest} more did not finish" if rest else ""
         simulations.console.print(
             f"{caught} of {len(hunted_all)} mutants caught, in {seconds:.0f} s{unknown}"
         )
         for name, reason in lost.items():
-            simulations.console.print(f"no result of {name}: {reason}")
+            simulations.console.print(f"no result for {name}: {reason}")
     codes = [exits.HELD] if hunted_all else []
     codes += [exits.BROKEN] if survivors or unsound else []
     codes += [exits.CRASHED] if lost else []
@@ -89,7 +89,7 @@ def _show(console: Console, hunted_all: Iterable[Hunt]) -> None:
 
     table = Table(show_lines=False)
     table.add_column("mutant", no_wrap=True)
-    for heading in ("what is wrong", "the rule it breaks"):
+    for heading in ("bug", "violated rule"):
         table.add_column(heading, overflow="fold")
     table.add_column("caught by", no_wrap=True)
     for hunted in hunted_all:
@@ -100,7 +100,7 @@ def _show(console: Console, hunted_all: Iterable[Hunt]) -> None:
     for hunted in hunted_all:
         for number, violation in hunted.healthy.items():
             console.print(
-                f"without its bug, the world of {hunted.mutant} fails at seed {number}: "
+                f"the scenario of {hunted.mutant} fails without the bug at seed {number}: "
                 f"{violation.kind}: {violation.detail}"
             )
 

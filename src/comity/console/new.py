@@ -13,19 +13,28 @@ import typer
 from comity.console.exits import UNUSABLE
 from comity.console.port import fail
 
-app = typer.Typer(add_completion=False, help="Begin a protocol of your own, or a sheet of the course.")
+app = typer.Typer(
+    add_completion=False, help="Create starter files for a custom protocol or a course exercise."
+)
 
 
 @app.command()
 def protocol(
-    name: Annotated[str, typer.Argument(help="What keyspaces will call it, such as abd.")],
+    name: Annotated[str, typer.Argument(help="Name of the new replication mode, such as abd.")],
     registers: Annotated[
         bool,
-        typer.Option("--registers/--log", help="Whether it replicates each key on its own, or one log."),
+        typer.Option("--registers/--log", help="Replicate each key independently, or through one log."),
     ] = False,
-    out: Annotated[Path, typer.Option(help="Where the files go.")] = Path(),
+    out: Annotated[Path, typer.Option(help="Output directory.")] = Path(),
 ) -> None:
-    """Write NAME.py, a small protocol that works, and test_NAME.py. No file is overwritten."""
+    """Create a working protocol in NAME.py and its tests in test_NAME.py.
+
+    Existing files are never overwritten.
+
+    \b
+    Example:
+      comity new protocol relay
+    """
     from comity.protocols.outside import UnusableProtocol, check_name
 
     try:
@@ -33,12 +42,12 @@ def protocol(
     except UnusableProtocol as error:
         fail("new protocol", str(error), UNUSABLE)
     if name in (*sys.stdlib_module_names, "comity"):
-        fail("new protocol", f"{name}.py would hide the module {name}: choose another name", UNUSABLE)
+        fail("new protocol", f"{name}.py would shadow the module {name}; choose another name", UNUSABLE)
     core, tests = out / f"{name}.py", out / f"test_{name}.py"
     skeletons = {core: "registers.py" if registers else "log.py", tests: "tests.py"}
     try:
         if taken := [path for path in skeletons if path.exists()]:
-            fail("new protocol", f"{taken[0]} is there already: choose another name, or --out", UNUSABLE)
+            fail("new protocol", f"{taken[0]} already exists; choose another name or pass --out", UNUSABLE)
         out.mkdir(parents=True, exist_ok=True)
         for path, skeleton in skeletons.items():
             text = (files("comity.console.skeletons") / skeleton).read_text()
@@ -58,10 +67,17 @@ def protocol(
 
 @app.command()
 def sheet(
-    name: Annotated[str, typer.Argument(help="Its number, 1 to 8, or its name, such as clocks.")],
-    out: Annotated[Path, typer.Option(help="Where the file goes.")] = Path(),
+    name: Annotated[str, typer.Argument(help="Exercise number (1 to 8) or name, such as clocks.")],
+    out: Annotated[Path, typer.Option(help="Output directory.")] = Path(),
 ) -> None:
-    """Write the skeleton of a sheet of the course. No file is overwritten."""
+    """Create the starter file for a course exercise.
+
+    Existing files are never overwritten.
+
+    \b
+    Example:
+      comity new sheet clocks
+    """
     from comity.course.sheets import sheet_named
 
     try:
@@ -74,4 +90,4 @@ def sheet(
         fail("new sheet", str(error), UNUSABLE)
     except OSError as error:
         fail("new sheet", f"{error.filename or out}: {error.strerror}; choose another --out", UNUSABLE)
-    typer.echo(f"wrote {path}. Fill it in, and try:\n  comity grade {name} {shlex.quote(str(path))}")
+    typer.echo(f"wrote {path}. Complete it, then run:\n  comity grade {name} {shlex.quote(str(path))}")

@@ -35,11 +35,11 @@ Found = TypeVar("Found")
 
 MEANING = {
     exits.HELD: "no violation, and every seed recovered",
-    exits.BROKEN: "a promise was broken",
-    exits.UNDECIDED: "no violation, but the checker gave up on some keys",
-    exits.NOTHING_TESTED: "nothing was tested: no operation of a client succeeded",
+    exits.BROKEN: "a guarantee was violated",
+    exits.UNDECIDED: "no violation, but the checker could not decide some keys",
+    exits.NOTHING_TESTED: "nothing was tested: no client operation succeeded",
     exits.CRASHED: "some seeds have no result",
-    exits.INTERRUPTED: "interrupted; no violation until then",
+    exits.INTERRUPTED: "interrupted; no violation so far",
 }
 """What a campaign's exit status says."""
 
@@ -119,7 +119,7 @@ class Simulations:
             self.refuse(f"{self.source} has no mutant {mutant!r}; it has {', '.join(own.mutants) or 'none'}")
         known = own.trials or {*load(), *TRIALS, *VARIANTS, *commitment.KINDS}
         if self.protocol not in known:
-            self.refuse(f"there is no protocol {self.protocol!r}; there are {', '.join(sorted(known))}")
+            self.refuse(f"unknown protocol {self.protocol!r}; choose from {', '.join(sorted(known))}")
         if mutant:
             try:
                 mutant_named(mutant)
@@ -165,15 +165,19 @@ class Simulations:
         chartered = trial_of(plan.protocol).chartered
         known, borne = (TREASONS, liars_among(plan.nodes)) if chartered else (LIES, 0)
         if chartered and not borne:
-            self.refuse(f"{plan.protocol} needs --nodes 4 at least")
+            self.refuse(f"{plan.protocol} requires at least 4 nodes; pass --nodes 4")
         if liars >= plan.nodes or (lies and not liars):
-            self.refuse(f"--byzantine must be 1 to {plan.nodes - 1}: some lie, and somebody is honest")
+            self.refuse(f"--byzantine must be 1 to {plan.nodes - 1}, so that at least one node is honest")
         if unknown := set(lies) - known.keys():
             ways = "".join(f"\n  {name:12}{what}" for name, what in known.items())
-            self.refuse(f"there is no lie {min(unknown)!r}; a liar in {plan.protocol} can{ways}")
+            self.refuse(
+                f"unknown Byzantine behaviour {min(unknown)!r}; a Byzantine node in {plan.protocol} "
+                f"can:{ways}"
+            )
         if liars > borne:
             self.warn(
-                f"{plan.protocol} on {plan.nodes} nodes bears {borne} lying, not {liars}: expect it to break"
+                f"{plan.protocol} on {plan.nodes} nodes tolerates {many(borne, 'Byzantine node')}, not "
+                f"{liars}; expect violations"
             )
         return msgspec.structs.replace(plan, liars=liars, lies=lies)
 
@@ -187,10 +191,10 @@ class Simulations:
         except OSError as error:
             self.refuse(f"{path}: {error.strerror}")
         except msgspec.DecodeError as error:
-            self.refuse(f"{path} is no saved case: {error}")
+            self.refuse(f"{path} is not a saved case: {error}")
         self.protocol = case.protocol
         self.source = self.source or case.source
-        self.included("; --protocol says where the protocol of this case is now")
+        self.included("; pass --protocol with the current path of this case's protocol")
         self.validate(case.mutant)
         return msgspec.structs.replace(case, source=self.source)
 
@@ -246,13 +250,14 @@ class Simulations:
         if self.world.schedule and missed and not summary.failures:
             self.story_missed = True
             self.warn(
-                f"{self.world.schedule}: in {protocol} there was no {' and no '.join(missed)}. Is the name "
-                "right, and are the nodes and times? --seed 0 --diagram run.html shows what is sent."
+                f"{self.world.schedule}: in {protocol} there was no {' and no '.join(missed)}. Check the "
+                "message name, nodes and times. --seed 0 --diagram run.html shows the messages that are "
+                "sent."
             )
 
     def meaning(self, code: int) -> str:
         if self.story_missed and code == exits.NOTHING_TESTED:
-            return "the story was not tested: a delay or loss in it has struck nothing"
+            return "the schedule was not tested: one of its delays or losses matched nothing"
         return MEANING[code]
 
     def window(self, words: str) -> Any:
@@ -264,16 +269,18 @@ class Simulations:
             start, end = (float(word) for word in words.split(":"))
             return Window(start, end)
         except ValueError as error:
-            self.refuse(f"--window is FROM:TO in milliseconds, not {words!r} ({error})")
+            self.refuse(f"--window must be FROM:TO in milliseconds, not {words!r} ({error})")
 
     def tell(self, case: Case, result: Result, wall_ns: int, code: int) -> None:
         settings = case.settings
-        bug = f", with the deliberate bug {case.mutant}" if case.mutant else ""
+        bug = f", with mutant {case.mutant}" if case.mutant else ""
         self.console.print(f"{case.protocol}, seed {case.seed}, {case.nodes} nodes{bug}")
         if case.liars:
-            self.console.print(f"  lying: node {', '.join(map(str, case.liars))} ({', '.join(case.lies)})")
+            self.console.print(
+                f"  Byzantine nodes: {', '.join(map(str, case.liars))} ({', '.join(case.lies)})"
+            )
         self.console.print(
-            f"  {len(case.operations)} operations of {len(case.clients)} clients, {_faults(case)}, "
+            f"  {len(case.operations)} operations from {len(case.clients)} clients, {_faults(case)}, "
             f"loss {settings.loss:g}, duplicates {settings.duplicate:g}, reordered {settings.reorder:g}, "
             f"{'leases, ' if settings.lease else ''}{settings.groups} keyspace(s)"
         )
@@ -287,13 +294,13 @@ class Simulations:
         self.tell_story(case)
         self.console.print(f"  trace hash: {result.trace_hash}")
         if result.violation is None:
-            self.console.print("every promise was kept" if code == exits.HELD else self.meaning(code))
+            self.console.print("no violations found" if code == exits.HELD else self.meaning(code))
         elif case.seed in self.shrunk_to:
             self.tell_violation(case.seed, result.violation)
         else:
             violation = result.violation
             where = f" at node {violation.node}" if violation.node else ""
-            began = f" (the times of the case count from {result.began_ms} ms)" if result.began_ms else ""
+            began = f" (times in the case are relative to {result.began_ms} ms)" if result.began_ms else ""
             self.console.print(f"VIOLATION of {violation.kind}{where} after {violation.time_ms} ms{began}")
             self.console.print(violation.detail)
 
@@ -338,7 +345,7 @@ class Simulations:
                 case, runs=SHRINK_RUNS, expired=lambda: time.monotonic() > deadline, progress=progress
             )
         if not self.as_json:
-            rest = "" if result.complete else " (there was more to try)"
+            rest = "" if result.complete else " (stopped at the shrinking limit)"
             self.console.print(
                 f"seed {case.seed} shrunk in {result.runs} runs: {_size(case)} -> {_size(result.case)}{rest}"
             )
@@ -431,17 +438,17 @@ class Simulations:
             ("virtual time", f"{summary.simulated_ms / 1000:,.0f} s in {summary.wall_ns / 1e9:,.1f} s"),
             (
                 "speed",
-                f"{summary.speed:.1f} virtual seconds per second and core ({many(summary.cores, 'core')}; "
+                f"{summary.speed:.1f} virtual seconds per second per core ({many(summary.cores, 'core')}; "
                 f"{summary.simulated_ms * 1e6 / max(1, summary.cpu_ns):.1f} per CPU second)",
             ),
             ("operations", f"{_counts(summary.operations)} (fail: had no effect; info: outcome unknown)"),
             ("faults", _counts(summary.faults) or "none"),
-            ("elections", f"{summary.elections:,} (with those of the control group)"),
+            ("elections", f"{summary.elections:,} (including the metadata group)"),
             ("entries applied", f"{summary.entries:,}"),
             ("frames", f"{summary.messages:,}"),
             ("restarts", f"{summary.restarts:,}"),
-            ("damaged logs refused", f"{summary.refused_logs:,}"),
-            ("keys left unknown", f"{summary.unknown_keys:,}"),
+            ("damaged logs refused", "corrupt logs rejected"),
+            ("keys left unknown", "keys undecided"),
             *how_sure(summary.confidence),
         ]
         self.console.print("")
@@ -451,7 +458,9 @@ class Simulations:
         self.console.print(account_of([summary]))
         self.tell_lost(summary)
         if summary.failures:
-            self.console.print(f"{len(summary.failures)} of {many(summary.seeds, 'seed')} broke a promise")
+            self.console.print(
+                f"{len(summary.failures)} of {many(summary.seeds, 'seed')} violated a guarantee"
+            )
         else:
             self.console.print(self.meaning(self.worst([exit_of(summary)])))
 
@@ -460,7 +469,7 @@ class Simulations:
         for reason in dict.fromkeys(summary.lost.values()):
             seeds = [str(seed) for seed, why in summary.lost.items() if why == reason]
             more = f" and {len(seeds) - SHOWN_SEEDS:,} more" if len(seeds) > SHOWN_SEEDS else ""
-            self.console.print(f"{kind}no result of seed {', '.join(seeds[:SHOWN_SEEDS])}{more}: {reason}")
+            self.console.print(f"{kind}no result for seed {', '.join(seeds[:SHOWN_SEEDS])}{more}: {reason}")
 
 
 def _counts(counts: dict[str, int]) -> str:

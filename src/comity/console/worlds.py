@@ -29,7 +29,7 @@ def _story_in(path: Path) -> str:
     with path.open(encoding="utf-8-sig") as file:
         text = file.read(STORY_LETTERS + 1)
     if len(text) > STORY_LETTERS:
-        raise ValueError(f"a story has at most {STORY_LETTERS:,} letters")
+        raise ValueError(f"a schedule may have at most {STORY_LETTERS:,} characters")
     return text
 
 
@@ -63,28 +63,28 @@ class WorldOptions:
         told = None
         if self.schedule:
             if self.faults or self.without or plan.mixed:
-                raise ValueError(
-                    "--schedule says all that goes wrong: leave out --faults, --without and --mixed"
-                )
+                raise ValueError("--schedule cannot be combined with --faults, --without or --mixed")
             try:
                 told = story.read(_story_in(Path(self.schedule)), nodes, commands_of(plan.trial))
             except ValueError as error:
                 raise ValueError(f"{self.schedule}: {error}") from None
             if fixed not in (0, nodes := told.nodes):
                 raise ValueError(
-                    f"{self.schedule} has {nodes} nodes, and {plan.mutant or '--nodes'} wants {fixed}"
+                    f"{self.schedule} has {nodes} nodes, but {plan.mutant or '--nodes'} requires {fixed}"
                 )
         if topology and len(topology.nodes) != nodes:
             topology = topology.with_nodes(nodes)
         only, without = kinds_of(self.faults) if self.faults else None, kinds_of(self.without)
         if only and not (only - without).intersection(possible(plan.trial, nodes)):
-            why = " (membership is for raft only)" if (only - without) & kinds_of("membership") else ""
+            why = (
+                " (membership faults apply to raft only)" if (only - without) & kinds_of("membership") else ""
+            )
             raise ValueError(
-                f"nothing of --faults {self.faults} is left to strike {plan.trial.name}{why}; "
-                "name others, or none"
+                f"no fault in --faults {self.faults} applies to {plan.trial.name}{why}; pass other faults, "
+                "or none"
             )
         if plan.mixed and "upgrade" in without:
-            raise ValueError("--mixed upgrades every cluster: it does not go with --without upgrade")
+            raise ValueError("--mixed cannot be combined with --without upgrade")
         if plan.mixed and only is not None:
             only |= kinds_of("upgrade")
         choice = Choice(only=only, without=without, topology=topology, story=told, words=self.words)
@@ -103,13 +103,13 @@ def how_sure(confidence: Confidence) -> list[tuple[str, str]]:
         return rows
     return [
         *rows,
-        ("how sure", f"fewer than {100 * share:.3g} % of this world's seeds fail (with 95 % confidence)"),
+        ("failure rate", f"below {100 * share:.3g} % of seeds in this configuration (95 % confidence)"),
         (
-            "yardstick",
-            f"so many seeds catch {known.caught} of {known.mutants} mutants of {known.of}",
+            "mutant baseline",
+            f"this many seeds catch {known.caught} of {known.mutants} mutants of {known.of}",
         ),
-        ("", f"in worlds made for them, half take at most {known.median_seeds} seed(s)"),
-        ("", f"the hardest, {known.hardest}, takes {known.most_seeds}"),
+        ("", f"with targeted faults, half of them need at most {known.median_seeds} seed(s)"),
+        ("", f"the hardest, {known.hardest}, needs {known.most_seeds}"),
     ]
 
 
@@ -117,6 +117,6 @@ def _novelty(of: Novelty) -> str:
     if of.last_new_seed is None:
         return "none"
     return (
-        f"{of.seen:,}; last new in seed {of.last_new_seed}, {of.seeds_since:,} seed(s) before the end; "
-        f"{of.unique_seeds:,} seed(s) had one that no other had"
+        f"{of.seen:,}; last new one in seed {of.last_new_seed}, {of.seeds_since:,} seed(s) before the end; "
+        f"{of.unique_seeds:,} seed(s) found a unique one"
     )

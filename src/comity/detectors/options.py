@@ -110,17 +110,17 @@ class SwimOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         if self.interval_ns < 2 * self.timeout_ns:
             raise ValueError(
                 f"swim option interval_ns ({self.interval_ns}) must be at least twice timeout_ns "
-                f"({self.timeout_ns}): indirect pings need time, too"
+                f"({self.timeout_ns}) to leave time for indirect pings"
             )
         if self.nack_percent >= 100:
             raise ValueError(
                 f"swim option nack_percent must be below 100, not {self.nack_percent}: "
-                "a nack must arrive before it is missed"
+                "a nack must arrive before the probe times out"
             )
         if self.max_piggyback_bytes < 64:
             raise ValueError(
                 f"swim option max_piggyback_bytes must be 64 or more, not {self.max_piggyback_bytes}: "
-                "one piece of news must fit"
+                "one membership update must fit"
             )
 
 
@@ -150,7 +150,7 @@ class GrayOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         if not 1 <= self.well_factor < self.slow_factor:
             raise ValueError(
                 f"gray option well_factor ({self.well_factor}) must be below slow_factor "
-                f"({self.slow_factor}), or a disk between them flaps"
+                f"({self.slow_factor}), or a disk's status would flap"
             )
         if self.silent_ns <= self.fresh_ns:
             raise ValueError(

@@ -356,26 +356,30 @@ class Swim(Detector):
     def check(self) -> None:
         rows = self.table.rows
         if self.node in rows:
-            raise self._broken("it is its own member")
+            raise self._broken("the member table contains the local node")
         for node, row in rows.items():
             trial = self._suspicions.get(node)
             if (trial is not None) is not (row.status is Status.SUSPECT):
-                raise self._broken(f"node {node} is {row.status.name}, on trial: {trial is not None}")
+                raise self._broken(
+                    f"node {node} is {row.status.name}, suspicion timer running: {trial is not None}"
+                )
             if trial is not None and trial.incarnation != row.incarnation:
-                raise self._broken(f"node {node} is on trial for {trial.incarnation}, is {row.incarnation}")
+                raise self._broken(
+                    f"node {node} is suspected at incarnation {trial.incarnation} but has {row.incarnation}"
+                )
             if trial is not None and (trial.expires_ns, node) not in self._trials:
-                raise self._broken(f"the trial of node {node} would never end")
+                raise self._broken(f"the suspicion of node {node} would never expire")
         if self.table.dead != sum(row.status is Status.DEAD for row in rows.values()):
-            raise self._broken(f"{self.table.dead} dead are counted")
+            raise self._broken(f"the count of dead members ({self.table.dead}) is wrong")
         for update in self.news.updates():
             held = rows.get(update.node)
             known = update.node == self.node and update.incarnation <= self.incarnation
             if not known and (held is None or held.incarnation != update.incarnation):
-                raise self._broken(f"it spreads {update} and does not hold it")
+                raise self._broken(f"it gossips {update}, which is not in its member table")
         if not 0 <= self.health.score <= self.health.most:
             raise self._broken(f"its health score is {self.health.score}")
         if len(self._relays) > self.options.max_relays or len(rows) > self.options.max_members:
-            raise self._broken("it holds more than it may")
+            raise self._broken("its state exceeds the size limits")
 
     def status(self) -> Mapping[str, Any]:
         return {

@@ -69,7 +69,7 @@ def judge(events: list[Stamped], clock: str) -> dict[str, int | str]:
 
 def panel(events: list[Stamped]) -> Panel:
     """The events with their stamps."""
-    shown = Panel("Each event with its Lamport counter and its vector", [], [])
+    shown = Panel("Each event shows its Lamport timestamp and its vector clock", [], [])
     for now, each in enumerate(events):
         vector = " ".join(str(each.vector.count(node)) for node in NODES)
         shown.marks.append(Mark(now, each.node, f"{each.lamport.counter} [{vector}]"))

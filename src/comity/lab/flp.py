@@ -45,18 +45,18 @@ class Experiment(msgspec.Struct, frozen=True):
 EXPERIMENTS = {
     "deterministic": Experiment("Ben-Or's protocol with 0 in place of the coin", Deterministic),
     "coins": Experiment("Ben-Or's protocol", BenOr, way_out=True, secret_coins=True),
-    "coins-foreseen": Experiment("the adversary knows how the coins will fall", BenOr),
+    "coins-foreseen": Experiment("Ben-Or's protocol; the adversary knows future coin tosses", BenOr),
     "detector": Experiment(
-        "Chandra and Toueg's protocol; the detector is right in the end",
+        "Chandra and Toueg's protocol with an eventually accurate failure detector",
         ChandraToueg,
         way_out=True,
         calm=(20, 100),
     ),
-    "detector-wrong": Experiment("the detector may err for ever", ChandraToueg),
-    "raft": Experiment("delays are bounded in the end", Raft, way_out=True, calm=(20, 40)),
-    "raft-unbounded": Experiment("delays are never bounded", Raft),
+    "detector-wrong": Experiment("the failure detector never becomes accurate", ChandraToueg),
+    "raft": Experiment("Raft with eventually bounded delays", Raft, way_out=True, calm=(20, 40)),
+    "raft-unbounded": Experiment("Raft with unbounded delays", Raft),
     "raft-fixed": Experiment(
-        "delays are always bounded, but all time-outs are equal", FixedRaft, calm=(0, 0)
+        "Raft with bounded delays and identical election timeouts", FixedRaft, calm=(0, 0)
     ),
 }
 
@@ -67,7 +67,7 @@ def beginning(experiment: Experiment, seed: int) -> System:
         system = System(experiment.core, inputs, seed, even=issubclass(experiment.core, Raft))
         if len(look(_shown(system, experiment, seed), {})) == 2:
             return system
-    raise Refuted("no inputs were found that leave both values possible")
+    raise Refuted("no bivalent initial state was found")
 
 
 def _shown(system: System, experiment: Experiment, seed: int) -> System:
@@ -120,7 +120,7 @@ class Run:
 
     def _choose(self) -> Event:
         if not self.waiting:
-            raise Refuted("nothing can happen any more, and not all have decided")
+            raise Refuted("no events are pending, but some nodes have not decided")
         step, oldest = len(self.schedule), min(self.system.pending)
         event = wanted = self.adversary(_shown(self.system, self.experiment, self.seed))
         bounded = self.calm is not None and step >= self.calm and issubclass(self.experiment.core, Raft)

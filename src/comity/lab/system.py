@@ -38,10 +38,10 @@ class Event(NamedTuple):
 
     def __str__(self) -> str:
         if self.message is None:
-            return f"node {self.target} has a time-out"
+            return f"node {self.target} times out"
         message = self.message
         when = f"round {message.round}" if isinstance(message, Message) else f"term {message.term}"
-        return f"node {self.target} hears node {self.sender}: {self.words} ({when})"
+        return f"node {self.target} receives from node {self.sender}: {self.words} ({when})"
 
 
 class System:

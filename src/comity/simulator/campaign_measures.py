@@ -26,7 +26,7 @@ def _measured(task: tuple[int, Plan, int | None]) -> Outcome:
     try:
         return position, ruler(plan.kind, plan.replicas) if seed is None else run(plan, seed)
     except ViolationFound as found:
-        where = "on the ruler" if seed is None else f"seed {seed}, {plan.topology.name}"
+        where = "while counting round trips" if seed is None else f"seed {seed}, {plan.topology.name}"
         return position, f"{plan.kind.name}, {where}: {found.kind}: {found.detail}"
 
 

@@ -50,9 +50,9 @@ class Axis(msgspec.Struct, frozen=True, kw_only=True):
 def pacelc(measured: Sequence[Measured], promises: Mapping[str, Promise], source: str = "") -> str:
     """One row a kind: latency without faults, what a partition leaves of each side, how stale reads are."""
     bottom = TOP + ROW * len(measured)
-    latency = _logarithmic(LEFT, 300, 0.1, 3_000, "ms, median of each region (logarithmic)")
+    latency = _logarithmic(LEFT, 300, 0.1, 3_000, "median latency per region (ms, log scale)")
     served = Axis(x=590, width=190, least=0, most=100, ticks=(0, 50, 100), unit="% of requests")
-    stale = _logarithmic(842, 220, 10, 100_000, "ms, most outdated read (logarithmic)")
+    stale = _logarithmic(842, 220, 10, 100_000, "age of the stalest read (ms, log scale)")
     parts = [*latency.draw(TOP, bottom), *served.draw(TOP, bottom), *stale.draw(TOP, bottom)]
     first = measured[0]
     title = f"PACELC, measured: {first.replicas} replicas, topology {first.topology}"
@@ -61,16 +61,17 @@ def pacelc(measured: Sequence[Measured], promises: Mapping[str, Promise], source
         text(
             NAME_X,
             50,
-            f"{first.seeds} simulated runs each; a minority is cut off; requests have {first.deadline_ms} ms",
+            f"{first.seeds} simulations per mode; a minority is partitioned; request deadline "
+            f"{first.deadline_ms} ms",
             "small",
         ),
-        text(LEFT, TOP - 38, "Else: latency without faults", "head"),
-        text(590, TOP - 38, "Partition: who is served", "head"),
-        text(842, TOP - 38, "Partition: staleness of reads", "head"),
+        text(LEFT, TOP - 38, "No faults: latency", "head"),
+        text(590, TOP - 38, "Partition: availability", "head"),
+        text(842, TOP - 38, "Partition: read staleness", "head"),
         *_key(LEFT, TOP - 18, (("reads", READ_COLOUR), ("writes", WRITE_COLOUR))),
-        text(590, TOP - 14, "bars: cut-off side; ticks: the other", "small"),
+        text(590, TOP - 14, "bars: minority; ticks: majority", "small"),
         *_key(
-            842, TOP - 18, (("cut-off side", STALE_COLOURS["minority"]), ("other", STALE_COLOURS["majority"]))
+            842, TOP - 18, (("minority", STALE_COLOURS["minority"]), ("majority", STALE_COLOURS["majority"]))
         ),
     ]
     for position, each in enumerate(measured):
@@ -78,8 +79,8 @@ def pacelc(measured: Sequence[Measured], promises: Mapping[str, Promise], source
         parts.append(path(f"M{NAME_X} {y:.0f}H1150", stroke="#ced4da"))
         parts += _row(each, promises.get(each.kind), y, latency, served, stale)
     notes = [
-        "Ticks in the middle: after the side had time to notice. Right: ○ no read was outdated, "
-        "– no read was served.",
+        "Availability excludes the time to detect the partition. Staleness: ○ no stale reads, – no "
+        "successful reads.",
     ]
     if source:
         notes.append(f"Delays: {source}.")
@@ -112,10 +113,10 @@ def _row(
         cut = 100 * getattr(each.minority.settled, what).available
         other = 100 * getattr(each.majority.settled, what).available
         width = max(1.5, served.at(cut) - served.x)
-        told = f"{what}, cut-off side: {cut:.0f} %"
+        told = f"{what}, minority side: {cut:.0f} %"
         yield rect(served.x, y + offset - 6, width, 12, told, rx=2, fill=colour, fill_opacity=0.85)
         tick = f"M{served.at(other):.1f} {y + offset - 8}v16"
-        yield path(tick, f"{what} on the other side: {other:.0f} %", stroke="#212529", stroke_width=2.5)
+        yield path(tick, f"{what}, majority side: {other:.0f} %", stroke="#212529", stroke_width=2.5)
         yield text(served.x + served.width + 8, y + offset + 4, f"{cut:.0f} %", "small")
     for offset, name, side in ((18, "minority", each.minority), (38, "majority", each.majority)):
         yield from _staleness(y + offset, STALE_COLOURS[name], side, stale)
@@ -138,15 +139,16 @@ def failover(gaps: Sequence[Gap], *, deadline_ms: int, topology: str) -> str:
     kinds = list(dict.fromkeys(gap.kind for gap in gaps))
     top, row, left = 120, 52, 204
     bottom = top + row * len(kinds)
-    axis = _logarithmic(left, 560, 1, 10_000, "ms without an acknowledged write (logarithmic)")
+    axis = _logarithmic(left, 560, 1, 10_000, "time without an acknowledged write (ms, log scale)")
     hits = max(gap.hits for gap in gaps)
-    title = "Any one node is killed: how long do writers at the others wait?"
+    title = "Failover time for writes when one node is killed"
     parts = [
         text(NAME_X, 30, title, "title"),
         text(
             NAME_X,
             50,
-            f"Topology {topology}; bars: longest of {hits} kills, each node in turn; dots: by who was killed",
+            f"Topology {topology}; bars: maximum of {hits} kills, each node in turn; dots: by role of the "
+            "killed node",
             "small",
         ),
         *_key(
@@ -154,7 +156,7 @@ def failover(gaps: Sequence[Gap], *, deadline_ms: int, topology: str) -> str:
             76,
             (
                 ("process killed", GAP_COLOURS[PROCESS]),
-                ("machine gone, nothing but silence", GAP_COLOURS[MACHINE]),
+                ("machine lost (no connection reset)", GAP_COLOURS[MACHINE]),
             ),
         ),
         *axis.draw(top - 8, bottom),
@@ -192,15 +194,20 @@ def balancing(found: Sequence[Served], moved: Mapping[str, float]) -> str:
     """One row a balancer: how long the slowest requests take in each scene, and how many keys move."""
     balancers = list(moved)
     bottom = TOP + ROW * len(balancers)
-    axis = _logarithmic(LEFT, 560, 1, 10_000, "ms, 99th percentile (logarithmic)")
+    axis = _logarithmic(LEFT, 560, 1, 10_000, "p99 latency (ms, log scale)")
     scenes = dict(zip(dict.fromkeys(each.scene for each in found), SCENE_COLOURS, strict=False))
-    title = "Which balancer when? Three nodes, sixteen clients that know nothing of one another"
+    title = "Client-side load balancers: three nodes, sixteen independent clients"
     parts = [
         *axis.draw(TOP, bottom),
         text(NAME_X, 30, title, "title"),
-        text(NAME_X, 50, "the same requests each time, two fifths of what three equal nodes can do", "small"),
+        text(
+            NAME_X,
+            50,
+            "Every run sends the same requests, at 40% of the capacity of three equal nodes",
+            "small",
+        ),
         *_key(LEFT, TOP - 18, list(scenes.items())),
-        text(MOVED_X, TOP - 14, "keys that move", "small"),
+        text(MOVED_X, TOP - 14, "keys remapped", "small"),
         text(MOVED_X, TOP - 2, "when a node joins", "small"),
     ]
     for position, balancer in enumerate(balancers):

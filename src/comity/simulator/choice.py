@@ -66,7 +66,7 @@ def kinds_of(words: str) -> frozenset[str]:
                 f"\n  {name:12}{', '.join(filter(NAMED.__contains__, of))}" for name, of in FAMILIES.items()
             )
             raise ValueError(
-                f"there is no fault {word!r}; say none, or name families and kinds:{''.join(rows)}"
+                f"unknown fault {word!r}; pass none, or any of these families and faults:{''.join(rows)}"
             )
         kinds.update(FAMILIES.get(word, (word,)))
     return frozenset(kinds)

@@ -268,7 +268,7 @@ class SimulatedClient:
         while (reply := self.reader.gets()) is not False:
             if not self.sent:
                 raise ViolationFound(
-                    "order", f"client {self.plan.number} got an answer to nothing: {reply!r}"
+                    "order", f"client {self.plan.number} received a reply without a request: {reply!r}"
                 )
             self.last = reply
             request = self.sent[0]
@@ -433,7 +433,7 @@ class SimulatedClient:
         if operation.kind == "both":
             if reply[0] != reply[1]:
                 raise ViolationFound(
-                    "linearizability", f"MSET of {operation.key} was seen half done: {reply}"
+                    "linearizability", f"a read saw a partially applied MSET of {operation.key}: {reply}"
                 )
         elif operation.kind in ("count", "see"):
             number = int(reply or 0)

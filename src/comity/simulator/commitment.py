@@ -43,8 +43,8 @@ SILENCE_MS = 300
 ENDS_MS = 1400
 
 TITLES = {
-    CLASSIC: "Two-phase commit (1978): the coordinator crashes, and all wait for it",
-    OURS: "The same with votes that are kept: the others go on",
+    CLASSIC: "Classic two-phase commit: a coordinator crash blocks the participants",
+    OURS: "comity's two-phase commit: participants finish without the coordinator",
 }
 LOCK_COLOUR = 3
 COLOURS = {"prepare": "#1c7ed6", "vote": "#2f9e44", "outcome": "#e8590c", "question": "#c2255c"}
@@ -75,7 +75,7 @@ class _Play:
         self.frames: list[Frame] = []
         self.events: list[tuple[int, int, str]] = [(0, node, "boot") for node in range(1, NODES + 1)]
         self.locks: list[Reign] = []
-        self.client = Asked(1, 1, "move money", BEGINS_MS * MILLISECOND_NS)
+        self.client = Asked(1, 1, "transfer money", BEGINS_MS * MILLISECOND_NS)
         self.others = [
             Asked(node, node, f"read key {node}", ASKED_MS * MILLISECOND_NS) for node in range(2, NODES + 1)
         ]
@@ -142,7 +142,7 @@ class _Play:
         """The client is told, if the coordinator still lives."""
         if self.client.end_ns < 0 and self.up:
             self.client.end_ns = self.world.now_ns
-            self.client.outcome, self.client.answer = "ok", "done" if committed else "not done"
+            self.client.outcome, self.client.answer = "ok", "committed" if committed else "aborted"
 
     def lock(self, node: int) -> None:
         """From now on a participant's key is locked."""
@@ -210,7 +210,7 @@ class _Classic(_Play):
                         heard: Any = self.coordinator if node == 1 else self.participants[node]
                         self._tell(node, [(source, answer) for answer in heard.asked()])
 
-                    self.send(source, target, "question", "what has become of it?", asked)
+                    self.send(source, target, "question", "query outcome", asked)
 
     def _ask(self, node: int, participants: tuple[int, ...]) -> None:
         def asked() -> None:
@@ -274,9 +274,9 @@ class _Ours(_Play):
         node, name, step = request.participant, request.name, request.step
         kind, words = {
             Step.PREPARE: ("prepare", "prepare"),
-            Step.ASK: ("question", "how have you voted?"),
+            Step.ASK: ("question", "query vote"),
             Step.DECIDE: ("outcome", "committed" if request.committed else "aborted"),
-            Step.FORGET: ("outcome", "all know it"),
+            Step.FORGET: ("outcome", "forget outcome"),
         }[step]
 
         def asked() -> None:
@@ -346,7 +346,9 @@ def record(protocol: str, seed: int) -> Recording:
     play = KINDS[protocol](protocol, seed)
     play.run()
     told, end_ns = _told(play), play.world.now_ns
-    differs = Violation(kind="atomicity", detail="some have done it, and others have not", time_ms=ENDS_MS)
+    differs = Violation(
+        kind="atomicity", detail="some participants committed and others did not", time_ms=ENDS_MS
+    )
     result = Result(
         seed=seed,
         violation=differs if told.committed is None else None,

@@ -37,7 +37,7 @@ DEATHS = ("crash", "crash in turn", "crash at a delicate moment", "stopped", "re
 
 TERM_COLOURS = ("#f59f00", "#37b24d", "#4263eb", "#d6336c", "#0c8599", "#9c36b5")
 OUTCOME_COLOURS = {"ok": "#2f9e44", "fail": "#f08c00", "info": "#e03131", "": "#ced4da"}
-OUTCOME_WORDS = {"ok": "answered", "fail": "refused", "info": "outcome unknown", "": "unanswered"}
+OUTCOME_WORDS = {"ok": "succeeded", "fail": "rejected", "info": "outcome unknown", "": "no reply"}
 STYLE = (
     ".node{font-size:14px;font-weight:600;fill:#212529}"
     ".mark{font-size:11px;font-weight:600;paint-order:stroke;stroke:#fff;stroke-width:3px}"
@@ -57,7 +57,7 @@ def draw(recording: Recording, window: Window | None = None, title: str = "") ->
 
 def client_name(client: int) -> str:
     """As pictures call it."""
-    return "last reader" if client == LAST_READER else f"client {client}"
+    return "last reader" if client == LAST_READER else "final reader"
 
 
 class Drawing:
@@ -192,7 +192,7 @@ class Drawing:
         words = f"{self.ms(self.start_ns):.0f} to {self.ms(self.end_ns):.0f} ms of virtual time"
         words += f"{', not to scale' * self.close}, {len(self.frames)} messages"
         if self.left_out:
-            words += f" ({self.left_out} more, mostly repeats and heartbeats, left out)"
+            words += f" ({self.left_out} more omitted, mostly retries and heartbeats)"
         yield text(24, 56, words, "small")
         for number, line in enumerate(self.story):
             column, row = divmod(number, (len(self.story) + 1) // 2)
@@ -201,7 +201,7 @@ class Drawing:
             return
         detail = " ".join(FRAMES.sub("", violation.detail).split())
         if guilty := [f"{each.words} → {each.answer}" for each in self.asked if each.guilty and each.answer]:
-            detail = f"no order of the operations explains {', '.join(guilty)}"
+            detail = f"no valid order of the operations explains {', '.join(guilty)}"
         yield text(24, 75, shortened(f"{violation.kind}: {detail}", 165), "mark", style=f"fill:{RED}")
         at = min((violation.time_ms + 1) * MILLISECOND_NS, self.recording.end_ns)
         if self._seen(at, at):
@@ -250,9 +250,9 @@ class Drawing:
                         "fill_opacity": 0.2,
                         "stroke": "#fa5252",
                     }
-                    yield rect(x, y - 11, width, 22, "cut off", rx=4, stroke_dasharray="3 3", **colours)
+                    yield rect(x, y - 11, width, 22, "partitioned", rx=4, stroke_dasharray="3 3", **colours)
                     if width > 60:
-                        self._mark(x + width / 2, y, "cut off", "#e03131")
+                        self._mark(x + width / 2, y, "partitioned", "#e03131")
             for start, end in self.paused[node]:
                 if self._seen(start, end):
                     x, width = self._span(start, end)
@@ -318,7 +318,7 @@ class Drawing:
     def _reign(self, reign: Reign, end: int) -> Iterable[Markup]:
         colour = TERM_COLOURS[reign.term % len(TERM_COLOURS)]
         (x, width), y = self._span(reign.start_ns, end), self.y(reign.node)
-        words = reign.words or f"leads term {reign.term}"
+        words = reign.words or f"leader, term {reign.term}"
         yield rect(x, y - 4, width, 8, f"node {reign.node} {words}", rx=4, fill=colour)
         wide = width_of(words) + 6
         if place := self.room.take(
@@ -376,9 +376,7 @@ class Drawing:
 
     def _write_out(self, each: Asked, y: float, part: str) -> None:
         x, width = self._span(each.start_ns, _end(each, self.recording))
-        answer = (
-            "still under way" if each.end_ns > self.end_ns else each.answer or OUTCOME_WORDS[each.outcome]
-        )
+        answer = "in progress" if each.end_ns > self.end_ns else each.answer or OUTCOME_WORDS[each.outcome]
         words = shortened(f"{each.words} → {answer}", WORDS)
         half = width_of(words) / 2
         places = [(middle, y - 10) for middle in (x + width / 2, x + half, x + width - half)]

@@ -141,12 +141,12 @@ class Elements:
             self._pushed.setdefault(operation.key, set()).add(operation.value)
         if operation.kind == "sized" and reply[0] != len(reply[1]):
             raise ViolationFound(
-                "elements", f"{operation.key} has {reply[0]} elements, and they are {reply[1]}"
+                "elements", f"{operation.key} reports {reply[0]} elements but contains {reply[1]}"
             )
         if operation.kind == "popped" and reply is not None:
-            _once(self._taken, tuple(reply), "element was taken out")
+            _once(self._taken, tuple(reply), "element was popped")
         elif operation.kind == "scripted":
-            _once(self._counted, (operation.key, reply), "number was counted to")
+            _once(self._counted, (operation.key, reply), "counter value was returned")
         elif operation.kind == "brief":
             self._written.append((operation.key, operation.value))
         elif operation.kind == "lasting":
@@ -154,7 +154,9 @@ class Elements:
             if reply is None:
                 self._gone.add(field)
             elif gone:
-                raise ViolationFound("elements", f"field {field[1]} of {field[0]} had expired, and is back")
+                raise ViolationFound(
+                    "elements", f"field {field[1]} of {field[0]} reappeared after it expired"
+                )
 
     def account(self, directories: Sequence[Directory]) -> None:
         """All is quiet: what came into a queue is there, or somebody has it. Raises `ViolationFound`."""
@@ -168,7 +170,7 @@ class Elements:
             taken = {element for queue, element in self._taken if queue == key}
             missing = pushed - left - taken
             if len(missing) > self._unknown.get(key, 0):
-                raise ViolationFound("elements", f"nobody has {sorted(missing)} of {key}")
+                raise ViolationFound("elements", f"elements {sorted(missing)} of {key} were lost")
 
 
 def _once(known: set[Any], found: Any, what: str) -> None:

@@ -158,4 +158,4 @@ def _lost(client: Connected, connection: int) -> None:
 def _survives_coding(envelopes: list[Envelope]) -> None:
     frames = FrameParser().feed(encode_frame(envelopes))
     if [tuple(message) for message in frames[0]] != [tuple(envelope) for envelope in envelopes]:
-        raise ViolationFound("format", "a frame did not survive coding")
+        raise ViolationFound("format", "a frame changed when it was encoded and decoded")

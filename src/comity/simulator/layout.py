@@ -29,7 +29,7 @@ class Window(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if not 0 <= self.start_ms < self.end_ms - 0.001 < 1e9:
-            raise ValueError(f"a window from {self.start_ms} ms to {self.end_ms} ms shows nothing")
+            raise ValueError(f"the window from {self.start_ms} ms to {self.end_ms} ms is empty")
 
 
 def window_of(recording: Recording, length_ms: int = 1_000) -> Window:

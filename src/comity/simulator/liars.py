@@ -18,12 +18,12 @@ from comity.node.messages import KIND_CORE
 from comity.replica import NodeId, Stream
 
 LIES = {
-    "withhold": "says nothing to some, for a while",
-    "delay": "says things late",
-    "replay": "says old things again",
-    "mutate": "changes one field of a message a little",
-    "equivocate": "tells some one thing, and some another",
-    "forge": "tells of what nobody has asked for, or signed",
+    "withhold": "temporarily drop messages to some nodes",
+    "delay": "send messages late",
+    "replay": "resend old messages",
+    "mutate": "alter one field of a message",
+    "equivocate": "send conflicting messages to different nodes",
+    "forge": "send requests that no client issued or signed",
 }
 """What any replica can do."""
 SPELL_NS = 400_000_000

@@ -127,7 +127,9 @@ class Listener:
             who, _, number = message[2].partition(" ")
             if int(number) <= self.heard.get(who, 0):
                 raise ViolationFound(
-                    "message", f"message {number} of {who} came behind {self.heard[who]}, or again", self.node
+                    "message",
+                    f"message {number} from {who} was repeated or out of order (after {self.heard[who]})",
+                    self.node,
                 )
             self.heard[who] = int(number)
 
@@ -141,4 +143,6 @@ class Listener:
             found = served.machine.context.get(key.encode()) if served.awaited is not None else None
             now = found.decode("utf-8", "surrogateescape") if found is not None else None
             if served.awaited is None or kept != now:
-                raise ViolationFound("cache", f"{key} is kept as {kept!r}, and is {now!r}", self.node)
+                raise ViolationFound(
+                    "cache", f"{key} is cached as {kept!r} but its value is {now!r}", self.node
+                )

@@ -239,11 +239,11 @@ def _round_trips(measured: Measured, promise: Promise) -> Iterable[str]:
     ):
         least, most = promised
         if min(counted) < 0:
-            yield f"a {what} without faults was not answered"
+            yield f"a {what} got no reply although there were no faults"
         elif abs(min(counted) - least) > ROUND_TRIP_SLACK:
-            yield f"at best a {what} is promised to take {least:g} round trips; it took {min(counted):g}"
+            yield f"a {what} should take {least:g} round trips at best; it took {min(counted):g}"
         elif max(counted) > most + ROUND_TRIP_SLACK:
-            yield f"a {what} is promised to take at most {most:g} round trips; it took {max(counted):g}"
+            yield f"a {what} should take at most {most:g} round trips; it took {max(counted):g}"
     for what, figures in (("reads", measured.steady.reads), ("writes", measured.steady.writes)):
         if figures.available < SERVED:
             yield f"without faults only {figures.available:.1%} of the {what} succeeded"
@@ -257,13 +257,13 @@ def _sides(measured: Measured, promise: Promise) -> Iterable[str]:
         for what, figures in (("reads", side.settled.reads), ("writes", side.settled.writes)):
             promised = claim(measured.level, measured.replicas, writes=what == "writes")
             if promised == YES and figures.available < SERVED:
-                yield f"the {name} is promised to serve {what}; {figures.available:.1%} succeeded"
+                yield f"the {name} should serve {what}; {figures.available:.1%} succeeded"
             elif promised == NO and figures.available > 1 - SERVED:
-                yield f"the {name} is promised to refuse {what}; {figures.available:.1%} succeeded"
+                yield f"the {name} should reject {what}; {figures.available:.1%} succeeded"
             elif promised == SOME and what == "writes":
                 mixed = [share for share in side.runs if 1 - SERVED < share < SERVED]
                 if mixed:
-                    yield f"a {name} serves {what} or does not; in one run {mixed[0]:.1%} succeeded"
+                    yield f"a {name} should serve all {what} or none; in one run {mixed[0]:.1%} succeeded"
     served = promise.on_majority(measured.level, measured.replicas, writes=True) == YES
     limit = promise.failover_ns / 1e6 + (NOTICE_MS if promise.control_group else 0)
     if promise.failover_ns or promise.control_group:
@@ -271,18 +271,18 @@ def _sides(measured: Measured, promise: Promise) -> Iterable[str]:
     limit += 4 * measured.longest_round_trip_ms + MARGIN_MS
     first = measured.majority.first_answer_ms
     if served and not 0 <= first <= limit:
-        yield f"the majority is promised to serve again within about {limit:.0f} ms; it took {first:.0f} ms"
+        yield f"the majority should fail over within about {limit:.0f} ms; it took {first:.0f} ms"
 
 
 def _refusals(measured: Measured) -> Iterable[str]:
     for name, side in ((MINORITY, measured.minority), (MAJORITY, measured.majority)):
         silent = max(side.whole.reads.silent, side.whole.writes.silent)
         if silent:
-            yield f"{silent:.1%} of the requests on the {name}'s side got no answer at all"
+            yield f"{silent:.1%} of the requests on the {name} side got no reply"
         if side.slowest_refusal_ms > measured.deadline_ms + MARGIN_MS:
             yield (
-                f"requests are promised an answer within {measured.deadline_ms} ms; a refusal by "
-                f"the {name} took {side.slowest_refusal_ms:.0f} ms"
+                f"every request should get a reply within {measured.deadline_ms} ms; a rejection by the "
+                f"{name} took {side.slowest_refusal_ms:.0f} ms"
             )
 
 
@@ -290,23 +290,23 @@ def _data(measured: Measured, promise: Promise) -> Iterable[str]:
     service = promise.at(measured.level)
     places = (
         ("without faults", measured.steady),
-        ("on the minority's side", measured.minority.whole),
-        ("on the majority's side", measured.majority.whole),
+        ("on the minority side", measured.minority.whole),
+        ("on the majority side", measured.majority.whole),
     )
     for where, pair in places:
         if pair.reads.stale and not service.stale:
             yield (
-                f"no read is promised to be stale; {where} {pair.reads.stale:.1%} were, "
-                f"by up to {pair.reads.age_ms:.0f} ms and {pair.reads.behind} versions"
+                f"no read should be stale; {where} {pair.reads.stale:.1%} were, by up to "
+                f"{pair.reads.age_ms:.0f} ms and {pair.reads.behind} versions"
             )
     if measured.unreadable:
         yield f"after healing {measured.unreadable} keys could not be read at any node within the deadline"
     if measured.lost and not promise.loses:
-        yield f"no acknowledged write is promised to be lost; {measured.lost} were"
+        yield f"no acknowledged write should be lost; {measured.lost} were"
     elif promise.loss_entries and measured.lost > promise.loss_entries:
         yield f"at most {promise.loss_entries} acknowledged writes may be lost; {measured.lost} were"
     limit = promise.convergence_ns / 1e6 + (NOTICE_MS if promise.control_group else 0)
     limit += 8 * measured.longest_round_trip_ms + MARGIN_MS
     if not 0 <= measured.converged_ms <= limit:
         took = f"it took {measured.converged_ms:.0f} ms" if measured.converged_ms >= 0 else "they never did"
-        yield f"all nodes are promised to show the same within about {limit:.0f} ms of healing; {took}"
+        yield f"replicas should converge within about {limit:.0f} ms of healing; {took}"

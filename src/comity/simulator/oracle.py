@@ -49,8 +49,8 @@ class Oracle:
             elif seen != (entry.term, digest):
                 raise ViolationFound(
                     "state-machine-safety",
-                    f"{name}: entry {entry.index} is of term {entry.term} here, but another entry of term "
-                    f"{seen[0]} was applied at that index before",
+                    f"{name}: entry {entry.index} has term {entry.term} on this node, but a different entry "
+                    f"with term {seen[0]} was already applied at that index",
                     node,
                 )
 
@@ -61,6 +61,6 @@ class Oracle:
         leader = self.leaders.setdefault((name, term), node)
         if leader != node:
             raise ViolationFound(
-                "election-safety", f"{name}: nodes {leader} and {node} both lead term {term}", node
+                "election-safety", f"{name}: nodes {leader} and {node} are both leader in term {term}", node
             )
         self.elections = len(self.leaders)

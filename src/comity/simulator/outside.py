@@ -41,11 +41,13 @@ def include(source: str) -> Included:
         )
         tried = {trial.name: msgspec.structs.replace(trial, source=source) for trial in filled}
         if taken := tried.keys() & {*trials.TRIALS, *trials.VARIANTS}:
-            raise UnusableProtocol(f"comity has a trial called {min(taken)!r} already: choose another name")
+            raise UnusableProtocol(
+                f"the simulation profile name {min(taken)!r} is already in use; choose another name"
+            )
         names = [bug.name for bug in (*mutants.MUTANTS, *bugs)]
         for bug in bugs:
             if names.count(bug.name) > 1:
-                raise UnusableProtocol(f"two mutants are called {bug.name!r}: choose another name")
+                raise UnusableProtocol(f"two mutants are named {bug.name!r}; choose another name")
             if bug.trial and bug.trial not in tried:
                 raise UnusableProtocol(f"the trial of {bug.name} must be one of {', '.join(tried)}")
             for owner, attribute, _ in replacements_of(bug):

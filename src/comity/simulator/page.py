@@ -36,7 +36,7 @@ def page(recording: Recording, window: Window | None = None, title: str = "") ->
     return Template(files("comity.simulator").joinpath("page.html").read_text("utf-8")).substitute(
         title=escape(drawing.title),
         diagram=drawing.svg(),
-        verdict=escape(f"{violation.kind}: {violation.detail}" if violation else "Every promise was kept."),
+        verdict=escape(f"{violation.kind}: {violation.detail}" if violation else "No violations found."),
         data=json.dumps(data, separators=(",", ":")).replace("<", "\\u003c"),
     )
 
@@ -49,16 +49,18 @@ def _steps(drawing: Drawing) -> list[dict[str, Any]]:
         found.append((time_ns, node, "", f"node {node}: {what}" if node else what))
     found += [(each.start_ns, each.node, "", f"node {each.node} {each.words}") for each in recording.reigns]
     for number, frame in enumerate(drawing.frames):
-        fate = ", which never gets it" if drawing.lost(frame) else ""
+        fate = " (lost)" if drawing.lost(frame) else ""
         sends = f"node {frame.source} sends {frame.words} to node {frame.target}{fate}"
         found.append((frame.sent_ns, frame.source, f"m{number}", sends))
         if not fate:
-            gets = f"node {frame.target} gets {frame.words} from node {frame.source}"
+            gets = f"node {frame.target} receives {frame.words} from node {frame.source}"
             found.append((frame.arrival_ns, frame.target, f"m{number}", gets))
     for number, each in enumerate(drawing.asked):
         who, answer = client_name(each.client), each.answer or OUTCOME_WORDS[each.outcome]
-        found.append((each.start_ns, each.node, f"o{number}", f"{who} asks node {each.node}: {each.words}"))
-        verdict = ", which cannot be" if each.guilty else ""
+        found.append(
+            (each.start_ns, each.node, f"o{number}", f"{who} sends to node {each.node}: {each.words}")
+        )
+        verdict = ", which violates the consistency model" if each.guilty else ""
         found.append((each.end_ns, each.node, f"o{number}", f"{who}: {each.words} → {answer}{verdict}"))
     steps, coming = [], recording.statuses[::-1]
     for time_ns, node, part, words in sorted(found, key=lambda step: step[0]):

@@ -72,7 +72,7 @@ class Line:
         process = self.cluster.processes[self.node]
         if not process.listening or process.host is None:
             sample.ended_ns = self.cluster.world.now_ns
-            sample.answer = "the node does not listen"
+            sample.answer = "connection refused"
             sample.outcome = REFUSED
             done(sample)
             return
@@ -124,7 +124,7 @@ class Line:
         if sample is not None:
             sample.ended_ns = self.cluster.world.now_ns
             sample.outcome = UNKNOWN
-            sample.answer = "the connection broke"
+            sample.answer = "connection lost"
             self._done(sample)
 
 

@@ -126,14 +126,16 @@ class Process:
         except CorruptLog as error:
             if error.name not in damaged and not damaged:
                 raise ViolationFound(
-                    "corruption", f"a sound log was refused: {error}", self.number
+                    "corruption", f"recovery rejected an intact log: {error}", self.number
                 ) from error
             self.dead_for_good = True
             self.environment.event(self.number, "refused")
             return
         if damaged:
             raise ViolationFound(
-                "corruption", f"damage in {', '.join(sorted(damaged))} was accepted", self.number
+                "corruption",
+                f"recovery did not detect corruption in {', '.join(sorted(damaged))}",
+                self.number,
             )
         for name, valid in journal.truncations:
             self.disk.truncate(name, valid)
@@ -341,7 +343,9 @@ class Process:
         if self.liar is not None and (self.host.chartered or not self.environment.healed):
             self.liar.twist(turn)
         if self.host.fatal is not None:
-            raise ViolationFound("invariant", f"the host gave up: {self.host.fatal}", self.number)
+            raise ViolationFound(
+                "invariant", f"the node stopped with a fatal error: {self.host.fatal}", self.number
+            )
         if self.processor is not None:
             self.processor.turned(self.world.now_ns, self.host.directory)
         self._carry_out(turn)

@@ -163,5 +163,7 @@ def decode_case(data: bytes) -> Case:
     """The inverse; raises `msgspec.ValidationError` or `msgspec.DecodeError`."""
     case = msgspec.json.decode(data, type=Case)
     if case.format != FORMAT:
-        raise msgspec.ValidationError(f"a case of format {case.format}; this version reads {FORMAT}")
+        raise msgspec.ValidationError(
+            f"the case has format {case.format}, but this version reads format {FORMAT}"
+        )
     return case

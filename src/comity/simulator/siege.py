@@ -111,17 +111,17 @@ class Siege(Simulation):
         for node, log in logs.items():
             if accused := log.core.ledger.double_votes.keys() - set(self.case.liars):
                 raise ViolationFound(
-                    "double-vote", f"there is proof against honest node {min(accused)}", node
+                    "double-vote", f"honest node {min(accused)} signed conflicting votes", node
                 )
             if log.machine.stamp_ms > log.context.wall_ms + DAY_MS:
                 raise ViolationFound("time", "keys expire more than a day early", node)
         if waiting := sum(len(client.waiting) + len(client.sent) for client in self.clients.values()):
-            return f"{waiting} operations are unanswered"
+            return f"{waiting} operations have no reply"
         if self.usurping:
-            return "the liar has not had its way with the control group"
+            return "the Byzantine node's change to the metadata group has not been applied"
         applied = {log.machine.applied for log in logs.values()}
         if len(applied) != 1 or len(logs) < len(self.cluster.honest):
-            return f"{len(logs)} honest replicas have applied {sorted(applied)}"
+            return f"{len(logs)} honest replicas are at applied indexes {sorted(applied)}"
         if len({log.machine.digest() for log in logs.values()}) != 1:
             raise ViolationFound("digest", f"honest replicas differ at height {applied.pop()}")
         return None

@@ -195,7 +195,7 @@ class Simulation:
             if reason is None and not restoring:
                 break
             if self.world.now_ns > deadline:
-                what = reason or "not everyone is a voter again"
+                what = reason or "not all nodes are voters again"
                 raise ViolationFound("liveness", f"{self.case.recovery_ms} ms after the last fault: {what}")
         self._final_reads(deadline)
         if "wrong-clock" in self.nemesis.injected:
@@ -223,23 +223,23 @@ class Simulation:
         live = [process for process in self.cluster.processes.values() if not process.dead_for_good]
         for process in live:
             if process.host is None:
-                return f"node {process.number} does not run"
+                return f"node {process.number} is not running"
         waiting = sum(len(client.waiting) + len(client.sent) for client in self.clients.values())
         if waiting:
-            return f"{waiting} operations are unanswered"
+            return f"{waiting} operations have no reply"
         leader = self.cluster.leader()
         if leader is None or leader.host is None:
-            return "nobody leads"
+            return "there is no leader"
         for process in live:
             for served in process.host.directory.replicas.values() if process.host is not None else ():
                 if served.logged and served.machine.context.ledger.votes:
-                    return f"transactions are undecided in group {served.number} of node {process.number}"
+                    return f"node {process.number} has undecided transactions in {served.name}"
         reason = self._unsettled_format(live) or self._unsettled_registers(live)
         if reason is not None:
             return reason
         catalogue = leader.host.control.catalogue
         if (catalogue.moves or catalogue.wishes) and not self._waits_for_the_dead(catalogue):
-            return f"keys still move: {catalogue.moves} {catalogue.wishes}"
+            return f"migrations have not finished: {catalogue.moves} {catalogue.wishes}"
         for name, leading in leader.host.directory.replicas.items():
             if leading.keyed:
                 continue
@@ -247,18 +247,18 @@ class Simulation:
                 found = leader.host.control.catalogue.keyspaces[leading.name]
                 holders = [process.number for process in live if process.number in found.nodes]
                 if not set(holders) <= set(found.view.nodes):
-                    return f"nodes {found.view.nodes} are in the view of {name}, not yet all of {holders}"
+                    return f"the view of {name} has nodes {found.view.nodes}, expected {holders}"
             # A node removed while it was away may not know it: the leader's view counts.
             everyone = leading.core.members.everyone()
             hosts = [each.host for each in live if each.number in everyone and each.host is not None]
             if any(name not in host.directory.replicas for host in hosts):
-                return f"not all members of group {name} have heard of it"
+                return f"not all members of group {name} have started their replica"
             members = {host.context.node: host.directory.replicas[name] for host in hosts}
             applied = {group.machine.applied for group in members.values()}
             if len(applied) != 1:
-                return f"replicas have applied {sorted(applied)}"
+                return f"replicas are at different applied indexes: {sorted(applied)}"
             if not all(group.core.leader for group in members.values()):
-                return "somebody knows no leader"
+                return "some replicas do not know the leader"
             digests = {group.machine.digest() for group in members.values()}
             if len(digests) != 1:
                 raise ViolationFound("digest", f"replicas differ in group {name} at index {applied.pop()}")
@@ -285,7 +285,7 @@ class Simulation:
         if written != {newest} and len(live) == len(self.cluster.processes):
             if self.case.settings.earlier:
                 live[0].order("COMITY.FINALIZE")
-            return f"formats {sorted(written)} are written, and all nodes read {newest}"
+            return f"nodes write cluster format versions {sorted(written)} although all support {newest}"
         return None
 
     def _unsettled_registers(self, live: list[Process]) -> str | None:
@@ -298,11 +298,11 @@ class Simulation:
 
     def _differ(self, live: list[Process], found: Keyspace) -> str | None:
         if found.view.outgoing:
-            return f"the keyspace still moves from {found.view.outgoing} to {found.view.nodes}"
+            return f"the keyspace is still migrating from nodes {found.view.outgoing} to {found.view.nodes}"
         for process in live:
             held = process.host.directory.replicas.get(found.number) if process.host is not None else None
             if held is not None and held.keyed and held.core.status().get("hints"):
-                return f"node {process.number} still holds hints for others"
+                return f"node {process.number} still has undelivered hints"
         if not self.cluster.trial.converges or found.replication != self.cluster.trial.replication:
             return None
         # Who left keeps what it had, and is not asked.
@@ -341,7 +341,7 @@ class Simulation:
         while reader.outcomes.get("ok", 0) < len(keys) + len(counters) + counts + 1:
             self.world.run_until(self.world.now_ns + STEP_NS)
             if self.world.now_ns > limit:
-                raise ViolationFound("liveness", f"the final requests do not succeed: {reader.outcomes}")
+                raise ViolationFound("liveness", f"the final requests failed: {reader.outcomes}")
             if not reader.waiting and not reader.sent:
                 reader.ask(writer)
         self.world.run_until(self.world.now_ns + STEP_NS)
@@ -358,8 +358,8 @@ class Simulation:
             if not certain - may_be_lost <= number <= certain + unknown:
                 raise ViolationFound(
                     "total",
-                    f"{key} is {number} in the end: {certain} INCRs were acknowledged, {unknown} more may "
-                    f"have happened, and {may_be_lost} may be lost",
+                    f"the final value of {key} is {number}: {certain} INCRs were acknowledged, {unknown} "
+                    f"more have an unknown outcome, and {may_be_lost} may be lost",
                 )
 
     def _may_be_lost(self) -> int:
@@ -384,7 +384,7 @@ class Simulation:
             analysis = analyse(recorder.history(), "register", models=LEVELS[level], limits=limits)
             if analysis.status is Status.VIOLATION:
                 broken = [model for model, told in analysis.models.items() if told is Status.VIOLATION]
-                detail = f"{level} is not {', '.join(broken)}: {analysis.explanation}"
+                detail = f"the history of {level} is not {', '.join(broken)}: {analysis.explanation}"
                 raise ViolationFound("level", detail, guilt=_guilt(analysis.verdicts))
         return sum(1 for verdict in report.verdicts if verdict.status is Status.UNKNOWN)
 
@@ -394,7 +394,7 @@ class Simulation:
         history = self.cluster.transactions.history()
         analysis = analyse(history, "list-append", models=(model,), limits=limits)
         if analysis.status is Status.VIOLATION:
-            detail = f"they are not {model}: {analysis.explanation}"
+            detail = f"the transactions are not {model}: {analysis.explanation}"
             raise ViolationFound("transactions", detail, guilt=_guilt(analysis.verdicts))
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:

@@ -135,7 +135,7 @@ def read(text: str, nodes: int, commands: dict[str, str]) -> Story:
             except StoryError as error:
                 raise StoryError(f"line {number}, {shortened(line, 100)!r}: {error}") from None
     if not story.end_ms:
-        raise StoryError("nothing happens in it; a line is like 'at 500 ms node 1 crashes for 2 s'")
+        raise StoryError("the schedule has no events; add a line such as 'at 500 ms node 1 crashes for 2 s'")
     return story
 
 
@@ -160,7 +160,7 @@ def _understood(line: str) -> tuple[Any, dict[str, str]]:
     }
     known = [sentence.format(**samples) for sentence in SENTENCES.values()]
     nearest = get_close_matches(line[:200], known, 1, 0)[0]
-    raise StoryError(f"that is not understood; the nearest sentence is like {nearest!r}")
+    raise StoryError(f"unknown statement; the closest valid form is {nearest!r}")
 
 
 def _add(story: Story, kind: Any, gaps: dict[str, str], commands: dict[str, str]) -> None:
@@ -170,25 +170,25 @@ def _add(story: Story, kind: Any, gaps: dict[str, str], commands: dict[str, str]
     if kind == "nodes":
         story.nodes = int(gaps["count"])
         if story.end_ms or not 1 <= story.nodes <= MOST_NODES:
-            raise StoryError(f"there are 1 to {MOST_NODES}, and that is said before anything happens")
+            raise StoryError(f"the number of nodes must be 1 to {MOST_NODES} and must come before all events")
         return
     at, to, until, duration = (_ms(gaps.get(gap, "0s")) for gap in ("at", "to", "until", "duration"))
     named = " ".join(gaps.get(gap, "") for gap in ("node", "other", "nodes"))
     nodes = tuple(map(int, re.findall(r"\d+", named)))
     if len(set(nodes)) < len(nodes) or not all(1 <= node <= story.nodes for node in nodes):
-        raise StoryError(f"the nodes are 1 to {story.nodes}, and a sentence names each once")
+        raise StoryError(f"node IDs must be 1 to {story.nodes} and must not repeat in a statement")
     story.end_ms = max(story.end_ms, int(max(at + duration, to, until)) + 1)
     if story.end_ms > LONGEST_MS:
-        raise StoryError(f"a story ends within {LONGEST_MS // 1000} s")
+        raise StoryError(f"a schedule must end within {LONGEST_MS // 1000} s")
     if kind in FAULTS:
         if duration % 1:
-            raise StoryError("such a fault lasts whole milliseconds")
+            raise StoryError("the duration of this fault must be a whole number of milliseconds")
         amount = int(gaps.get("factor") or gaps.get("amount") or gaps.get("offset") or 0)
         fault = Fault(at_ms=at, kind=kind, nodes=nodes or (1,), duration_ms=int(duration), amount=amount)
         story.faults.append(fault)
     elif kind in DELAYS:
         if to < at or ("until" in gaps and until < at):
-            raise StoryError("it ends before it begins; all times count from the start")
+            raise StoryError("the end time is before the start time; all times are absolute")
         name = "" if gaps.get("message") == ANY_MESSAGE else gaps.get("message", "")
         story.delays.append(
             Delay(
@@ -200,10 +200,10 @@ def _add(story: Story, kind: Any, gaps: dict[str, str], commands: dict[str, str]
         kind = commands.get(verb.lower())
         if kind is None or len(words) != 1 + (kind in WRITES):
             known = ", ".join(f"{verb} KEY{' VALUE' * (verb in WRITES)}" for verb in commands)
-            raise StoryError(f"a client of this keyspace can ask: {known}")
+            raise StoryError(f"unsupported command; this keyspace supports: {known}")
         key, value, *_ = *words, ""
         if value and any((each.key, each.value) == (key, value) for each in story.operations):
-            raise StoryError("that was written before; take another value, so that a read tells which it saw")
+            raise StoryError("this value was already written to the key; use a unique value for each write")
         asked = Operation(
             at_ms=at, client=int(gaps["client"]), node=nodes[0], kind=kind, key=key, value=value
         )

@@ -63,7 +63,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.nodes) <= 15:
-            raise TopologyError(f"topology {self.name!r} has {len(self.nodes)} nodes; it must be 1 to 15")
+            raise TopologyError(f"topology {self.name!r} has {len(self.nodes)} nodes; it must have 1 to 15")
         if self.inside_us < 1:
             raise TopologyError(f"topology {self.name!r}: the delay inside a region must be above zero")
         for source in self.regions:
@@ -122,9 +122,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True):
             return small
         size = (total - 1) // 2
         if not size:
-            raise TopologyError(
-                f"topology {self.name!r} has {total} nodes: no minority of them can be cut off"
-            )
+            raise TopologyError(f"topology {self.name!r} has {total} nodes, too few to partition a minority")
         return [tuple(sorted((first + step) % total + 1 for step in range(size))) for first in range(total)]
 
     def with_nodes(self, count: int) -> Topology:
@@ -161,7 +159,8 @@ TOPOLOGIES: Mapping[str, Topology] = MappingProxyType(
             nodes=("a", "a", "a", "b", "b"),
             inside_us=round(IN_ZONE_MS * MICROSECONDS_PER_MS / 2),
             between_us={"a": {"b": 10_000}, "b": {"a": 10_000}},
-            source="two zones, 20 ms there and back between them, and inside each what IBM Cloud publishes",
+            source="two zones with a 20 ms round trip between them; latency within a zone as published "
+            "by IBM Cloud",
         ),
         "three-regions": _published("three-regions", ("washington", "dallas", "frankfurt")),
         "five-regions": _published("five-regions", ("washington", "london", "tokyo", "sao-paulo", "sydney")),
@@ -194,8 +193,8 @@ def parse(data: bytes, name: str, *, json: bool) -> Topology:
         file = msgspec.json.decode(data, type=_File) if json else msgspec.toml.decode(data, type=_File)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise TopologyError(
-            f"{name} is no topology: {error}; it needs nodes (the region of each), inside_ms, "
-            "and [one_way_ms] between regions"
+            f"{name} is not a valid topology: {error}; it needs nodes (the region of each), inside_ms, and "
+            "[one_way_ms] between regions"
         ) from None
     between: dict[str, dict[str, int]] = {}
     for source, targets in file.one_way_ms.items():
@@ -214,7 +213,7 @@ def parse(data: bytes, name: str, *, json: bool) -> Topology:
 
 def _microseconds(milliseconds: float, name: str) -> int:
     if not 0 < milliseconds < 60_000:
-        raise TopologyError(f"{name}: a delay of {milliseconds} ms; it must be above 0 and below 60000")
+        raise TopologyError(f"{name}: invalid delay of {milliseconds} ms; it must be above 0 and below 60000")
     return max(1, round(milliseconds * MICROSECONDS_PER_MS))
 
 
@@ -222,7 +221,7 @@ def named(name: str) -> Topology:
     """A built-in topology. Raises `TopologyError`."""
     found = TOPOLOGIES.get(name)
     if found is None:
-        raise TopologyError(f"there is no topology {name!r}; there are {', '.join(TOPOLOGIES)}, or a file")
+        raise TopologyError(f"unknown topology {name!r}; choose from {', '.join(TOPOLOGIES)}, or pass a file")
     return found
 
 

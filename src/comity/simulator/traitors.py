@@ -32,10 +32,10 @@ from comity.simulator.liars import LIES, REMEMBERED, Liar, falsified
 from comity.store.batches import encode_batch, encode_proposal
 
 TREASONS = LIES | {
-    "flatter": "answers each vote with the same or with none, and proposes against every lock",
-    "desert": "falls silent for good once honest replicas are locked on different blocks",
-    "snapshot": "offers a state that it has made up, or sends other chunks than it has signed",
-    "answer": "tells clients what is wrong, or old, also in the name of others",
+    "flatter": "echo each vote or vote nil, and propose blocks that conflict with locks",
+    "desert": "stop sending once honest replicas are locked on different blocks",
+    "snapshot": "offer a forged snapshot, or send chunks that differ from the signed ones",
+    "answer": "send clients wrong or stale replies, also in the name of other replicas",
 }
 YEAR_MS = 365 * 86_400_000
 

@@ -74,4 +74,4 @@ def steps_of(text: str, replies: list[Any] | None = None) -> list[list[Any]]:
 def judge(kind: str, reply: Any) -> None:
     """Money neither comes nor goes. Raises `ViolationFound`."""
     if kind == "sum" and sum([int(each or 0) for each in reply]) != 0:
-        raise ViolationFound("total", f"all accounts together had nothing, and now {reply}")
+        raise ViolationFound("total", f"the account balances should sum to 0, but they are {reply}")

@@ -40,7 +40,9 @@ def check_readable(engine: Engine, formats: Formats, node: int) -> None:
             readable = formats.include(WITH_ELEMENTS) or (only_string and family != layout.FAMILY_ROWS)
         if not readable:
             raise ViolationFound(
-                "format", f"a state that {formats} cannot tell is on the disk: {key!r}", node
+                "format",
+                f"the disk holds state that cluster format versions {formats} cannot represent: {key!r}",
+                node,
             )
 
 

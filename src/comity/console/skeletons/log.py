@@ -1,8 +1,8 @@
-"""skeleton: a log that is written to all replicas, and read at any one.
+"""skeleton: a log that is written to all replicas and read from any one.
 
-The lowest-numbered replica leads for ever. An entry is committed when every replica has it on disk. That is
-linearizable under every fault, but nothing is written while any replica is away. Majorities and a change of
-the leader are left to you: docs/verifying/writing-a-protocol.md says what to mind then.
+The replica with the lowest node ID is always the leader. An entry is committed when every replica has it on
+disk. The protocol is linearizable under all faults, but writes stop while any replica is down. To add
+majority quorums and leader election, see docs/verifying/writing-a-protocol.md.
 """
 
 from typing import Any
@@ -16,11 +16,11 @@ from comity.simulator.mutants import Mutant, plans
 
 TICK_NS = 50_000_000
 WINDOW = 16
-"""So many entries may wait for their commit."""
+"""Maximum number of uncommitted entries."""
 
 
 class Options(msgspec.Struct, frozen=True):
-    """Each field, with a default, is an OPTION of KEYSPACE CREATE."""
+    """Each field needs a default and becomes an OPTION of KEYSPACE CREATE."""
 
 
 class Entry(msgspec.Struct, frozen=True, tag=True):
@@ -41,7 +41,7 @@ class Replica(replica.Core):
         super().__init__()
         self.context, self.node = context, context.node
         self.peers = [node for node in context.members.voters if node != self.node]
-        # The state has all up to `applied`. Of those records any number may be left, or none.
+        # The state includes every entry up to `applied`. Their records may or may not still exist.
         self.commit = self.compacted = recovered.applied
         self.log = {record.index: record.data for record in recovered.records if record.index > self.commit}
         self.last = self.last_at_start = max(self.log, default=self.commit)
@@ -71,7 +71,7 @@ class Replica(replica.Core):
         self.effects.reply.append(Reply(request, ReadAt(self.read_index())))
 
     def read_index(self) -> int:
-        """Whatever was acknowledged anywhere is in this log, though word of its commit may not have come."""
+        """Every acknowledged write is in this log, even if its Commit message has not arrived yet."""
         return self.last
 
     def receive(self, now_ns: int, sender: int, message: Entry | Stored | Commit) -> None:
@@ -91,12 +91,12 @@ class Replica(replica.Core):
         self.effects.write.append(Record(self.last, payload))
 
     def replicate(self, index: int) -> None:
-        """Not in `send`: a leader that forgot an entry in a crash would give its index to another."""
+        """Use `send_durable`: a leader that lost a sent entry in a crash would reuse its index."""
         entry = Entry(index, self.log[index])
         self.effects.send_durable += [Send(peer, entry) for peer in self.peers if self.stored[peer] < index]
 
     def persisted(self, now_ns: int, records: int) -> None:
-        """The sum is an index only as long as each record is an entry, and no entry is ever replaced."""
+        """The sum is a log index only because every record is an entry and no entry is replaced."""
         self.count(self.node, self.last_at_start + records)
 
     def count(self, node: int, index: int) -> None:
@@ -116,7 +116,7 @@ class Replica(replica.Core):
             self.count(self.node, self.last)
 
     def wake(self, now_ns: int) -> None:
-        """Any message may be lost, so the leader says everything again."""
+        """Any message may be lost, so the leader resends its commit index and pending entries."""
         if now_ns >= self.deadline_ns:
             self.deadline_ns = now_ns + TICK_NS
             self.effects.send += [Send(peer, Commit(self.commit)) for peer in self.peers]
@@ -124,14 +124,14 @@ class Replica(replica.Core):
                 self.replicate(index)
 
     def compact(self, now_ns: int, index: int) -> None:
-        """Every replica has what is committed, so none will ask for it."""
+        """Every replica has all committed entries, so they can be discarded."""
         self.compacted = index
 
     def compaction_index(self) -> int:
         return self.compacted
 
     def checkpoint(self) -> list[Record]:
-        """A term and a vote would belong here."""
+        """Return records that must survive compaction, such as a term and a vote."""
         return []
 
     def check(self) -> None:
@@ -145,20 +145,20 @@ class Replica(replica.Core):
 
 PROTOCOL = replica.Protocol(
     name="skeleton",
-    summary="one fixed leader, and every replica must store",
+    summary="a fixed leader that writes to every replica",
     options=Options,
     codec=replica.Codec.of(Entry | Stored | Commit),
     build=Replica,
 )
 
-TRIALS = (Trial(spares=False),)  # Take `spares` out once it goes on without a replica.
+TRIALS = (Trial(spares=False),)  # Remove `spares` once it tolerates a lost replica.
 
 DRAWN = (Drawn("entry", "#1c7ed6", ("Entry", "Stored")), Drawn("commit", "#adb5bd", ("Commit",)))
 
 MUTANTS = (
     Mutant(
         name="skeleton-reads-at-commit",
-        wrong="a follower reads at the last commit that it has heard of",
+        wrong="a follower reads at its own commit index, which may be stale",
         rule="a read sees every write that was acknowledged before it began",
         replacements=((Replica, "read_index", lambda core: core.commit),),
         plan=plans.lossy,

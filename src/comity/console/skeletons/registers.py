@@ -1,8 +1,8 @@
-"""skeleton: registers that are all kept at one home, the first node of the view.
+"""skeleton: registers that are all stored on one home node, the first node of the view.
 
-An operation fetches the copy of its key from home; a write then sends a copy with a higher tag there. That is
-linearizable under every fault, but nothing is replicated yet, and nothing is served while the home is away.
-Majorities are left to you: docs/verifying/writing-a-protocol.md says what to mind then.
+An operation fetches its key from the home node. A write then sends back a copy with a higher tag. The
+protocol is linearizable under all faults, but it does not replicate, so it is unavailable while the home node
+is down. To add majority quorums, see docs/verifying/writing-a-protocol.md.
 """
 
 from typing import Any
@@ -20,12 +20,12 @@ RETRY_NS = 50_000_000
 
 
 class Options(msgspec.Struct, frozen=True):
-    """Each field, with a default, is an OPTION of KEYSPACE CREATE."""
+    """Each field needs a default and becomes an OPTION of KEYSPACE CREATE."""
 
 
 class Copy(msgspec.Struct, frozen=True):
     tag: tuple[int, int, int] = (0, 0, 0)
-    """(counter, life, request): no two writes have the same."""
+    """(counter, life, request): unique for each write."""
     value: bytes | None = None
 
 
@@ -40,7 +40,7 @@ class Answer(msgspec.Struct, frozen=True, tag=True):
     life: int
     request: int
     found: Copy | None
-    """None says that the copy was stored."""
+    """None acknowledges a store."""
 
 
 class Pending(msgspec.Struct):
@@ -64,10 +64,10 @@ class Replica(RegisterCore):
         self.semantics = semantics
         self.home = context.view.nodes[0]
         self.life = context.stream("life").word()
-        """Another at each node and start: requests are numbered anew then, and answers may be late."""
+        """Random ID of this run. Request numbers restart after a crash, and old replies may still arrive."""
         self.pending: dict[int, Pending] = {}
         self.own_answers: dict[int, tuple[int, Answer]] = {}
-        """No message goes to oneself. By request: the turn that has to be durable, and the answer."""
+        """Replies from this node to itself, by request: the turn that must be durable, and the reply."""
 
     def execute(self, now_ns: int, request: int, operation: KeyOperation) -> None:
         self.pending[request] = Pending(operation, Ask(self.life, request, operation.key))
@@ -85,7 +85,7 @@ class Replica(RegisterCore):
     def receive(self, now_ns: int, sender: int, message: Ask | Answer) -> None:
         match message:
             case Ask() if not self.disk.cells.full:
-                # Not in `send`: nobody may hear of a copy that a crash could take back.
+                # Use `send_durable`: no peer may see a copy that a crash could undo.
                 self.effects.send_durable.append(Send(sender, self.answer(message)))
             case Answer(life, request) if life == self.life and request in self.pending:
                 self.hear(now_ns, message)
@@ -104,7 +104,7 @@ class Replica(RegisterCore):
         pending, found = self.pending[answer.request], answer.found
         if found:
             if pending.ask.store:
-                return  # The first answer, a second time.
+                return  # A duplicate reply to the fetch.
             operation, now_ms = pending.operation, self.context.wall_ms()
             value, pending.reply = self.semantics.change(operation.payload, found.value, now_ms)
             if operation.writes and value != found.value:
@@ -131,7 +131,7 @@ class Replica(RegisterCore):
     def abandon(self, now_ns: int, request: int) -> Unknown:
         self.pending.pop(request, None)
         self.own_answers.pop(request, None)
-        return Unknown("the home has not answered")
+        return Unknown("the home node did not reply")
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
@@ -143,10 +143,10 @@ class Replica(RegisterCore):
                 self.ask(now_ns, pending)
 
     def start(self, now_ns: int) -> None:
-        """All that has to survive is in the cells."""
+        """Nothing to recover: all durable state is in the cells."""
 
     def view(self, now_ns: int, view: View) -> None:
-        """Every view has the same nodes, for the protocol says `members=False`."""
+        """Membership never changes, because the protocol sets `members=False`."""
 
     @property
     def current(self) -> View:
@@ -156,7 +156,7 @@ class Replica(RegisterCore):
         return msgspec.msgpack.decode(cell, type=Copy).value
 
     def flaw(self) -> str:
-        return "an answer waits for no operation" if self.own_answers.keys() - self.pending.keys() else ""
+        return "a reply has no pending operation" if self.own_answers.keys() - self.pending.keys() else ""
 
     def status(self) -> dict[str, Any]:
         return {"role": "home" if self.node == self.home else "guest"}
@@ -164,23 +164,23 @@ class Replica(RegisterCore):
 
 PROTOCOL = replica.KeyedProtocol(
     name="skeleton",
-    summary="every register at one node",
+    summary="all registers on one node",
     options=Options,
     codec=replica.Codec.of(Ask | Answer),
     semantics="register",
     build=Replica,
-    atomic=False,  # INCR, SETNX and their like are refused.
+    atomic=False,  # The node rejects INCR, SETNX and other read-modify-write commands.
     members=False,
 )
 
-TRIALS = (Trial(converges=False, spares=False),)  # Take `spares` out once it goes on without a replica.
+TRIALS = (Trial(converges=False, spares=False),)  # Remove `spares` once it tolerates a lost replica.
 
 DRAWN = (Drawn("ask", "#d6336c", ("Ask",)), Drawn("answer", "#4263eb", ("Answer",)))
 
 MUTANTS = (
     Mutant(
         name="skeleton-ignores-tags",
-        wrong="the home stores whatever comes last",
+        wrong="the home node stores the last copy to arrive, regardless of its tag",
         rule="a write takes effect once, however often it is sent",
         replacements=((Replica, "replaces", lambda core, copy, kept: True),),
         plan=plans.lossy,

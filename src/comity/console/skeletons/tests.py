@@ -1,4 +1,4 @@
-"""Whole clusters of skeleton in virtual time, for pytest. `comity simulate` tries more, and shrinks."""
+"""Simulation tests of skeleton. `comity simulate` runs more seeds and shrinks failures."""
 
 from pathlib import Path
 
@@ -21,5 +21,5 @@ def test_it_keeps_its_promise_under_faults() -> None:
 def test_every_planted_bug_is_found() -> None:
     for mutant in include(SOURCE).mutants:
         hunted = hunt(mutant, source=SOURCE, healthy=1)
-        assert hunted.violation is not None, f"{mutant} has survived {hunted.seeds} seeds"
-        assert not hunted.healthy, f"the world of {mutant} fails without the bug: {hunted.healthy}"
+        assert hunted.violation is not None, f"{mutant} survived {hunted.seeds} seeds"
+        assert not hunted.healthy, f"the scenario of {mutant} fails without the bug: {hunted.healthy}"

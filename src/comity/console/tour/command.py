@@ -31,28 +31,35 @@ NUMBERS = {name: number for number, name in enumerate(STOPS, 1)}
 HELP = """\
   Enter            run the next command of the tour
   GET city         any Redis command; @2 GET city asks node 2
-  comity status    a command of comity, for this cluster
-  kill 2, start    crash a node (or: kill leader); start the dead ones
-  cut 2, heal      part a node from the others; mend the network
-  skip, help, quit the next stop; these lines; the end (or Ctrl-C)"""
+  comity status    any comity command, run against this cluster
+  kill 2, start    kill a node (or: kill leader); restart killed nodes
+  cut 2, heal      partition a node from the others; heal the network
+  skip, help, quit skip this step; show this help; exit (or Ctrl-C)"""
 
 
 def tour(
     stops: Annotated[
         list[str] | None,
-        typer.Argument(help="Only these, by name or number; by default all.", autocompletion=among(*STOPS)),
+        typer.Argument(help="Steps to run, by name or number (default: all).", autocompletion=among(*STOPS)),
     ] = None,
-    listing: Annotated[bool, typer.Option("--list", help="List the stops, and start nothing.")] = False,
+    listing: Annotated[
+        bool, typer.Option("--list", help="List the steps without starting a cluster.")
+    ] = False,
     unattended: Annotated[
-        bool, typer.Option("--unattended", help="Do not wait for Enter; nor does --json.")
+        bool, typer.Option("--unattended", help="Run without waiting for Enter (implied by --json).")
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Twelve ideas of distributed systems in fifteen minutes, on three nodes that you may break.
+    """Take a 15-minute interactive tour of distributed-systems concepts on a three-node cluster.
 
-    The nodes are the tour's own, and are removed at its end. Enter goes on; you can type commands of your
-    own. Every answer is checked. Exit status 1: one was not as the tour says, though you had typed nothing;
-    4: no step was run; 70: a node did not start.
+    The tour starts a temporary cluster and removes it on exit. Press Enter to continue, or type your own
+    commands. Exit status: 1 a reply was unexpected although you typed no command; 4 no command was run; 70 a
+    node did not start.
+
+    \b
+    Example:
+      comity tour
+      comity tour cap raft --unattended
     """
     wanted = {_named(word) for word in stops or STOPS}
     names = [name for name in STOPS if name in wanted]
@@ -71,7 +78,7 @@ def tour(
             guide = Guide(cluster, console, attended=not (unattended or as_json))
             guide.lead(names)
     except (ProcessFailed, TimeoutError) as error:
-        fail("tour", f"{error}; `comity doctor` checks this machine", exits.CRASHED)
+        fail("tour", f"{error}; run `comity doctor` to check this machine", exits.CRASHED)
     except KeyboardInterrupt:
         console.print()
         fail("tour", "interrupted; the nodes are stopped and their data removed", exits.INTERRUPTED)
@@ -85,7 +92,7 @@ def _named(word: str) -> str:
     for name, number in NUMBERS.items():
         if word in (name, str(number)):
             return name
-    raise typer.BadParameter(f"there is no stop {word!r}; say 1 to {len(STOPS)}, or {', '.join(STOPS)}")
+    raise typer.BadParameter(f"unknown step {word!r}; pass 1 to {len(STOPS)}, or one of {', '.join(STOPS)}")
 
 
 def _end(number: int, frame: object) -> None:
@@ -116,10 +123,10 @@ class Guide:
         if self.at_terminal:
             with suppress(ImportError):
                 importlib.import_module("readline")  # With it `input` has arrow keys and a history.
-        self._say("Welcome. Three nodes are starting on this machine, and they are yours to break.", "bold")
+        self._say("Welcome. The tour is starting a temporary three-node cluster on this machine.", "bold")
         self.playground.mend()
         first = self.playground.endpoints[1]
-        self._say(f"Watch them at http://{first.admin_address}, or join in: redis-cli -p {first.redis_port}")
+        self._say(f"Dashboard: http://{first.admin_address}  Connect: redis-cli -p {first.redis_port}")
         if self.attended:
             self._say(HELP)
         self.left = list(names)
@@ -128,16 +135,16 @@ class Guide:
                 self._visit(self.left[0])
                 del self.left[0]
                 if not self.left:
-                    self._offer("end the tour; until then the cluster is yours")
+                    self._offer("end the tour and remove the cluster")
 
     def take_leave(self) -> None:
         """Say how it went, and what to do next."""
         agreed = sum(step["as_told"] for step in self.steps)
-        self._say(f"{agreed} of {len(self.steps)} answers were as told. The nodes are gone.", "bold")
+        self._say(f"{agreed} of {len(self.steps)} replies were as expected. The cluster was removed.", "bold")
         if self.left:
-            self._say(f"To go on from here: comity tour {' '.join(str(NUMBERS[name]) for name in self.left)}")
+            self._say(f"To continue: comity tour {' '.join(str(NUMBERS[name]) for name in self.left)}")
             if not sys.stdin.isatty():
-                self._say("With --unattended it waits for nobody.")
+                self._say("Pass --unattended to run without waiting for input.")
         else:
             self._say("Next: comity up, or docs/learning/distributed-systems-concepts.md")
 
@@ -155,7 +162,7 @@ class Guide:
                 return
         self._say(f"More: docs/{stop.page}", "dim")
         if self.left[1:]:
-            self._offer("on to the next stop")
+            self._offer("continue to the next step")
 
     def _offer(self, coming: str) -> bool:
         """Carry out what the visitor types, until Enter; False for skip. Raises `EOFError` for quit."""
@@ -185,7 +192,7 @@ class Guide:
         began_s, answer = time.monotonic(), self.playground.run(step.line)
         self._show(answer)
         if step.soon and not step.agrees(answer):
-            self.console.print("Not yet. Asking again ...", style="dim")
+            self.console.print("Not converged yet. Retrying ...", style="dim")
             while not step.agrees(answer) and time.monotonic() < began_s + SOON_S:
                 time.sleep(0.2)
                 answer = self.playground.run(step.line)
@@ -194,10 +201,10 @@ class Guide:
         if step.agrees(answer):
             return
         if self.meddled:
-            self._say("The tour expected another answer; your own commands may be why.", "yellow")
+            self._say("The tour expected a different reply, possibly because of your own commands.", "yellow")
         else:
             self.failed = True
-            self._say(f"That is not as it should be. It should match: {step.shows}", "red")
+            self._say(f"Unexpected reply. It should match: {step.shows}", "red")
 
     def _say(self, text: str, style: str = "") -> None:
         self.console.print(f"\n{text}", style=style, width=WIDTH)

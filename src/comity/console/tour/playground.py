@@ -80,12 +80,12 @@ class Playground:
                     return self._start()
                 case ["cut", which]:
                     self.cables.cut.add(node := self._node(which))
-                    return f"node {node} is cut off from the others; clients still reach it"
+                    return f"node {node} is partitioned from the others; clients can still reach it"
                 case ["heal"]:
                     self.cables.cut.clear()
-                    return "the network is whole"
+                    return "the network is healed"
                 case ["kill" | "start" | "cut" | "heal", *_]:
-                    raise ValueError("say kill NODE, start, cut NODE or heal")
+                    raise ValueError("expected kill NODE, start, cut NODE or heal")
                 case [at, *words] if at.startswith("@"):
                     return self._redis(self._node(at[1:]), words)
                 case words:
@@ -97,10 +97,10 @@ class Playground:
         if word in map(str, NODES):
             return int(word)
         if word != "leader":
-            raise ValueError(f"there is no node {word!r}: say 1, 2, 3 or leader")
+            raise ValueError(f"unknown node {word!r}; use 1, 2, 3 or leader")
         if leader := self._leader():
             return leader
-        raise ValueError("nobody leads just now; see comity status")
+        raise ValueError("there is no leader at the moment; see comity status")
 
     def _leader(self) -> int:
         """The running node that a majority follows, or 0."""
@@ -110,10 +110,10 @@ class Playground:
 
     def _kill(self, node: int) -> str:
         if node not in self.running:
-            raise ValueError(f"node {node} is dead already; start brings it back")
+            raise ValueError(f"node {node} is already down; type start to restart it")
         self.children[node].wait(0)  # It kills what has not ended by then.
         self._hang_up(node)
-        return f"node {node} was killed with -9"
+        return f"node {node} was killed with SIGKILL"
 
     def _start(self) -> str:
         dead = [node for node in NODES if node not in self.running]
@@ -122,11 +122,11 @@ class Playground:
             self.children[node].start()
         if not self.cables.cut:
             wait_until(lambda: all(map(_serves, self.children.values())), READY_TIMEOUT_S, "the nodes")
-        return "\n".join(f"node {node} runs again" for node in dead) or "no node is dead"
+        return "\n".join(f"node {node} restarted" for node in dead) or "all nodes are running"
 
     def _comity(self, words: list[str], captured: bool) -> str:
         if any(words[: len(each)] == each for each in OUTLIVING):
-            raise ValueError("that could outlive the tour: run it in another terminal")
+            raise ValueError("that command could outlive the tour; run it in another terminal")
         done = subprocess.run(
             [sys.executable, "-u", "-m", "comity.console.main", *words],
             cwd=self.directory,
@@ -144,11 +144,11 @@ class Playground:
         """Without redis-py, which rewords errors and hides lost connections."""
         host, port = self.endpoints[node].host, self.endpoints[node].redis_port
         if not words:
-            raise ValueError(f"a command has to follow, as in @{node} PING")
+            raise ValueError(f"expected a command, as in @{node} PING")
         if words[0].lower() in STREAMS:
-            raise ValueError(f"that needs a terminal of its own: redis-cli -p {port}")
+            raise ValueError(f"run that command in another terminal: redis-cli -p {port}")
         if node not in self.running:
-            raise ValueError(f"node {node} is dead; start brings it back")
+            raise ValueError(f"node {node} is down; type start to restart it")
         reader, reply = hiredis.Reader(encoding="utf-8", errors="backslashreplace"), False
         try:
             if node not in self.connections:
@@ -156,10 +156,10 @@ class Playground:
             self.connections[node].sendall(resp.array([resp.bulk(word.encode()) for word in words]))
             while (reply := reader.gets()) is False:
                 if not (data := self.connections[node].recv(CHUNK_BYTES)):
-                    raise ConnectionError("it closed the connection")
+                    raise ConnectionError("the node closed the connection")
                 reader.feed(data)
         except OSError as error:
-            raise ValueError(f"node {node} has not answered: {error}") from None
+            raise ValueError(f"node {node} did not reply: {error}") from None
         finally:
             if reply is False:  # A late reply would be taken for that of the next command.
                 self._hang_up(node)
@@ -172,7 +172,7 @@ class Playground:
 
 def _serves(child: Child) -> bool:
     if child.code is not None:
-        raise ProcessFailed(f"node {child.node} has ended: {' '.join(child.last_words())}")
+        raise ProcessFailed(f"node {child.node} exited: {' '.join(child.last_words())}")
     return child.ready or child.becomes_ready()
 
 

@@ -28,8 +28,8 @@ class Stop:
         self.title, self.page, self.parts = title, page, parts
 
 
-CUT = Step("cut 3", "node 3 is cut off.*")
-HEAL = Step("heal", "the network is whole")
+CUT = Step("cut 3", "node 3 is partitioned.*")
+HEAL = Step("heal", "the network is healed")
 KILL = Step("kill leader", "node . was killed.*")
 PAY = "CLIENT ONCE till 1 INCRBY paid 30"
 CREATE, CREATED = "comity keyspace create --wait", ".*created.*"
@@ -37,84 +37,87 @@ FEW_READERS = f"{CREATE} tea --replication quorum --option r=1 --option w=2 --co
 
 STOPS = {
     "replication": Stop(
-        "Three nodes that behave like one",
+        "Replication and linearizability",
         "concepts/durability.md",
-        "Three processes are running, each with files of its own. They share nothing but messages. "
-        "Write something at node 1 (that is what @1 means), and ask node 3 for it.",
+        "Three processes are running, each with its own data directory. They communicate only by messages. "
+        "Write a key on node 1 (the @1 prefix selects the node), then read it on node 3.",
         Step("@1 SET city Lisbon"),
         Step("@3 GET city", "Lisbon"),
-        "That was no luck. Once you have seen OK, no node will show an older value: the store is "
-        "linearizable. The nodes have elected a leader, which puts all writes into one order.",
+        "After a write returns OK, no node returns an older value. This guarantee is called "
+        "linearizability. The nodes have elected a leader, which orders all writes.",
         Step("comity status", ".* leader .*"),
     ),
     "tracing": Stop(
-        "The journey of one write",
+        "Tracing a write",
         "operating/monitoring.md",
-        "What happens before that OK? Follow a write through all nodes. Time runs to the right.",
+        "A trace shows what each node does before the client receives OK. Time runs from left to right.",
         Step("comity trace SET weather sunny", r"(?=.*log write +1)(?=.*log write +2).*log write +3.*"),
-        "The leader made it an entry of its log, and every node wrote that to its disk. The answer had to "
-        "wait for two of the three, so any one disk may be lost.",
+        "The leader appended the write to its log, and every node wrote the entry to disk. The reply "
+        "waited for two of the three nodes, so the write survives the loss of any one disk.",
     ),
     "raft": Stop(
-        "Kill the leader",
+        "Leader failover in Raft",
         "getting-started/quick-start.md",
-        "Leave a note, end the leader without warning, and go on writing.",
+        "Write a key, kill the leader, and write again.",
         Step("SET note before"),
         KILL,
         Step("APPEND note -and-after", "16"),
-        "That is the note's new length: it worked. "
-        "The other two missed the leader and elected one. In Raft each election begins a new term, and "
-        "only a node that has every acknowledged write can win.",
+        "The write succeeded and returned the new length. The other two nodes detected the failure and "
+        "elected a new leader. In Raft, each election starts a new term, and only a node that has every "
+        "acknowledged write can win.",
         Step("comity status", ".* leader .*"),
-        "Start the dead node. It reads its disk and is sent what it has missed, so all three agree.",
-        Step("start", "node . runs again"),
+        "Restart the killed node. It recovers from its disk and catches up, so all three nodes agree.",
+        Step("start", "node . restarted"),
         *(Step(f"@{node} GET note", "before-and-after") for node in (1, 2, 3)),
     ),
     "cap": Stop(
-        "Pull a cable: be right, or answer",
+        "Network partitions and the CAP theorem",
         "concepts/replication-modes.md",
-        "A node that cannot reach the others must refuse, or risk a wrong answer. That is the CAP theorem. "
-        "Here each keyspace chooses: keys that begin with likes: will spread by gossip, others stay in Raft.",
+        "The CAP theorem says that a partitioned node must either reject requests or risk stale replies. "
+        "In comity you choose per keyspace (a key prefix with its own replication mode). Keys that start "
+        "with likes: will use gossip, and all other keys stay in Raft.",
         Step(f"{CREATE} likes --replication gossip", CREATED),
         CUT,
-        "Raft goes on where the majority is. Node 3 will try for five seconds, and then refuse to guess.",
+        "Raft stays available on the majority side. Node 3 retries for five seconds and then returns an "
+        "error.",
         Step("@1 SET seat taken"),
         Step("@3 GET seat", r"\(error\) CLUSTERDOWN.*"),
-        "Gossip answers on both sides at once, and neither knows of the other.",
+        "Gossip stays available on both sides, but neither side sees the other's writes.",
         Step("@1 INCRBY likes:cat 10", "10"),
         Step("@3 INCRBY likes:cat 5", "5"),
-        "Put the cable back. Will it be 10, or 5?",
+        "Heal the partition and read the counter on both sides.",
         HEAL,
         Step("@3 GET likes:cat", "15", soon=True),
         Step("@1 GET likes:cat", "15", soon=True),
-        "Each node counts its own share, so the two merge without loss. That suits likes. It would not "
-        "suit the last seat on a plane.",
+        "Each node tracks its own increments, so the counters merge without loss. That works for likes, "
+        "but not for a decision such as selling the last seat on a flight.",
     ),
     "quorums": Stop(
-        "Read the past, by one wrong number",
+        "Quorums and stale reads",
         "concepts/consistency.md",
-        "One can do without a leader: write to W of the N nodes, and read from R. Will W=2 and R=1 do?",
+        "Leaderless replication writes to W of the N replicas and reads from R. Try W=2 and R=1.",
         Step(f"{FEW_READERS} linearizable", r".*R\+W = 3 <= N = 3.*"),
-        "comity will not promise what it cannot keep. Ask for less, and see what it meant.",
+        "comity rejects the keyspace because these quorums are not linearizable. Request eventual "
+        "consistency instead, then partition a node.",
         Step(f"{FEW_READERS} eventual", CREATED),
         Step("@1 SET tea:price 10"),
         Step("@3 GET tea:price", "10", soon=True),
         CUT,
         Step("@1 SET tea:price 12"),
         Step("@3 GET tea:price", "10"),
-        "The write went to two nodes, and the read to the third. Only with R + W > N must they meet. What is "
-        "left is eventual consistency: in the end, the news arrives.",
+        "The write went to two nodes, and the read went to the third. Read and write quorums overlap only "
+        "if R + W > N. With eventual consistency, node 3 receives the write after the partition heals.",
         HEAL,
         Step("@3 GET tea:price", "12", soon=True),
     ),
     "clocks": Stop(
-        "Which came first? Neither",
+        "Logical clocks and concurrent writes",
         "learning/logical-clocks.md",
-        "Machines do not agree on the time. Three simulated nodes talk, and three kinds of clock are asked "
-        "about each pair of events.",
+        "Clocks on different machines disagree. This experiment simulates three nodes and checks how three "
+        "types of clock order each pair of events.",
         Step("comity lab clocks", r".*wall +\S+ +[1-9].*lamport +\S+ +0 .*vector +\S+ +0 +\S+ +0\n.*"),
-        "Wall clocks put some effects before their causes. Lamport's counters never do, but also order what "
-        "is unrelated. Vectors can tell that two writes knew nothing of each other. Try it.",
+        "Wall clocks order some effects before their causes. Lamport clocks never do, but they also order "
+        "unrelated events. Vector clocks detect that two writes were concurrent. Try that on the cluster.",
         Step(
             f"{CREATE} plans --replication quorum --option r=1 --option w=1 --option conflicts=siblings",
             CREATED,
@@ -124,87 +127,90 @@ STOPS = {
         Step("@3 SET plans:dinner sushi"),
         HEAL,
         Step("@2 COMITY.SIBLINGS plans:dinner", "(?=.*pizza).*sushi.*", soon=True),
-        "Both are kept, for you to decide. A timestamp would have dropped one without a word.",
+        "The keyspace keeps both values for the client to resolve. Last-write-wins would have dropped one.",
     ),
     "retries": Stop(
-        "Ask twice, pay once",
+        "Idempotent retries",
         "developing/clients-and-failover.md",
-        "When no answer comes, you cannot know whether your payment was made. So give it a number: this is "
-        "request 1 of the client 'till'.",
+        "A client that gets no reply cannot know whether its write was applied. A sequence number makes "
+        "the write safe to retry. This is request 1 of the client 'till'.",
         Step(f"@leader {PAY}", "30"),
-        "Suppose that the node had died before that answer left. You would ask another.",
+        "Suppose that the node crashed before it sent the reply. The client retries on another node.",
         KILL,
         Step(PAY, "30"),
         Step("GET paid", "30"),
-        "Not 60: the number was replicated with the write. comity's Python client does this by itself.",
+        "The total is 30, not 60, because the sequence number was replicated with the write. comity's "
+        "Python client numbers its writes automatically.",
     ),
     "transactions": Stop(
-        "All or nothing, over two logs",
+        "Transactions across keyspaces",
         "concepts/transactions.md",
-        "Money is in Raft, and parcels will be in a chain of replicas. A sale must change both, or neither.",
+        "A sale must update two keys atomically. One uses Raft, and the other uses chain replication.",
         Step(f"{CREATE} parcels --replication chain", CREATED),
         Step("MULTI"),
         Step("INCRBY takings 25", "QUEUED"),
         Step("RPUSH parcels:today teapot", "QUEUED"),
         Step("EXEC", r"1\) 25\n2\) 1"),
-        "That was two-phase commit: both logs voted, then both carried it out. Its weak spot is a "
-        "coordinator that dies in between. Simulate that twenty times.",
+        "That was two-phase commit: both keyspaces voted, and then both applied the transaction. The "
+        "protocol's weakness is a coordinator crash between the two phases. Simulate that twenty times.",
         Step("comity lab two-phase --seeds 20", r".*classic +\d+ +\d+ +[1-9].*two-phase +20 +0 +0\n.*"),
-        "In the classic protocol keys stay locked until it is back. In comity's, the second row, the votes "
-        "alone decide, so anybody can finish the job.",
+        "In the classic protocol, keys stay locked until the coordinator restarts. In comity's protocol "
+        "(second row), the votes alone decide the outcome, so any node can finish the transaction.",
     ),
     "shards": Stop(
-        "Divide the work, and change your mind",
+        "Sharding and online migration",
         "operating/scaling.md",
-        "One leader can only do so much. Write some keys, then part them by their hashes into shards, "
-        "each with a log of its own.",
+        "A single leader limits write throughput. Write some keys, then split them by hash into shards "
+        "that each have their own log.",
         Step("MSET orders:1 tea orders:2 jam orders:3 ink orders:4 oil orders:5 rye"),
         Step(f"{CREATE} orders --shards 3", CREATED),
         Step("comity shards orders", "(.*slot ){3}.*"),
-        "The keys moved while the cluster served. In the same way they can move to another protocol.",
+        "The keys migrated while the cluster stayed available. They can also migrate to another "
+        "replication mode.",
         Step("comity keyspace alter --wait orders --replication paxos", ".*altered.*"),
         Step("GET orders:2", "jam"),
-        "Paxos gave that answer. No client had to be told.",
+        "Paxos served that read. Clients needed no reconfiguration.",
     ),
     "security": Stop(
-        "Rights that hold on every node",
+        "Cluster-wide access control",
         "operating/security.md",
-        "Users are replicated like data. Make one at node 1 who may only read the menu; log in at node 3.",
+        "ACL users are replicated like data. Create a read-only user on node 1, then log in on node 3.",
         Step("@1 SET menu soup"),
         Step("@1 ACL SETUSER guest on >sesame ~menu +get"),
         Step("@3 AUTH guest sesame"),
         Step("@3 GET menu", "soup"),
         Step("@3 SET menu cake", r"\(error\) NOPERM.*"),
-        "Taking a right away is the hard part: once that is answered, no node may honour it.",
+        "Now revoke the permission. Once the command returns, no node accepts it any more.",
         Step("@1 ACL SETUSER guest -get"),
         Step("@3 GET menu", r"\(error\) NOPERM.*"),
     ),
     "flp": Stop(
-        "What no protocol can do",
+        "The FLP impossibility result",
         "learning/laboratory.md",
-        "Three simulated nodes are to agree on one bit. None crashes and no message is lost, but an "
+        "Three simulated nodes try to agree on one bit. No node crashes and no message is lost, but an "
         "adversary chooses the order in which messages arrive.",
         Step(
             "comity lab flp deterministic coins --steps 1000 --seeds 5",
             r".*deterministic +1 +0 +1,000 +1,000 .*coins +5 +5 .*",
         ),
-        "After a thousand steps both outcomes are still open ('bivalent'). Fischer, Lynch and Paterson "
-        "proved that this can go on for ever, with any deterministic protocol that bears a crash. Nodes that "
-        "toss coins get away. So does Raft, once the network is timely.",
+        "After 1,000 steps both outcomes are still possible (the state is 'bivalent'). Fischer, Lynch and "
+        "Paterson proved that this can continue forever in any deterministic protocol that tolerates a "
+        "crash. Randomized protocols escape the adversary. So does Raft, once network delays are bounded.",
     ),
     "simulation": Stop(
-        "Why believe any of it?",
+        "Deterministic simulation testing",
         "verifying/simulator.md",
-        "You have tried a few faults. The simulator runs the same code in virtual time, through many more, "
-        "and checks every answer. In this run one node of four even lies.",
+        "The simulator runs the same code in virtual time, injects many more faults than you have tried, "
+        "and checks every reply. In this run, one of four nodes is Byzantine and sends false messages.",
         Step(
-            "comity simulate --replication byzantine --nodes 4 --byzantine 1 --seed 0", ".*promise was kept"
+            "comity simulate --replication byzantine --nodes 4 --byzantine 1 --seed 0",
+            ".*no violations found",
         ),
-        "Would it notice a bug? Plant one: reads that ask one node too few.",
+        "To see the simulator catch a bug, enable a mutant whose reads query one replica too few.",
         Step(
             "comity simulate --replication quorum --mutant quorum-reads-too-few --seed 0 --no-shrink",
             ".*VIOLATION of linearizability.*",
         ),
-        "It names the very answer that cannot be, and the same seed gives the same run again.",
+        "The report identifies the invalid reply. The same seed always reproduces the same run.",
     ),
 }

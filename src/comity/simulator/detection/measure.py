@@ -40,7 +40,7 @@ class Quantiles(msgspec.Struct, frozen=True):
         """Raises `ValueError` where there are none."""
         ordered = sorted(times_ns)
         if not ordered:
-            raise ValueError("no crash was noticed, so there is no time to tell: run for longer")
+            raise ValueError("no crash was detected, so detection time is unknown; run for longer")
         ranks = [ordered[-(-len(ordered) * percent // 100) - 1] / MILLISECOND_NS for percent in (50, 99)]
         return cls(*ranks)
 

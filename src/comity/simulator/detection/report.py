@@ -9,8 +9,8 @@ from comity.simulator.detection.measure import Row
 from comity.svg import Markup, circle, document, path, text
 
 HEAD = (
-    "| nodes | detector | first knows: median, p99 | everyone knows: median, p99 | messages/s | bytes/s "
-    "| loss: suspected, dead | bytes/s | pauses: suspected, dead | slow member: suspected, dead |"
+    "| nodes | detector | first detection: median, p99 | full detection: median, p99 | messages/s | "
+    "bytes/s | loss: suspected, dead | bytes/s | pauses: suspected, dead | slow member: suspected, dead |"
 )
 
 
@@ -53,12 +53,12 @@ WIDTH, PANEL_WIDTH, PANEL_HEIGHT, LEFT, TOP, GAP_X, GAP_Y = 1000, 400, 190, 70, 
 
 Value = Callable[[Row], float]
 PANELS: tuple[tuple[str, Value], ...] = (
-    ("seconds from a crash until everyone knows, median", lambda row: row.everyone.median_ms / 1000),
-    ("messages a node sends in a second", lambda row: row.messages),
-    ("false deaths a node sees in an hour, 10% of messages lost", lambda row: row.wrong["loss"].deaths),
-    ("the same, all nodes paused now and then", lambda row: row.wrong["pauses"].deaths),
-    ("the same among healthy members, one member slow", lambda row: row.wrong["slow"].deaths),
-    ("bytes a node sends in a second, 10% of messages lost", lambda row: row.wrong["loss"].size),
+    ("seconds until all nodes detect a crash, median", lambda row: row.everyone.median_ms / 1000),
+    ("messages sent per node per second", lambda row: row.messages),
+    ("false positives per node per hour, 10% message loss", lambda row: row.wrong["loss"].deaths),
+    ("false positives per node per hour, random pauses", lambda row: row.wrong["pauses"].deaths),
+    ("false positives among healthy nodes, one slow node", lambda row: row.wrong["slow"].deaths),
+    ("bytes sent per node per second, 10% message loss", lambda row: row.wrong["loss"].size),
 )
 
 

@@ -52,7 +52,7 @@ def mutant_named(name: str) -> Mutant:
     for mutant in (*MUTANTS, *INCLUDED.values()):
         if mutant.name == name:
             return mutant
-    raise KeyError(f"there is no mutant {name!r}; there are {', '.join(mutant.name for mutant in MUTANTS)}")
+    raise KeyError(f"unknown mutant {name!r}; choose from {', '.join(mutant.name for mutant in MUTANTS)}")
 
 
 __all__ = ["MUTANTS", "Mutant", "inserted", "mutant_named"]

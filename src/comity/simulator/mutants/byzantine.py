@@ -70,27 +70,27 @@ def mutant(
     )
 
 
-ONCE = "an honest replica votes once in a step, also after a crash"
-QUORUMS = "two quorums have an honest replica in common (Tendermint, lemma 1)"
-BOUND = "a signature says one thing, in one place"
-VALID = "only a valid block is voted for (Tendermint, line 23)"
-WITNESSES = "what f+1 replicas say alike is true (Castro & Liskov 4.1, 4.3)"
-CHARTER = "a charter changes by its operator's signature alone"
+ONCE = "an honest replica votes once per step, even after a crash"
+QUORUMS = "any two quorums share an honest replica (Tendermint, lemma 1)"
+BOUND = "a signature is valid for one message in one context"
+VALID = "replicas vote only for valid blocks (Tendermint, line 23)"
+WITNESSES = "a result needs f+1 matching replies (Castro & Liskov 4.1, 4.3)"
+CHARTER = "only the operator's signature can change a charter"
 
 # fmt: off
 MUTANTS = (
     mutant("votes-before-durable", "sends votes before they are durable", ONCE,
            (ByzantineCore, "announce", ByzantineCore.broadcast), "delay", CRASHES),
-    mutant("forgets-votes", "starts without the votes and the lock that are on its disk", ONCE,
+    mutant("forgets-votes", "ignores its stored votes and lock on restart", ONCE,
            (ledger.Ledger, "resume", always(None)), "delay", CRASHES),
-    mutant("counts-twice", "counts equal votes of one replica twice", QUORUMS,
+    mutant("counts-twice", "counts duplicate votes from one replica", QUORUMS,
            (Height, "is_quorum", count_repeated), "forge"),
-    mutant("small-quorum", "takes f+1 votes for a quorum", QUORUMS,
+    mutant("small-quorum", "treats f+1 votes as a quorum", QUORUMS,
            (Charter, "quorum", property(lambda charter: charter.liars + 1)), "equivocate"),
-    mutant("forgets-lock", "forgets its lock in the next round", "a lock holds (Tendermint, lines 23 and 29)",
+    mutant("forgets-lock", "drops its lock in the next round", "locks persist (Tendermint, lines 23 and 29)",
            (Height, "enter", enter_unlocked), "flatter equivocate", LOSSY),
-    mutant("forwards-nothing", "does not pass on the prevotes that have locked it",
-           "what one honest replica receives all receive (Tendermint, section II)",
+    mutant("forwards-nothing", "does not forward the prevotes that caused its lock",
+           "a message that reaches one honest replica reaches all (Tendermint, section II)",
            (ByzantineCore, "forward", always(None)), "flatter equivocate desert", LOSSY),
     mutant("delivers-twice", "delivers decisions again after a restart", "each entry is applied once",
            (ByzantineCore, "start", deliver_from_base), "delay", ABSENCES),
@@ -99,23 +99,23 @@ MUTANTS = (
     mutant("signs-no-height", "signs votes without their height", BOUND, signed_without(height=0), "forge"),
     mutant("signs-no-keyspace", "signs votes without their keyspace", BOUND,
            (Vote, "digest", lambda vote, identity: _digest(vote, b"")), "forge"),
-    mutant("checks-no-signature", "believes the names in a certificate", BOUND,
+    mutant("checks-no-signature", "does not verify the signatures in a certificate", BOUND,
            (Charter, "witnessed", always(True)), "forge"),
     mutant("takes-any-request", "votes for requests that no client has signed", VALID,
            (pool.Pool, "is_sound", always(True)), "forge"),
-    mutant("takes-any-time", "votes for a block from the future", VALID,
+    mutant("takes-any-time", "votes for a block with a future timestamp", VALID,
            (ByzantineCore, "is_valid", valid_at_any_time), "forge"),
-    mutant("answers-not-compared", "a client counts answers without comparing them", WITNESSES,
+    mutant("answers-not-compared", "a client counts replies without comparing them", WITNESSES,
            (Asking, "witnesses", lambda asking, digest: len(asking.said)), "answer"),
-    mutant("answers-to-anything", "a client counts answers to an earlier order", WITNESSES,
+    mutant("answers-to-anything", "a client counts replies to an earlier request", WITNESSES,
            (Asking, "is_about_this", always(True)), "answer"),
-    mutant("snapshot-from-one", "believes the state that one replica offers", WITNESSES,
+    mutant("snapshot-from-one", "installs a snapshot that only one replica offers", WITNESSES,
            (Borrower, "are_enough", always(True)), "snapshot", ABSENCES),
-    mutant("chunks-not-compared", "keeps chunks without holding them against what was signed", WITNESSES,
+    mutant("chunks-not-compared", "does not verify snapshot chunks against the signed hashes", WITNESSES,
            (Borrower, "is_next", always(True)), "snapshot", ABSENCES),
-    mutant("amended-by-anybody", "takes an amendment that a replica has signed", CHARTER,
+    mutant("amended-by-anybody", "accepts a charter amendment signed by a replica", CHARTER,
            (ledger, "amended", amended_by_anybody), "forge"),
-    mutant("obeys-the-catalogue", "lets the control group say who holds it", CHARTER,
+    mutant("obeys-the-catalogue", "takes its membership from the metadata group", CHARTER,
            (Catalogue, "names_group", always(False)), "delay"),
 )
 # fmt: on

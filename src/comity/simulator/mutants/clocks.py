@@ -10,8 +10,8 @@ from comity.simulator.mutants.plans import often, quick, world
 MUTANTS = (
     Mutant(
         name="clock-not-checked",
-        wrong="a node follows its system clock whatever its peers' clocks show",
-        rule="one wrong clock does not move the time of a log",
+        wrong="a node uses its system clock without comparing it with its peers'",
+        rule="one wrong clock must not advance a log's time",
         replacements=((clock, "majority_base", lambda own, others, members: own.base_ms),),
         plan=world(quick(), often("wrong-clock", 100, 150)),
         nodes=3,
@@ -19,8 +19,8 @@ MUTANTS = (
     ),
     Mutant(
         name="lease-ignores-suspend",
-        wrong="leases are measured with a clock that stops while the machine is suspended",
-        rule="a lease must end before any other clock lets an election begin (thesis 6.4.1)",
+        wrong="leases use a clock that stops while the machine is suspended",
+        rule="a lease expires before any other node can start an election (Raft thesis 6.4.1)",
         replacements=((elapsed, "clock_name", always("CLOCK_MONOTONIC")),),
         plan=world(quick(lease=True), often("suspend", 400, 1200)),
         nodes=3,

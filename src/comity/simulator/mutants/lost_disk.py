@@ -22,7 +22,7 @@ def begin_without_directories(self: Journal) -> None:
 MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         name="directories-in-memory",
-        wrong="a node remembers the data directories of the other members only until it restarts",
+        wrong="a node forgets the data directory IDs of other members when it restarts",
         rule="a member that has lost its state must not vote, even after all nodes have restarted",
         replacements=(
             (Journal, "begin", begin_without_directories),

@@ -130,16 +130,16 @@ MOVES = (often("reshape", 500, 0), often("isolate pause one-way", 150, 100, 500)
 MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         name="move-deletes-early",
-        wrong="a group deletes its keys once others have them all, before the catalogue says that they do",
-        rule="keys are deleted only where it is durable that others have them",
+        wrong="a migration source deletes its keys before the catalogue records the new owner",
+        rule="keys are deleted only after the change of owner is durable",
         replacements=((Driver, "step", step_and_delete),),
         plan=interruptions,
         nodes=3,
     ),
     Mutant(
         name="move-takes-by-old-map",
-        wrong="a group whose keys have left takes writes of who does not know it yet",
-        rule="a sealed group takes nothing that came by an older map",
+        wrong="a migration source accepts writes from nodes with stale routing",
+        rule="a frozen source rejects commands routed by an older shard map",
         replacements=((StateMachine, "_apply_batch", apply_by_any_map),),
         plan=world(Settings(jitter_us=1000), *MOVES),
         nodes=3,
@@ -147,8 +147,8 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         name="move-seal-in-memory",
-        wrong="only the leader that sealed a group knows it: the next one takes what comes by an older map",
-        rule="a seal is an entry of the log, and holds whoever leads",
+        wrong="only the current leader knows that a migration source is frozen",
+        rule="the freeze is a log entry and survives a change of leader",
         replacements=(
             (LogSource, "seal", seal_and_remember),
             (Writes, "_propose_batches", propose_marked),
@@ -160,8 +160,8 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         name="move-labels-anew",
-        wrong="commands that were routed by the old map leave under the new one",
-        rule="a sealed group takes nothing that came by an older map",
+        wrong="commands routed by the old shard map are labelled with the new one",
+        rule="a frozen source rejects commands routed by an older shard map",
         replacements=((Writes, "recall", kept_back),),
         plan=absences,
         nodes=3,
@@ -169,8 +169,8 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         name="move-forgets-clients",
-        wrong="clients that number their requests are not known where the keys have gone",
-        rule="the record of a request goes wherever its key goes (RIFL 2015)",
+        wrong="a migration does not copy the request deduplication records",
+        rule="a request's record migrates with its key (RIFL 2015)",
         replacements=((LogSource, "clients", always(iter(()))),),
         plan=world(
             Settings(jitter_us=1000, remembered=2),
@@ -182,8 +182,8 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         name="once-ignores-digest",
-        wrong="a new keyspace answers a new write with the reply that `default` gave to the same sequence",
-        rule="a remembered reply is replayed only for the command that earned it",
+        wrong="a new keyspace replays the reply that `default` stored for the same sequence number",
+        rule="a stored reply is replayed only for the same command",
         replacements=((Receipts, "find", find_by_sequence),),
         plan=world(Settings(), often("found", 1000, 0)),
         nodes=3,
@@ -192,16 +192,16 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         name="move-misses-changes",
-        wrong="keys that change while they are copied are not brought again",
-        rule="whatever changes while keys are copied is brought before others have them",
+        wrong="keys that change during the copy are not copied again",
+        rule="all changes are copied before the target takes over",
         replacements=((Departure, "_fresh", always(())),),
         plan=world(Settings(), often("reshape", 500, 0)),
         nodes=3,
     ),
     Mutant(
         name="moves-cross",
-        wrong="keys leave a group for a keyspace of their own while all that it has goes elsewhere",
-        rule="of two moves that take the same keys one waits for the other",
+        wrong="two migrations move the same keys concurrently",
+        rule="overlapping migrations run one after the other",
         replacements=((moves, "may_begin", may_always_begin),),
         plan=crossings,
         nodes=3,

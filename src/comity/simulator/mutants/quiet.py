@@ -65,15 +65,15 @@ def blinks(stream: Stream, nodes: int, duration_ms: int) -> World:
 MUTANTS: tuple[Mutant, ...] = (
     mutant(
         name="quiet-sleeps-on",
-        wrong="a quiet follower waits for its leader, whose node is dead",
-        rule="a node that falls silent wakes those whom it led",
+        wrong="a quiesced follower keeps waiting for a dead leader",
+        rule="a node failure wakes the groups that the node led",
         replacements=((Quiet, "end", wake_leaders_alone),),
         plan=losses,
     ),
     mutant(
         name="quiet-leader-reads",
-        wrong="a quiet leader answers reads without a round",
-        rule="quiet is no lease: another may lead by now (thesis 6.4)",
+        wrong="a quiesced leader serves reads without a heartbeat round",
+        rule="quiescence is not a lease (Raft thesis 6.4)",
         replacements=(
             (RaftCore, "serves_at_once", lambda core, now_ns: core.quiet.on or _serves_at_once(core, now_ns)),
         ),
@@ -81,15 +81,15 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     mutant(
         name="quiet-votes-early",
-        wrong="a quiet follower whose leader fell silent votes while a lease may be in force",
-        rule="who took part in a round votes for nobody for an election timeout (thesis 6.4.1)",
+        wrong="a quiesced follower votes while the leader's lease may be valid",
+        rule="a follower grants no vote for an election timeout after a heartbeat (Raft thesis 6.4.1)",
         replacements=((Quiet, "end", forget_the_round),),
         plan=long_leases,
     ),
     mutant(
         name="quiet-leaves-behind",
-        wrong="a leader goes quiet although a follower that works lacks entries",
-        rule="a leader is quiet when everybody has everything, or is known to be away",
+        wrong="a leader quiesces while a live follower lacks entries",
+        rule="a leader quiesces only when all live followers have caught up",
         replacements=((Quiet, "needs", always(False)),),
         plan=blinks,
     ),
