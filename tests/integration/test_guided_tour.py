@@ -41,16 +41,16 @@ def test_the_stops_are_those_of_the_page_and_no_others(capsys: pytest.CaptureFix
     assert all((DOCS / stop.page).is_file() for stop in STOPS.values())
     with pytest.raises(SystemExit, match="2"):
         main(["tour", "13"])
-    assert "there is no stop '13'; say 1 to 12" in capsys.readouterr().err
+    assert "unknown step '13'; pass 1 to 12" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("typed", "status", "says"),
     [
-        ("\n", 1, "not as it should be"),
+        ("\n", 1, "Unexpected reply"),
         ("FLUSHALL\n\n", 0, "your own commands"),
-        ("\nFLUSHALL\n\n", 1, "not as it should be"),
-        ("skip\nquit\n", 4, "from here: comity tour 3\n"),
+        ("\nFLUSHALL\n\n", 1, "Unexpected reply"),
+        ("skip\nquit\n", 4, "To continue: comity tour 3\n"),
     ],
 )
 def test_a_wrong_answer_fails_the_tour_unless_the_visitor_may_have_caused_it(
@@ -78,12 +78,12 @@ def test_a_visitor_may_type_anything_and_no_node_outlives_the_tour(tmp_path: Pat
         "": "OK",
         "@2 GET city": "Lisbon",
         "GET 'city": "No closing quotation",
-        "@4 PING": "there is no node '4'",
-        "cut": "say kill NODE",
+        "@4 PING": "unknown node '4'",
+        "cut": "expected kill NODE",
         "comity up -d": "another terminal",
         "comity trace GET city": "took ms\nGET ",
         "kill 3": "killed",
-        "@3 PING": "node 3 is dead",
+        "@3 PING": "node 3 is down",
         "ECHO enough": "enough",
     }
     with begin(tmp_path, "1") as tour:

@@ -58,7 +58,7 @@ def test_the_page_steps_filters_and_shows_fields(browser: webdriver.Chrome, tmp_
             each.text for each in browser.find_elements(By.CSS_SELECTOR, f"text[data-part^=m]:not({but})")
         }
 
-    assert said("now").endswith("nothing, which cannot be")
+    assert said("now").endswith("nothing, which violates the consistency model")
     store = browser.find_element(By.XPATH, "//*[name()='text' and .='Store']")
     ActionChains(browser).move_to_element(store).perform()
     assert all(words in said("tip") for words in ("lost", "key: t:register", '"tag":[1,1,', hostile))

@@ -283,7 +283,7 @@ def test_model_block_is_explored():
 def test_adversary_block_is_accepted_by_the_lab():
     Path("mine.py").write_text(blocks_of(SECOND)["laboratory#0"])
     done = cli("lab flp deterministic --adversary mine.py")
-    assert "deterministic got away" in done.stdout, done.stderr  # The block is the start of an exercise.
+    assert "deterministic escaped" in done.stdout, done.stderr  # The block is the start of an exercise.
 
 
 def test_protocol_block_of_the_second_release_drives_a_new_protocol():

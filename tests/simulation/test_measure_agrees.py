@@ -75,11 +75,11 @@ def test_disagreement_is_told() -> None:
     assert gossip is not None
     assert raft is not None
     told = agrees(msgspec.structs.replace(measured("gossip"), level="linearizable"), raft)
-    assert any("the minority is promised to refuse writes" in line for line in told)
-    assert any("no read is promised to be stale" in line for line in told)
+    assert any("the minority should reject writes" in line for line in told)
+    assert any("no read should be stale" in line for line in told)
     told = agrees(msgspec.structs.replace(measured("raft"), level="causal"), gossip)
-    assert any("the minority is promised to serve reads" in line for line in told)
-    assert any("at best a write is promised to take 0 round trips; it took 1" in line for line in told)
+    assert any("the minority should serve reads" in line for line in told)
+    assert any("a write should take 0 round trips at best; it took 1" in line for line in told)
 
 
 def test_the_same_seed_is_the_same_run() -> None:

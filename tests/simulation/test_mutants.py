@@ -94,5 +94,5 @@ def test_there_are_many_and_each_says_what_it_breaks() -> None:
 
 
 def test_an_unknown_mutant_is_refused_by_name() -> None:
-    with pytest.raises(KeyError, match="there is no mutant 'nobody'"):
+    with pytest.raises(KeyError, match="unknown mutant 'nobody'"):
         mutant_named("nobody")

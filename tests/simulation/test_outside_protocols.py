@@ -141,4 +141,4 @@ def test_workers_and_saved_cases_find_the_file(capsys: Captured) -> None:
     assert comity(f"simulate --replay {case} --protocol mended.py") == 0
     Path(case).write_text(Path(case).read_text().replace("own.py", "gone.py"))
     assert comity(f"simulate --replay {case}") == 2
-    assert "--protocol says where" in capsys.readouterr().err
+    assert "pass --protocol with the current path" in capsys.readouterr().err

@@ -36,7 +36,7 @@ def pacelc_chart() -> str:
         raise SystemExit("\n".join(wrong))
     (IMAGES / "pacelc.svg").write_text(pacelc(measured, told, topology.source))
     rows = [
-        "| keyspace | class | read | write | cut-off side: reads / writes | stale by | lost | alike after |",
+        "| Mode | PACELC | Read | Write | Minority: reads / writes | Max staleness | Lost | Convergence |",
         "|---|---|--:|--:|--:|--:|--:|--:|",
     ]
     for each in measured:
@@ -52,7 +52,7 @@ def _row(each: Measured) -> str:
         f"{each.steady.reads.median_ms:.1f} ms",
         f"{each.steady.writes.median_ms:.1f} ms",
         f"{100 * settled.reads.available:.0f} % / {100 * settled.writes.available:.0f} %",
-        f"{age / 1000:.1f} s" if age else "never",
+        f"{age / 1000:.1f} s" if age else "none",
         str(each.lost),
         f"{each.converged_ms:.0f} ms",
     )
@@ -68,7 +68,7 @@ def gap_chart() -> str:
         if isinstance(each, list):
             gaps = each
     (IMAGES / "failover-gap.svg").write_text(failover(gaps, deadline_ms=DEADLINE_MS, topology=topology.name))
-    rows = ["| keyspace | killed | longest | median | without a fault |", "|---|---|--:|--:|--:|"]
+    rows = ["| Mode | Killed | Longest | Median | No fault |", "|---|---|--:|--:|--:|"]
     for gap in gaps:
         figures = " | ".join(f"{value:,.0f} ms" for value in (gap.worst_ms, gap.median_ms, gap.usual_ms))
         rows.append(f"| {gap.kind} | {gap.way} | {figures} |")

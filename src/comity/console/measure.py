@@ -305,7 +305,7 @@ class _Command:
         table = Table(
             title="failover time: longest time without an acknowledged write after one node is killed"
         )
-        for heading in ("keyspace", "killed", "worst", "median", "no fault", "by role of killed node"):
+        for heading in ("keyspace", "killed", "worst", "median", "no fault", "by killed node"):
             table.add_column(heading, justify="left" if heading in ("keyspace", "killed") else "right")
         for gap in gaps:
             victims = ", ".join(f"{victim}: {longest:,.0f}" for victim, longest in gap.victims.items())

@@ -39,14 +39,14 @@ class Play:
         self.panel.arrows.append(Arrow(now, STORE, now + 1, worker))
         self.panel.marks.append(Mark(now + 1, worker, f"lease {token}: reads {self.counter}"))
         if pause > 2:
-            self.panel.marks.append(Mark(now + 3 + pause, worker, "wakes", RED))
+            self.panel.marks.append(Mark(now + 3 + pause, worker, "resumes", RED))
         self.world.after(4 + pause, self._write, worker, token, self.counter + 1)
 
     def _write(self, worker: int, token: int, value: int) -> None:
         now = self.world.now_ns
         if self.fencing and token < self.highest:
             self.refused += 1
-            words, colour = "refused", BLUE
+            words, colour = "rejected", BLUE
         else:
             words, colour = f"{self.counter} → {value}", GREY if value > self.counter else RED
             self.counter, self.acknowledged = value, self.acknowledged + 1

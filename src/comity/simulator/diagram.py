@@ -34,6 +34,12 @@ ALONG = (0.5, 0.65, 0.35, 0.75, 0.25, 0.58, 0.42, 0.82, 0.18, 0.1)
 """Where on its arrow a name may stand."""
 RED = "#e03131"
 DEATHS = ("crash", "crash in turn", "crash at a delicate moment", "stopped", "retreat")
+DEATH_LABELS = {
+    "crash in turn": "crash mid-turn",
+    "crash at a delicate moment": "targeted crash",
+    "refused": "failed to start",
+}
+"""Display names for events whose recorded names are part of the trace hash."""
 
 TERM_COLOURS = ("#f59f00", "#37b24d", "#4263eb", "#d6336c", "#0c8599", "#9c36b5")
 OUTCOME_COLOURS = {"ok": "#2f9e44", "fail": "#f08c00", "info": "#e03131", "": "#ced4da"}
@@ -318,7 +324,7 @@ class Drawing:
     def _reign(self, reign: Reign, end: int) -> Iterable[Markup]:
         colour = TERM_COLOURS[reign.term % len(TERM_COLOURS)]
         (x, width), y = self._span(reign.start_ns, end), self.y(reign.node)
-        words = reign.words or f"leader, term {reign.term}"
+        words = reign.words or f"leads term {reign.term}"
         yield rect(x, y - 4, width, 8, f"node {reign.node} {words}", rx=4, fill=colour)
         wide = width_of(words) + 6
         if place := self.room.take(
@@ -333,9 +339,9 @@ class Drawing:
                 continue
             x, y, when = self.x(time_ns), self.y(node), f"{self.ms(time_ns):.1f} ms"
             if what in (*DEATHS, "refused"):
-                cross = f"M{x - 6:.1f} {y - 6}l12 12m0-12l-12 12"
-                yield path(cross, f"{what}, {when}", stroke="#e03131", stroke_width=3, stroke_linecap="round")
-                self._mark(x, y, what, "#e03131")
+                cross, name = f"M{x - 6:.1f} {y - 6}l12 12m0-12l-12 12", DEATH_LABELS.get(what, what)
+                yield path(cross, f"{name}, {when}", stroke="#e03131", stroke_width=3, stroke_linecap="round")
+                self._mark(x, y, name, "#e03131")
             elif what == "boot" and time_ns > 0:
                 yield circle(x, y, 6, f"starts, {when}", fill="#fff", stroke="#2f9e44", stroke_width=2.5)
                 self._mark(x, y, "restart", "#2f9e44")

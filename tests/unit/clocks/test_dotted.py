@@ -135,9 +135,9 @@ def test_discarding_keeps_the_knowledge_that_the_value_was_replaced() -> None:
 
 
 def test_impossible_sets_are_refused_also_from_the_wire() -> None:
-    with pytest.raises(ValueError, match="2 values of 1 writes"):
+    with pytest.raises(ValueError, match="2 values but a count of 1 writes"):
         VersionSet(((1, 1, ("a", "b")),))
-    with pytest.raises(ValueError, match="must rise"):
+    with pytest.raises(ValueError, match="must be sorted"):
         VersionSet(((2, 1, ()), (1, 1, ())))
     wire = msgspec.msgpack.encode({"entries": [[1, 0, []]]})
     with pytest.raises(msgspec.ValidationError):

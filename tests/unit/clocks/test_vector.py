@@ -70,7 +70,7 @@ def test_forgetting_before_all_was_seen_is_refused() -> None:
 def test_entries_out_of_order_or_empty_are_refused_also_from_the_wire(
     entries: tuple[tuple[int, int], ...],
 ) -> None:
-    with pytest.raises(ValueError, match=r"must rise|leave it out"):
+    with pytest.raises(ValueError, match=r"must be sorted|omit the entry"):
         VectorClock(entries)
     with pytest.raises(msgspec.ValidationError):
         msgspec.msgpack.decode(msgspec.msgpack.encode({"entries": entries}), type=VectorClock)

@@ -48,7 +48,7 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str]:
 def test_no_seed_is_no_success(capsys: pytest.CaptureFixture[str]) -> None:
     code, said = run(capsys, "--seeds", "0")
     assert code == exits.NOTHING_TESTED
-    assert said.splitlines()[-1] == "nothing was tested: no operation of a client succeeded"
+    assert said.splitlines()[-1] == "nothing was tested: no client operation succeeded"
 
 
 def test_results_are_shown_though_a_worker_died(
@@ -62,7 +62,7 @@ def test_results_are_shown_though_a_worker_died(
     code, said = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
     assert code == exits.CRASHED
     assert "seeds passed          1 of 1" in said
-    assert said.endswith(f"no result of seed 1, 2: {LOST[8]}\nsome seeds have no result\n")
+    assert said.endswith(f"no result for seed 1, 2: {LOST[8]}\nsome seeds have no result\n")
 
 
 def test_results_are_shown_though_it_is_interrupted(
@@ -76,16 +76,16 @@ def test_results_are_shown_though_it_is_interrupted(
     code, said = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
     assert code == exits.INTERRUPTED
     assert "seeds passed          1 of 1" in said
-    assert said.endswith("interrupted; no violation until then\n")
+    assert said.endswith("interrupted; no violation so far\n")
 
 
 def test_of_a_protocol_that_promises_nothing_nothing_is_said_to_agree() -> None:
     code, said = compared(["mine"], {}, [])
     assert code == exits.NOTHING_TESTED
-    assert said == ["mine promises nothing: there was nothing to compare"]
+    assert said == ["mine declares no guarantees, so there was nothing to compare"]
     code, said = compared(["mine", "raft"], {"raft"}, [])
     assert code == exits.HELD
-    assert said == ["mine promises nothing: there was nothing to compare", "explain and measure agree"]
+    assert said == ["mine declares no guarantees, so there was nothing to compare", "the measurements match the declared guarantees"]
     assert compared(["raft"], {"raft"}, ["reads take longer"]) == (exits.BROKEN, [])
 
 
@@ -112,7 +112,7 @@ def test_a_story_passes_only_if_its_message_was_sent(
 ) -> None:
     (story := tmp_path / "a.story").write_text(STORY.read_text().replace("Store", name))
     code, said = run(capsys, *ABD, "--schedule", str(story), how, "1")
-    assert (code, "the story was not tested" in said) == (expected, bool(expected))
+    assert (code, "the schedule was not tested" in said) == (expected, bool(expected))
 
 
 def test_a_campaign_tells_the_violation_of_the_case_that_it_saves(
@@ -128,7 +128,7 @@ def test_a_campaign_tells_the_violation_of_the_case_that_it_saves(
 
 
 def test_an_endless_story_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    assert "a story has at most" in run(capsys, "--schedule", "/dev/zero", "--json")[1]
+    assert "a schedule may have at most" in run(capsys, "--schedule", "/dev/zero", "--json")[1]
 
 
 @pytest.mark.parametrize(

@@ -408,11 +408,11 @@ def test_what_a_peer_may_not_send_is_dropped() -> None:
 
 
 def test_options_that_make_no_sense_say_so() -> None:
-    with pytest.raises(ValueError, match="indirect pings need time"):
+    with pytest.raises(ValueError, match="time for indirect pings"):
         SwimOptions(timeout_ns=600 * MS)
-    with pytest.raises(ValueError, match="one piece of news must fit"):
+    with pytest.raises(ValueError, match="one membership update must fit"):
         SwimOptions(max_piggyback_bytes=10)
-    with pytest.raises(ValueError, match="a nack must arrive before it is missed"):
+    with pytest.raises(ValueError, match="a nack must arrive before the probe times out"):
         SwimOptions(nack_percent=100)
     with pytest.raises(ValueError, match="raise max_members"):
         Alone(members=10, options=SwimOptions(max_members=3))

@@ -87,16 +87,16 @@ def test_every_sentence_is_documented_is_told_as_it_was_read_and_runs(tmp_path: 
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("# nothing", "nothing happens"),
+        ("# nothing", "has no events"),
         ("\nat 5 ms node 1 crash for 2 s", "line 2.*like 'at 100 ms node 1 crashes for 2 s'"),
-        ("at 5 ms node 4 restarts", "the nodes are 1 to 3"),
-        ("at 5 ms node 1 cannot reach node 1 for 1 s", "names each once"),
-        ("at 5 ms node 3 restarts\nthere are 2 nodes", "before anything happens"),
+        ("at 5 ms node 4 restarts", "node IDs must be 1 to 3"),
+        ("at 5 ms node 1 cannot reach node 1 for 1 s", "must not repeat"),
+        ("at 5 ms node 3 restarts\nthere are 2 nodes", "before all events"),
         ("at 601 s node 1 restarts", "within 600 s"),
-        ("at 5 ms node 1 pauses for 0.5 ms", "whole milliseconds"),
-        ("from 1 s to 2 s a sync at node 1 takes until 30 ms", "ends before it begins"),
+        ("at 5 ms node 1 pauses for 0.5 ms", "whole number of milliseconds"),
+        ("from 1 s to 2 s a sync at node 1 takes until 30 ms", "is before the start time"),
         ("at 1 s client 1 asks node 1: set x", "set KEY VALUE, get KEY"),
-        (2 * "at 1 s client 1 asks node 1: set x 1\n", "take another value"),
+        (2 * "at 1 s client 1 asks node 1: set x 1\n", "use a unique value"),
     ],
 )
 def test_a_story_that_cannot_be_is_refused_with_its_line(text: str, said: str) -> None:
@@ -107,16 +107,16 @@ def test_a_story_that_cannot_be_is_refused_with_its_line(text: str, said: str) -
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("--faults fire", "there is no fault 'fire'"),
-        ("--faults rot --without disk", "nothing of --faults rot is left"),
+        ("--faults fire", "unknown fault 'fire'"),
+        ("--faults rot --without disk", "no fault in --faults rot applies"),
         (
             "--faults membership --replication quorum",
-            "is left to strike quorum (membership is for raft only)",
+            "applies to quorum (membership faults apply to raft only)",
         ),
-        ("--topology moon", "there is no topology"),
+        ("--topology moon", "unknown topology"),
         ("--schedule nowhere.story", "nowhere.story: No such file"),
-        ("--schedule any --faults crash", "says all that goes wrong"),
-        ("--without rot --mutants", "they bring their worlds"),
+        ("--schedule any --faults crash", "--schedule cannot be combined with --faults"),
+        ("--without rot --mutants", "--without cannot be combined with --mutants"),
     ],
 )
 def test_a_world_that_cannot_be_is_refused(words: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:

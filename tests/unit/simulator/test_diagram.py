@@ -62,7 +62,7 @@ def test_a_diagram_is_well_formed_and_shows_it(recording: Recording) -> None:
         "crash",
         "restart",
         "paused",
-        "cut off",
+        "partitioned",
         "lost",
     ):
         assert expected in words
@@ -74,7 +74,7 @@ def test_a_window_shows_only_its_part(recording: Recording) -> None:
     narrow = draw(recording, Window(100, 200))
     assert "crash" not in narrow
     assert len(narrow) < len(draw(recording, Window(0, 2_600))) / 3
-    with pytest.raises(ValueError, match="shows nothing"):
+    with pytest.raises(ValueError, match="is empty"):
         Window(200, 100)
 
 
@@ -87,7 +87,7 @@ def test_busy_diagrams_stay_small() -> None:
     svg = draw(record(case_of(4, duration_ms=3_000)), Window(0, 3_000))
     ElementTree.fromstring(svg)
     assert len(svg) < 200_000
-    assert "left out" in svg
+    assert "more omitted" in svg
 
 
 def test_heartbeats_are_left_out_before_anything_else() -> None:

@@ -20,7 +20,7 @@ def test_a_seed_is_one_case_and_every_seed_another() -> None:
 
 def test_another_format_and_other_files_are_refused() -> None:
     case = msgspec.structs.replace(Case(seed=1), format=99)
-    with pytest.raises(msgspec.ValidationError, match="a case of format 99; this version reads 1"):
+    with pytest.raises(msgspec.ValidationError, match="has format 99, but this version reads format 1"):
         decode_case(encode_case(case))
     with pytest.raises(msgspec.DecodeError):
         decode_case(b"no JSON")

@@ -66,11 +66,11 @@ def test_a_file_gives_one_direction_for_both() -> None:
 @pytest.mark.parametrize(
     ("data", "told"),
     [
-        (b"nodes = 3", "is no topology"),
+        (b"nodes = 3", "is not a valid topology"),
         (b'nodes = ["a", "b"]\ninside_ms = 0.1', "no delay from 'a' to 'b'"),
         (b'nodes = ["a"]\ninside_ms = -1', "above 0"),
         (b"nodes = []\ninside_ms = 1", "1 to 15"),
-        (b"= =", "is no topology"),
+        (b"= =", "is not a valid topology"),
     ],
 )
 def test_what_is_wrong_with_a_file_is_told(data: bytes, told: str) -> None:
@@ -79,7 +79,7 @@ def test_what_is_wrong_with_a_file_is_told(data: bytes, told: str) -> None:
 
 
 def test_two_nodes_have_no_minority_that_can_be_cut_off() -> None:
-    with pytest.raises(TopologyError, match="no minority"):
+    with pytest.raises(TopologyError, match="too few to partition a minority"):
         named("lan").with_nodes(2).minorities()
 
 
