@@ -85,7 +85,10 @@ def test_of_a_protocol_that_promises_nothing_nothing_is_said_to_agree() -> None:
     assert said == ["mine declares no guarantees, so there was nothing to compare"]
     code, said = compared(["mine", "raft"], {"raft"}, [])
     assert code == exits.HELD
-    assert said == ["mine declares no guarantees, so there was nothing to compare", "the measurements match the declared guarantees"]
+    assert said == [
+        "mine declares no guarantees, so there was nothing to compare",
+        "the measurements match the declared guarantees",
+    ]
     assert compared(["raft"], {"raft"}, ["reads take longer"]) == (exits.BROKEN, [])
 
 
