@@ -1,5 +1,7 @@
 """`comity lab`: what cannot be done, as experiments."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json

@@ -147,8 +147,7 @@ def failover(gaps: Sequence[Gap], *, deadline_ms: int, topology: str) -> str:
         text(
             NAME_X,
             50,
-            f"Topology {topology}; bars: maximum of {hits} kills, each node in turn; dots: by role of the "
-            "killed node",
+            f"Topology {topology}; bars: maximum of {hits} kills, each node in turn; dots: per killed node",
             "small",
         ),
         *_key(
