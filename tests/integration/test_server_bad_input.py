@@ -377,7 +377,7 @@ def test_a_member_that_comes_back_with_an_empty_directory_is_refused_and_says_wh
 
         def says() -> str:
             status = wiped.status()
-            return status["health"] if status is not None and "refuses" in status["health"] else ""
+            return status["health"] if status is not None and "rejected this node" in status["health"] else ""
 
         reason = until("the node says why it does not serve", says)
         assert f"node {wiped.number} is back with an empty data directory" in reason

@@ -28,8 +28,8 @@ def test_a_node_whose_journal_is_not_open_yet_is_loading() -> None:
 @pytest.mark.parametrize(
     ("kind", "reason"),
     [
-        (("paxos",), b"-ERR keyspace 'orders' (paxos) has no log, "),
-        (("primary-backup", "OPTION", "mode", "async"), b"-ERR keyspace 'orders' (primary-backup) may lose "),
+        (("paxos",), b"-ERR keyspace 'orders' (paxos) is leaderless, "),
+        (("primary-backup", "OPTION", "mode", "async"), b"-ERR keyspace 'orders' (primary-backup) can lose "),
     ],
 )
 def test_a_keyspace_that_can_vote_on_nothing_is_refused_by_name_and_nothing_is_done(

@@ -10,6 +10,7 @@ from tests.unit.node.small_cluster import Cluster
 
 from comity.node import messages
 from comity.node.clients.relays import TOO_MUCH
+from comity.node.clients.wording import reworded
 from comity.node.errors import MOVED
 from comity.node.messages import KIND_RELAY, KIND_RELAYED, Relay, Relayed
 from comity.node.served.remote import Remote
@@ -119,7 +120,7 @@ def test_an_answer_too_large_for_a_frame_is_not_sent_in_one() -> None:
     cluster.send(node, connection, ("GET", "k:a"), ("GET", "k:a"), ("GET", "k:b"))
     cluster.run(100)
     replies = cluster.received(node, connection)
-    assert replies.endswith(TOO_MUCH + b"$-1\r\n")
+    assert replies.endswith(reworded(TOO_MUCH) + b"$-1\r\n")
     assert replies.startswith(b"$%d\r\n" % ((40 << 20) + 1))
 
 
@@ -175,7 +176,9 @@ def test_registers_have_no_transactions_wherever_they_are_held() -> None:
     cluster = cluster_with("REPLICATION", "paxos", "REPLICAS", "1")
     for node in cluster.hosts:
         connection = cluster.connect(node)
-        assert exchange(cluster, node, connection, "WATCH", "k:a").startswith(b"-ERR keyspace 'k' has no tr")
+        assert exchange(cluster, node, connection, "WATCH", "k:a").startswith(
+            b"-ERR keyspace 'k' is leaderless and does not support tr"
+        )
         cluster.send(node, connection, ("MULTI",), ("SET", "k:a", 1), ("EXEC",))
         cluster.run(100)
         assert b"-ERR keyspace 'k' is leaderless and does not support transactions" in cluster.received(

@@ -123,7 +123,9 @@ def test_reset_restores_expiry_after_all_clocks_were_ahead(offsets, count):
     assert [alert["name"] for alert in report(cluster)["alerts"]] == ["log-time-ahead keyspace default"]
     assert report(cluster)["logs_ahead_ms"]["default"] > DAY_MS - 20_000
 
-    assert call(cluster, leader, "COMITY.RESETCLOCK soon").startswith(b"-ERR COMITY.RESETCLOCK takes")
+    assert call(cluster, leader, "COMITY.RESETCLOCK soon").startswith(
+        b"-ERR syntax error: use COMITY.RESETCLOCK"
+    )
     assert call(cluster, leader, "COMITY.RESETCLOCK") == b":1\r\n"
     assert call(cluster, leader, "COMITY.RESETCLOCK") == b":0\r\n"
     assert call(cluster, 1, "EXISTS held gone") == b":1\r\n"
