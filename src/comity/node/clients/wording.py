@@ -30,6 +30,7 @@ REWORDED: dict[bytes, bytes] = {
         b"of the keyspace (see KEYSPACE INFO)"
     ),
     b"CLUSTERDOWN the engine of '%b': ": b"CLUSTERDOWN external backend of keyspace '%k': ",
+    b"ERR the engine of '%b': ": b"ERR external backend of keyspace '%k': ",
     b"NOPERM this order is not signed by a client of the charter in force": (
         b"NOPERM the request is not signed by a client in the current charter"
     ),
@@ -71,8 +72,8 @@ REWORDED: dict[bytes, bytes] = {
         b"was done; use a hash tag to put its keys in one shard"
     ),
     ranges.NO_ORDER: (
-        b"ERR keyspace '%b' is not partitioned by range: run KEYSPACE ALTER %b PARTITION range, and follow "
-        b"its progress with KEYSPACE INFO %b"
+        b"ERR keyspace '%b' does not store its keys in order: if it is log-replicated, run KEYSPACE ALTER %b "
+        b"PARTITION range, and follow the progress with KEYSPACE INFO %b"
     ),
     b"ERR a pattern has at most %d bytes": b"ERR a pattern can have at most %d bytes",
     b"ERR a key of %d bytes takes too long to compare with so many sets": (
