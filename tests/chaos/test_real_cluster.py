@@ -41,7 +41,7 @@ def test_the_demo_keeps_its_promise_in_under_a_minute(tmp_path: Path) -> None:
     history, picture = tmp_path / "history.jsonl", tmp_path / "docs" / "demo.svg"
     done = comity("demo", "--history", str(history), "--picture", str(picture), timeout_s=60)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "every one accounted for" in done.stdout
+    assert "all accounted for" in done.stdout
     assert "linearizable" in done.stdout
     assert "replicas are equal" in done.stdout
     recorded = read_history(history)

@@ -79,4 +79,4 @@ def test_every_acknowledged_write_of_an_honest_server_is_found_after_kill_9(
 def test_a_server_that_forgets_is_convicted_by_name_of_the_write(forgetful: OneRedis) -> None:
     trial = run(forgetful, 300, restart=True)
     problems = account_for(trial.history(), trial.final).problems
-    assert any("was acknowledged, and at the end the key does not exist" in line for line in problems)
+    assert any("was acknowledged, but the final read found no key" in line for line in problems)

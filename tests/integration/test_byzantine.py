@@ -111,4 +111,4 @@ def test_it_goes_on_when_a_catalogue_has_all_nodes_fail(cluster: Cluster) -> Non
 @pytest.mark.soak
 def test_nothing_wrong_is_believed_of_a_malicious_build(tmp_path: Path) -> None:
     said = run("chaos", "--byzantine", "--minutes", 1, "--history", tmp_path / "history.jsonl")
-    assert "is proved" in said
+    assert "was detected" in said

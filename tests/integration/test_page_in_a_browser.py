@@ -151,7 +151,7 @@ def test_hovering_an_operation_tells_what_it_was_and_that_it_has_no_place(
     opened: Opener, browser: webdriver.Chrome
 ) -> None:
     opened(STALE, "register")
-    assert "number 1 in the order found" in hover(browser, 0)
+    assert "position 1 in the longest valid order" in hover(browser, 0)
     told = hover(browser, 2)
     assert told.startswith("#2 · process 2 · ok\nread x → 1\n")
     assert "cannot come next" in told
@@ -351,7 +351,7 @@ def test_a_history_of_nothing_and_a_valid_one_are_pages_too(
     opened: Opener, browser: webdriver.Chrome
 ) -> None:
     opened(History.of([]), "register")
-    assert text_of(browser, "verdict") == "Nothing was tested: no operation was answered"
+    assert text_of(browser, "verdict") == "Nothing was tested: no operation received a response"
     opened(history("0 invoke write x 1", "0 ok write x 1"), "register")
     assert text_of(browser, "verdict") == "Linearizable"
     assert not browser.find_element(By.ID, "findings").is_displayed()

@@ -58,7 +58,7 @@ def test_by_the_virtual_clock_a_seed_gives_the_same_messages_at_the_same_times()
 def test_one_node_may_run_another_program() -> None:
     program, settings = EXAMPLES / "broadcast.py", Settings(clock="virtual", loss=0.3, seconds=1, nodes=2)
     result = run(program, "broadcast", settings, others={"n0": [program, "once"]})
-    assert result.explanation.startswith("In the end n1 lacks")
+    assert result.explanation.startswith("The final read of n1 is missing")
 
 
 @pytest.mark.parametrize(("mode", "status"), [("a", "valid"), ("w", "violation")])
@@ -82,19 +82,19 @@ def test_a_paused_node_answers_when_it_goes_on(clock: str) -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("echo oops >&2; exit 3", "n0 has crashed with exit code 3.\nIts standard error ends with:\n  oops"),
+        ("echo oops >&2; exit 3", "n0 crashed with exit code 3.\nIts standard error ends with:\n  oops"),
         (GREETED + "kill -9 $$", "crashed with signal 9"),
-        (GREETED + "exit", "must go on reading"),
-        ("echo hello", "hello\nStandard output is for JSON"),
+        (GREETED + "exit", "must keep reading"),
+        ("echo hello", "hello\nStandard output must contain one JSON"),
         (r"printf '\033[2J\377\n'", "\ufffd[2J\ufffd"),
         ("""echo '{"src":"n0","dest":"n0","body":3}'""", "at `$.body`"),
         ("""echo '{"src":"n0","dest":"n7","body":{}}'""", "dest does not exist"),
         ("""echo '{"src":"","dest":"n0","body":{}}'""", "src does not exist"),
         ("""echo '{"src":"n0","dest":"c0","body":{}}'""", "must answer init with type init_ok"),
-        ("""echo '{"src":"lin-kv","dest":"seq-kv","body":{}}'""", "names a service as src"),
-        ("""printf '{"body":{"a":'; yes [ | head -90000 | tr -d '\\n'; echo""", "no message"),
+        ("""echo '{"src":"lin-kv","dest":"seq-kv","body":{}}'""", "used the name of a service as src"),
+        ("""printf '{"body":{"a":'; yes [ | head -90000 | tr -d '\\n'; echo""", "not a message"),
         ("cat /dev/zero", "a line of more than 100,000 bytes"),
-        ("""yes '{"src":"n0","dest":"n0","body":{}}'""", "n0 floods the network"),
+        ("""yes '{"src":"n0","dest":"n0","body":{}}'""", "n0 flooded the network"),
         ("""seq -f '{"src":"n0","dest":"lin-kv","body":{"type":"write","key":%g,"value":0}}' 9""", "filled"),
     ],
 )
@@ -115,7 +115,7 @@ def test_a_silent_program_is_not_waited_for(tmp_path: Path, clock: str, words: s
 def test_of_a_long_log_the_beginning_and_the_end_are_kept(tmp_path: Path) -> None:
     run(script(tmp_path, "seq 200000 >&2"), "echo", Settings(nodes=1, bounds=SMALL), folder=tmp_path / "run")
     log = (tmp_path / "run" / "n0.log").read_text()
-    assert (log[:4], log[-7:], "left out" in log, len(log) < 8000) == ("1\n2\n", "200000\n", True, True)
+    assert (log[:4], log[-7:], "omitted" in log, len(log) < 8000) == ("1\n2\n", "200000\n", True, True)
 
 
 def test_what_cannot_run_is_refused_and_no_folder_is_overwritten(tmp_path: Path) -> None:
@@ -123,7 +123,7 @@ def test_what_cannot_run_is_refused_and_no_folder_is_overwritten(tmp_path: Path)
     with pytest.raises(Unusable, match="is in use"):
         run(program, "echo", folder=tmp_path)
     program.write_text("no first line")
-    with pytest.raises(Unusable, match="must begin with #!"):
+    with pytest.raises(Unusable, match="must start with a #!"):
         run(program, "echo")
     program.chmod(0o644)
     with pytest.raises(Unusable, match="chmod"):

@@ -40,4 +40,4 @@ def test_a_rolling_upgrade_and_rollback_under_load_lose_nothing(tmp_path: Path) 
 def test_a_rolling_upgrade_from_the_first_release_is_refused_with_advice(tmp_path: Path) -> None:
     done = chaos(tmp_path, "--earlier", FIRST_RELEASE)
     assert done.returncode == 2
-    assert "full stop" in " ".join(done.stderr.split())
+    assert "stopping the whole cluster" in " ".join(done.stderr.split())

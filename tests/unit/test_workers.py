@@ -68,7 +68,7 @@ def test_a_worker_killed_with_9_costs_no_result(backend: str, tmp_path: Path) ->
     found = gathered(function=function, tasks=range(6), jobs=2, backend=backend, tell=said.append)
     assert found == ([0, 1, 4, 9, 16, 25], [])
     if backend == "loky":
-        assert said == ["a worker died (SIGKILL); what it had is tried again"]
+        assert said == ["a worker died (SIGKILL); retrying its tasks"]
 
 
 @pytest.mark.slow
@@ -141,8 +141,10 @@ def test_a_cluster_without_workers_is_said_and_given_up_with_what_is_known(
     said: list[str] = []
     found, lost = gathered(function=square, tasks=range(10), jobs=1, tell=said.append, patience_s=0.05)
     assert found == [0, 1, 4]
-    assert lost == [(task, "there was no worker for 0.05 s") for task in range(3, 10)]
-    assert said == ["no worker is left for 7 calls; if none comes within 0.05 s, they are given up"]
+    assert lost == [(task, "no worker was available for 0.05 s") for task in range(3, 10)]
+    assert said == [
+        "no worker is available for 7 remaining tasks; they will fail unless one joins within 0.05 s"
+    ]
     assert cluster.closed
 
 
@@ -151,7 +153,7 @@ def test_workers_that_come_back_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
     found, lost = gathered(function=square, tasks=range(10), jobs=1, tell=said.append)
     assert (found, lost) == ([number * number for number in range(10)], [])
-    assert said[-1] == "there are workers again"
+    assert said[-1] == "workers are available again"
 
 
 @pytest.mark.parametrize(("backend", "package"), [("dask", r"'dask\[distributed\]'"), ("ray", "ray")])

@@ -94,4 +94,4 @@ def test_a_worker_that_joins_with_one_other_line_is_left_out(cluster: Any, tmp_p
         finally:
             other.kill()
     assert sorted(found) == [(task, os.getpid()) for task in range(40)]
-    assert sum("is left out" in sentence for sentence in said) == 1
+    assert sum("skipping worker" in sentence for sentence in said) == 1

@@ -118,6 +118,8 @@ def check_history(
     `UnsuitableHistory` for a name or a history that cannot be judged.
     """
     if model_name in TRANSACTION_TYPES:
-        raise UnsuitableHistory(f"{model_name} is about transactions: ask `analyse` for its isolation levels")
+        raise UnsuitableHistory(
+            f"{model_name} is a transactional type: call `analyse` to check its isolation levels"
+        )
     data_type = data_type_named(model_name) if isinstance(model_name, str) else model_name
     return check(history, data_type, limits if limits is not None else Limits())

@@ -23,7 +23,7 @@ MODEST_STATES = 1_000
 STALENESS_OPERATIONS = 300_000
 """Up to so many it is told how stale the reads are: it costs as much as the check itself."""
 KNOWN = (*MODELS, *ON_REQUEST)
-NOTHING_TESTED = "nothing was tested: the history has no operation that was answered"
+NOTHING_TESTED = "nothing was tested: no operation in the history received a response"
 PARALLEL_FROM = 50_000
 """Operations from which on more than one process is worth its start."""
 
@@ -148,11 +148,12 @@ class _Analysis:
         registers_apply = set(registers.MODELS) <= set(applying)
         for model in wanted:
             if model not in MODELS and model not in ON_REQUEST:
-                raise UnsuitableHistory(f"no model is called {model!r}: {_meant(model)}")
+                raise UnsuitableHistory(f"unknown model {model!r}: {_meant(model)}")
             if model not in applying and not (model in ON_REQUEST and registers_apply):
                 raise UnsuitableHistory(
-                    f"{model} cannot be asked of this history: {', '.join(applying)} can (causal and "
-                    "session models, regular and safe need plain reads and writes whose values differ)"
+                    f"{model} does not apply to this history; choose from {', '.join(applying)} (the "
+                    "causal, session, regular and safe models need plain reads and writes with unique "
+                    "values)"
                 )
         if self.data_type in TRANSACTION_TYPES:
             return self._transactions(wanted)
@@ -278,7 +279,7 @@ def says_something(operation: Operation, semantics: Semantics) -> bool:
 def _established(models: dict[str, Status], holds: list[str]) -> str:
     open_ones = [name for name, status in models.items() if status is Status.UNKNOWN]
     broken = [name for name, status in models.items() if status is Status.VIOLATION]
-    words = [f"the history is {' and '.join(holds)}" if holds else "no model that was asked for holds"]
+    words = [f"the history is {' and '.join(holds)}" if holds else "no requested model holds"]
     if broken:
         words.append(f"it is not {', '.join(broken)}")
     if open_ones:
@@ -298,6 +299,6 @@ def _broken_by(verdict: Verdict) -> Sequence[str]:
 def _meant(name: str) -> str:
     """What somebody who asked for a model of that name may have wanted."""
     if name in DATA_TYPES or name in TRANSACTION_TYPES:
-        return f"it is a data type, --type {name}; the models are {', '.join(KNOWN)}"
+        return f"it is a data type, so pass --type {name}; the models are {', '.join(KNOWN)}"
     near = get_close_matches(name, KNOWN, 1)
     return f"did you mean {near[0]!r}?" if near else f"choose from {', '.join(KNOWN)}"

@@ -106,8 +106,10 @@ def freeze(value: Any) -> Any:
         try:
             return bytes(value).decode()
         except UnicodeDecodeError:
-            raise HistoryError("a value of bytes that are not UTF-8 text: record it as text") from None
-    raise HistoryError(f"a {type(value).__name__} is not a value of a history")
+            raise HistoryError(
+                "cannot record bytes that are not valid UTF-8: encode the value as text"
+            ) from None
+    raise HistoryError(f"cannot record a value of type {type(value).__name__}: use JSON-compatible values")
 
 
 def thaw(value: Any) -> Any:
@@ -231,12 +233,13 @@ class HistoryBuilder:
         elif event.type is EventType.INVOKE:
             if process in self._open:
                 raise HistoryError(
-                    f"process {process} invokes {event.f} while its {self._open[process].event.f} is open"
+                    f"process {process} invokes {event.f} while its {self._open[process].event.f} is "
+                    "still pending"
                 )
             if process in self._indeterminate:
                 raise HistoryError(
-                    f"process {process} invokes {event.f} after an operation of unknown outcome: "
-                    "go on under a new process"
+                    f"process {process} invokes {event.f} after an operation of unknown outcome: use a "
+                    "new process ID"
                 )
             self._open[process] = _Open(self._invoked, event, self._count)
             self._invoked += 1
@@ -251,11 +254,11 @@ class HistoryBuilder:
             raise HistoryError(f"process {process} completes {event.f} without having invoked it")
         asked = begun.event
         if event.f != asked.f:
-            raise HistoryError(f"process {process} completes {event.f} but has invoked {asked.f}")
+            raise HistoryError(f"process {process} completes {event.f} but invoked {asked.f}")
         if event.key != asked.key and event.key is not None:
             raise HistoryError(
-                f"process {process} completes {event.f} of key {event.key!r} but has invoked it "
-                f"of key {asked.key!r}"
+                f"process {process} completes {event.f} on key {event.key!r} but invoked it on key "
+                f"{asked.key!r}"
             )
         del self._open[process]
         outcome = _OUTCOMES[event.type]

@@ -26,14 +26,14 @@ _RECORDING: pytest.StashKey[Any] = pytest.StashKey()
 def pytest_addoption(parser: pytest.Parser) -> None:
     """--comity-save."""
     parser.getgroup("comity").addoption(
-        "--comity-save", metavar="DIR", help="Save the histories of tests that break their promise."
+        "--comity-save", metavar="DIR", help="Save histories that fail their consistency check in DIR."
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """The marker."""
     config.addinivalue_line(
-        "markers", "comity(type, model='linearizable'): what the recorded history must be."
+        "markers", "comity(type, model='linearizable'): check the recorded history against a model."
     )
 
 
@@ -69,7 +69,7 @@ def _check(item: pytest.Item, recording: Recording) -> None:
     options = dict(marker.kwargs) if marker is not None else {}
     data_type = options.get("type") or guess_type(recording.history)
     if data_type is None:
-        pytest.fail("comity: say @pytest.mark.comity(type=...): the operations do not tell", pytrace=False)
+        pytest.fail("comity: cannot infer the data type; add @pytest.mark.comity(type=...)", pytrace=False)
     model = options.get("model") or (
         "strict-serializable" if data_type in {"list-append", "rw-register"} else "linearizable"
     )
@@ -85,7 +85,7 @@ def _check(item: pytest.Item, recording: Recording) -> None:
 def _save(item: pytest.Item, recording: Recording, broken: Any) -> str:
     directory = item.config.getoption("--comity-save")
     if not directory:
-        return "\n(--comity-save DIR keeps the history and a page about it)"
+        return "\n(pass --comity-save DIR to save the history and an HTML report)"
     from comity.checkers.report.html import write_page
 
     folder = Path(directory)

@@ -32,32 +32,35 @@ def _models() -> list[str]:
 
 
 def check(
-    files: Annotated[list[Path], typer.Argument(help="Histories of any known format; - is standard input.")],
+    files: Annotated[
+        list[Path], typer.Argument(help="History files in any supported format, or - for standard input.")
+    ],
     data_type: Annotated[
         str | None,
-        typer.Option("--type", help="What the operations are about, where the file does not tell."),
+        typer.Option("--type", help="Data type, such as register or kv (default: inferred)."),
     ] = None,
     model: Annotated[
         list[str] | None,
-        typer.Option(help="Ask only about this model; may be given several times.", autocompletion=_models),
+        typer.Option(help="Check only this consistency model. Repeatable.", autocompletion=_models),
     ] = None,
     format_name: Annotated[
-        str | None, typer.Option("--format", help="The format, where its content does not tell.")
+        str | None, typer.Option("--format", help="Input format (default: detected from the content).")
     ] = None,
     initial: Annotated[
-        str | None, typer.Option(help="The value before any write, as JSON; null for none.")
+        str | None, typer.Option(help="Initial value of each key, as JSON; null for no value.")
     ] = None,
     nil_read: Annotated[
-        str | None, typer.Option(help="What an ok read of nil says: initial or wildcard (nothing).")
+        str | None,
+        typer.Option(help="Meaning of a nil read: initial (the initial value) or wildcard (any value)."),
     ] = None,
     failed_cas: Annotated[
-        str | None, typer.Option(help="What a failed cas says: compare-failed or did-not-happen.")
+        str | None, typer.Option(help="Meaning of a failed cas: compare-failed or did-not-happen.")
     ] = None,
     seconds: Annotated[
-        float, typer.Option(help="A file's verdict is unknown after so long; by key, that of a part.")
+        float, typer.Option(help="Time limit per file, or per partition with --by-key.")
     ] = 60.0,
-    memory: Annotated[int, typer.Option(min=1, help="MiB that a check may take.")] = 1024,
-    states: Annotated[int, typer.Option(min=1, help="Configurations that may be remembered.")] = 5_000_000,
+    memory: Annotated[int, typer.Option(min=1, help="Memory limit in MiB.")] = 1024,
+    states: Annotated[int, typer.Option(min=1, help="Maximum number of cached search states.")] = 5_000_000,
     jobs: Jobs = 1,
     backend: Backend = "loky",
     address: Address = "",
@@ -65,29 +68,34 @@ def check(
         bool | None,
         typer.Option(
             "--by-key/--whole",
-            help="Sort it by key on disk and judge linearizability alone, or read it whole. By default by "
-            "key where it is too large for --memory.",
+            help="Split the history by key on disk and check only linearizability, or load it all "
+            "into memory. By default, files too large for --memory are split.",
         ),
     ] = None,
     html: Annotated[
-        Path | None, typer.Option(help="Write one self-contained page about the (last) file.")
+        Path | None, typer.Option(help="Write a self-contained HTML report for the last file.")
     ] = None,
     svg: Annotated[
         Path | None,
         typer.Option(
-            help="Draw the (last) file as one static picture; of more than 36 operations, the witness and "
-            "what lies around it."
+            help="Write an SVG timeline of the last file. Above 36 operations, it shows only the "
+            "witness and nearby operations."
         ),
     ] = None,
     as_json: AsJson = False,
     progress: Annotated[bool, typer.Option(help="Show progress on standard error.")] = True,
 ) -> None:
-    """What does a recorded history really guarantee?
+    """Check a recorded history against consistency models.
 
-    Reads Jepsen's, Maelstrom's, Knossos's, Elle's and Porcupine's files and JSON lines, and answers for
-    every model that applies. Exit code: 0 every model asked for holds (without --model: all that apply,
-    so the strongest does); 1 a violation; 2 not a history; 3 unknown, a limit was reached; 4 nothing was
-    tested, for no operation was answered. Of several files the worst: 2, then 1, 3, 4.
+    Reads JSON Lines and the formats of Jepsen, Maelstrom, Knossos, Elle and Porcupine. Without --model,
+    it checks every model that applies.
+
+    Exit codes: 0 all checked models hold; 1 violation; 2 invalid input; 3 unknown (a limit was reached);
+    4 no operation received a response. With several files, the precedence is 2, 1, 3, 4.
+
+    \b
+    Example:
+        comity check history.jsonl --model linearizable --html report.html
     """
     from comity.checkers import Limits
 
@@ -127,7 +135,7 @@ def _one(file: Path, asked: _Asked, by_key: bool | None, as_json: bool) -> int:
         needed = _size(file) * SWELLING * (COMPRESSION if file.suffix == ".gz" else 1)
         if by_key is None and needed > asked.limits.memory_bytes:
             by_key = True
-            _warn(f"{file} would take about {needed >> 20:,} MiB, more than --memory: it is split by key")
+            _warn(f"{file} needs about {needed >> 20:,} MiB, more than --memory: splitting it by key")
         reading, analysis, outcomes = _by_key(file, asked) if by_key else _whole(file, asked)
     except CheckerError as error:
         return _refuse(file, str(error), as_json)
@@ -140,7 +148,7 @@ def _one(file: Path, asked: _Asked, by_key: bool | None, as_json: bool) -> int:
 
         show(Console(highlight=False, soft_wrap=True), str(file), reading, analysis, asked.html, outcomes)
         if asked.svg is not None:
-            typer.echo(f"the picture: {asked.svg}")
+            typer.echo(f"SVG timeline: {asked.svg}")
     return analysis.exit_status
 
 
@@ -177,7 +185,9 @@ def _by_key(file: Path, asked: _Asked) -> tuple[Reading, Analysis, dict[str, int
     from comity.checkers.inputs import stream_history
 
     if asked.html or asked.svg:
-        raise UnsuitableHistory(f"--html and --svg draw no history that is split by key: {WHOLE}")
+        raise UnsuitableHistory(
+            f"--html and --svg are not available for a history that is split by key: {WHOLE}"
+        )
     progress = partial(progress_of, console=Console(stderr=True)) if asked.progress else unseen
     with ExitStack() as bar:
         tell = bar.enter_context(_reading(file, asked.progress))
@@ -198,8 +208,8 @@ def _type_of(reading: Reading, asked: _Asked) -> str:
     chosen = asked.data_type or reading.data_type or ("register" if not reading.history.operations else None)
     if chosen is None:
         raise UnsuitableHistory(
-            "the operations do not tell what they are about: say --type register, kv, set, queue, stack, "
-            "counter, mutex, bank, kafka, ..."
+            "cannot infer the data type from the operations: pass --type register, kv, set, queue, "
+            "stack, counter, mutex, bank, kafka, ..."
         )
     return chosen
 
@@ -233,7 +243,7 @@ def _semantics(reading: Reading, options: dict[str, str | None]) -> Any:
         if value is not None:
             if value not in allowed:
                 flag = name.replace("_", "-")
-                raise UnsuitableHistory(f"--{flag} is {' or '.join(allowed)}, not {value!r}")
+                raise UnsuitableHistory(f"--{flag} must be {' or '.join(allowed)}, not {value!r}")
             changes[name] = value
     return msgspec.structs.replace(reading.semantics, **changes)
 

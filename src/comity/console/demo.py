@@ -53,24 +53,29 @@ font-size:{char_height}px}}
 
 
 def demo(
-    keep: Annotated[bool, typer.Option(help="Keep the nodes' data and logs, and say where.")] = False,
+    keep: Annotated[bool, typer.Option(help="Keep the nodes' data and logs, and print their path.")] = False,
     history: Annotated[Path | None, typer.Option(help="Also write the history to this file.")] = None,
-    picture: Annotated[
-        Path | None, typer.Option(help="Also draw what is printed: an SVG of a terminal.")
-    ] = None,
+    picture: Annotated[Path | None, typer.Option(help="Also save the output as an SVG image.")] = None,
     as_json: AsJson = False,
     plant_violation: Annotated[
         bool,
         typer.Option(
             hidden=True,
-            help="Delete an acknowledged key behind the checker's back; the demo must find out and exit 1.",
+            help="Delete an acknowledged key without recording it; the demo must detect this and exit 1.",
         ),
     ] = False,
 ) -> None:
-    """Three nodes, ordinary Redis clients, the leader killed with -9: is anything lost?
+    """Run a short failover demo and check that no write is lost.
 
-    Takes about 20 seconds and needs nothing but this machine. Exit status 0: nothing was lost and the
-    history is linearizable; 1: a promise was broken; 4: nothing was tested; 70: the cluster did not start.
+    Starts three local nodes and eight Redis clients, kills one leader and pauses the next, then checks
+    the history. Takes about 20 seconds.
+
+    Exit codes: 0 no write was lost and the history is linearizable; 1 violation; 3 unknown; 4 no write was
+    acknowledged; 70 the cluster did not start.
+
+    \b
+    Example:
+        comity demo --history demo.jsonl
     """
     console = Console(stderr=as_json, highlight=False, soft_wrap=True, record=picture is not None)
     try:
@@ -80,7 +85,7 @@ def demo(
             status = judgement.exit_status
             cluster.keep = keep or status != 0
             if cluster.keep:
-                console.print(f"\nThe nodes' data and logs: {cluster.directory}")
+                console.print(f"\nNode data and logs: {cluster.directory}")
         if as_json:
             typer.echo(json.dumps(judgement.to_json(), indent=2))
         if picture is not None:
@@ -90,7 +95,7 @@ def demo(
         typer.echo(f"comity demo: {error}", err=True)
         raise typer.Exit(exits.CRASHED) from None
     except KeyboardInterrupt:
-        typer.echo("comity demo: interrupted; everything that was started has been stopped", err=True)
+        typer.echo("comity demo: interrupted; all processes that it started have been stopped", err=True)
         raise typer.Exit(exits.INTERRUPTED) from None
     raise typer.Exit(status)
 
@@ -113,20 +118,20 @@ class _Demo:
         self.cluster.start()
         leader = self.cluster.wait_leader()
         served = ", ".join(node.endpoint.redis_address for node in self.cluster.nodes)
-        self._say(f"three nodes are up: {served}; {leader.name} leads")
+        self._say(f"three nodes are up: {served}; the leader is {leader.name}")
         addresses = [(node.endpoint.host, node.endpoint.redis_port) for node in self.cluster.nodes]
         with Trial(
             addresses, clients=CLIENTS, rate=RATE, seed=1, history_file=self.history_file, timeouts_s=(2.0,)
         ) as trial:
             trial.start()
             clients_began_ns = time.monotonic_ns()
-            self._say(f"{CLIENTS} Redis clients begin to read and write, on any node")
+            self._say(f"{CLIENTS} Redis clients start reading and writing across all nodes")
             time.sleep(CALM_S)
             self._kill_leader(trial)
             self._pause_leader(trial)
             time.sleep(CALM_S)
             trial.finish()
-            self._say("the clients stop; every key is read again, and the history is checked")
+            self._say("clients stopped; reading every key and checking the history")
             worked = trial.history()
             if self.plant:
                 self._sabotage(worked)
@@ -141,8 +146,8 @@ class _Demo:
 
     def _introduce(self) -> None:
         self.console.print(
-            "The promise: three nodes behave like one. No acknowledged write is ever lost, and every read\n"
-            "sees the latest one (linearizable), also while one of the nodes is down.\n"
+            "Guarantee under test: no acknowledged write is lost, and every read returns the latest write\n"
+            "(linearizability), even while one of the three nodes is down.\n"
         )
 
     def _mark(self, sign: str) -> int:
@@ -162,24 +167,24 @@ class _Demo:
         self._say_recovery(trial, since_ns)
         leader.start()
         self._mark("r")
-        self._whole(leader, "is started again")
+        self._whole(leader, "restarted")
 
     def _pause_leader(self, trial: Trial) -> None:
         leader = self.cluster.wait_leader()
         since_ns = self._mark("S")
         leader.pause()
         trial.note("pause", leader.name)
-        self._say(f"SIGSTOP {leader.name}, the leader: it stands still, its connections stay open", FAULT)
+        self._say(f"SIGSTOP {leader.name}, the leader: it hangs with its connections open", FAULT)
         time.sleep(BROKEN_S)
         self._say_recovery(trial, since_ns)
         leader.resume()
         self._mark("c")
-        self._whole(leader, "wakes up (SIGCONT), finds out that it no longer leads,")
+        self._whole(leader, "resumed (SIGCONT) as a follower")
 
     def _say_recovery(self, trial: Trial, since_ns: int) -> None:
         silence_ns, _ = longest_silence_ns(trial.history(), since_ns)
         leader = self.cluster.wait_leader()
-        self._say(f"{leader.name} leads now; the next write came after {silence_ns / 1e6:,.0f} ms")
+        self._say(f"the leader is now {leader.name}; writes resumed after {silence_ns / 1e6:,.0f} ms")
 
     def _whole(self, node: Node, how: str) -> None:
         """Wait until a node is back, and say so. how: what it went through, after its name."""
@@ -187,9 +192,9 @@ class _Demo:
             self.cluster.wait_ready(WHOLE_TIMEOUT_S)
         except NotConverged as late:
             self.missed.append(str(late))
-            self._say(f"{node.name} {how} and is not ready: {late}", FAULT)
+            self._say(f"{node.name} {how} but is not ready: {late}", FAULT)
         else:
-            self._say(f"{node.name} {how} and has caught up")
+            self._say(f"{node.name} {how} and caught up")
 
     def _sabotage(self, history: History) -> None:
         """The planted violation: an acknowledged key is deleted, and nobody records it."""
@@ -205,7 +210,7 @@ class _Demo:
         with connect(endpoint.host, endpoint.redis_port, 5.0) as client:
             deleted: Any = client.delete(key)
         assert deleted == 1, f"{key} was already gone"
-        self._say("(planted: one acknowledged key has been deleted behind the checker's back)")
+        self._say("(planted violation: deleted one acknowledged key without recording it)")
 
     # -- the verdict
 
@@ -217,7 +222,7 @@ class _Demo:
         except NotConverged as apart:
             self.missed.append(str(apart))
         crashes = [
-            f"{node.name} ended by itself\n{node.tail()}" for node in self.cluster.nodes if node.crashed()
+            f"{node.name} exited unexpectedly\n{node.tail()}" for node in self.cluster.nodes if node.crashed()
         ]
         evidence = Evidence(trial.history(), trial.final, digests, trial.unexpected(), crashes, self.missed)
         return judge(evidence)
@@ -239,8 +244,7 @@ class _Demo:
             if 0 <= place < len(signs):
                 signs[place] = sign
         self.console.print(
-            f"\n  acknowledged writes, a column is {width_ns / 1e9:g} s"
-            " (K kill -9, r started again, S SIGSTOP, c SIGCONT)"
+            f"\n  acknowledged writes per {width_ns / 1e9:g} s (K kill -9, r restart, S SIGSTOP, c SIGCONT)"
         )
         self.console.print(f"  {bars}", style="cyan")
         self.console.print(f"  {''.join(signs).rstrip()}\n", style=FAULT)
@@ -250,8 +254,8 @@ class _Demo:
         yes, no = "[green]✓[/green]", "[red]✗[/red]"
         say = self.console.print
         lost = len(account.problems)
-        found = f"{lost} not accounted for" if lost else "every one accounted for"
-        unknown = f" ({account.unknown} more had no answer)" if account.unknown else ""
+        found = f"{lost} not accounted for" if lost else "all accounted for"
+        unknown = f" ({account.unknown} more had an unknown outcome)" if account.unknown else ""
         say(f"  {no if lost else yes} {account.acknowledged:,} acknowledged writes: {found}{unknown}")
         linearizable = report.status is Status.VALID
         say(
@@ -269,8 +273,8 @@ class _Demo:
             self.console.print(f"\n  ✗ {problem}", markup=False, style="red")
         seconds = (time.monotonic_ns() - self.began_ns) / 1e9
         words = {
-            exits.HELD: "[green]The promise was kept[/green]",
-            exits.BROKEN: "[red]The promise was broken[/red]",
+            exits.HELD: "[green]The guarantee held[/green]",
+            exits.BROKEN: "[red]The guarantee was violated[/red]",
             exits.UNDECIDED: f"[yellow]Unknown[/yellow]: {report.established}",
             exits.NOTHING_TESTED: "[yellow]Nothing was tested[/yellow]: no write was acknowledged",
         }

@@ -39,7 +39,7 @@ CODES = {
     search.NOTHING_TESTED: exits.NOTHING_TESTED,
 }
 INTERRUPT = "Ctrl-C"
-LARGER = "A bug may need a larger world: try --operations 3 --duplicates 1, or more --crashes or --timeouts."
+LARGER = "A bug may need larger bounds: try --operations 3 --duplicates 1, or more --crashes or --timeouts."
 GUARD_SECONDS = 0.25
 
 
@@ -105,46 +105,57 @@ def explore(
     model: Annotated[
         str,
         typer.Argument(
-            help=f"One of {', '.join(MODELS)}, or a Python file with a MODEL; by default all of these.",
+            help=f"{', '.join(MODELS)}, or a Python file that sets MODEL (default: all built-in models).",
             autocompletion=among(*MODELS),
         ),
     ] = "",
-    protocol: Annotated[str, typer.Option(help="A core of your own: a file, folder or entry point.")] = "",
-    replication: Annotated[str, typer.Option(help="One of comity's cores, such as raft or paxos.")] = "",
+    protocol: Annotated[
+        str, typer.Option(help="Check your own protocol: a file, directory or entry point.")
+    ] = "",
+    replication: Annotated[
+        str, typer.Option(help="Check a built-in replication mode, such as raft or paxos.")
+    ] = "",
     option: ProtocolOption = None,
-    mutant: Annotated[str, typer.Option(help="Plant this bug.")] = "",
+    mutant: Annotated[str, typer.Option(help="Inject this known bug.")] = "",
     mutants: Annotated[
-        bool, typer.Option("--mutants", help="Plant each bug in turn; 0 if all are found.")
+        bool, typer.Option("--mutants", help="Inject each known bug in turn; exit 0 if all are found.")
     ] = False,
-    nodes: Annotated[int | None, typer.Option(min=1, max=9, help="How many nodes.")] = None,
+    nodes: Annotated[int | None, typer.Option(min=1, max=9, help="Number of nodes.")] = None,
     operations: Annotated[
-        int | None, typer.Option(min=0, max=8, help="Operations in a run, at most.")
+        int | None, typer.Option(min=0, max=8, help="Maximum operations per execution.")
     ] = None,
-    clients: Annotated[int | None, typer.Option(min=1, help="Operations that wait at one time.")] = None,
-    crashes: Annotated[int | None, typer.Option(min=0, help="Crashes in a run, at most.")] = None,
-    timeouts: Annotated[int | None, typer.Option(min=0, help="Time-outs in a run, at most.")] = None,
-    duplicates: Annotated[int | None, typer.Option(min=0, help="Messages that come twice, at most.")] = None,
-    depth: Annotated[int | None, typer.Option(min=0, help="Steps in a run, at most.")] = None,
-    states: Annotated[int, typer.Option(min=1, help="End a search at so many states.")] = 10_000_000,
-    seconds: Annotated[float, typer.Option(min=0, help="End a search after so long.")] = 300,
-    memory: Annotated[int, typer.Option(min=1, help="End a search when the process has so many MB.")] = 2000,
-    symmetry: Annotated[bool, typer.Option(help="Let nodes swap names where that changes nothing.")] = True,
-    reduction: Annotated[bool, typer.Option(help="Leave out orders that can show nothing new.")] = True,
+    clients: Annotated[int | None, typer.Option(min=1, help="Maximum concurrent operations.")] = None,
+    crashes: Annotated[int | None, typer.Option(min=0, help="Maximum crashes per execution.")] = None,
+    timeouts: Annotated[int | None, typer.Option(min=0, help="Maximum timeouts per execution.")] = None,
+    duplicates: Annotated[int | None, typer.Option(min=0, help="Maximum duplicated messages.")] = None,
+    depth: Annotated[int | None, typer.Option(min=0, help="Maximum steps per execution.")] = None,
+    states: Annotated[int, typer.Option(min=1, help="Maximum states per search.")] = 10_000_000,
+    seconds: Annotated[float, typer.Option(min=0, help="Time limit per search.")] = 300,
+    memory: Annotated[int, typer.Option(min=1, help="Memory limit of the process, in MB.")] = 2000,
+    symmetry: Annotated[bool, typer.Option(help="Merge states that differ only in node IDs.")] = True,
+    reduction: Annotated[bool, typer.Option(help="Skip equivalent orders (partial-order reduction).")] = True,
     diagram: Annotated[
         Path | None,
-        typer.Option(help="Draw the first counterexample into this SVG.", callback=ending_in(".svg")),
+        typer.Option(help="Write the first counterexample to this SVG file.", callback=ending_in(".svg")),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Try all orders of messages, crashes and time-outs; show a shortest counterexample.
+    """Model-check a protocol and print a shortest counterexample.
 
-    Sizes that are not given are the model's own. Ends with 0 where no run breaks a promise, 1 where one does,
-    3 where a limit cut the search, and 4 where no run had anything to judge.
+    Explores every order of messages, crashes and timeouts within the given bounds. Bounds that you omit
+    come from the model.
+
+    Exit codes: 0 no violation; 1 violation; 2 usage error; 3 a limit stopped the search; 4 no execution
+    completed an operation or decided a value.
+
+    \b
+    Example:
+        comity explore abd --mutant no-write-back --diagram explore.svg
     """
     if sum(map(bool, (model, protocol, replication))) > 1:
-        fail("explore", "give only one of a model, --protocol and --replication", exits.UNUSABLE)
+        fail("explore", "pass only one of a model, --protocol and --replication", exits.UNUSABLE)
     if option and not (protocol or replication):
-        fail("explore", "--option is for a core: give --protocol or --replication", exits.UNUSABLE)
+        fail("explore", "--option requires --protocol or --replication", exits.UNUSABLE)
     sizes = {"nodes": nodes, "operations": operations, "clients": clients}
     sizes |= {"crashes": crashes, "timeouts": timeouts, "duplicates": duplicates}
     given = {name: size for name, size in sizes.items() if size is not None}
@@ -159,7 +170,7 @@ def explore(
     subjects = [each for each in known if (each.mutant if mutants and not mutant else each.mutant == mutant)]
     if not subjects:
         names = ", ".join(each.mutant for each in known if each.mutant) or "none"
-        fail("explore", f"there is no such mutant; there are: {names}", exits.UNUSABLE)
+        fail("explore", f"unknown mutant; available mutants: {names}", exits.UNUSABLE)
     rows, codes, picture = [], [], ""
     for subject in subjects:
         bounds = subject.model.bounds._replace(**given)
@@ -182,7 +193,7 @@ def explore(
         except Unexplorable as error:
             fail("explore", f"{title}: {error}", exits.UNUSABLE)
         except SystemExit:
-            fail("explore", f"{title}: it calls exit; raise an exception instead", exits.UNUSABLE)
+            fail("explore", f"{title}: the model called exit; raise an exception instead", exits.UNUSABLE)
         except Overrun as limit:
             result, watch.result.cut_by = watch.result, str(limit)
         except KeyboardInterrupt:
@@ -217,8 +228,8 @@ def _models(name: str) -> list[Subject]:
         return [subject for each in MODELS for subject in _models(each)]
     if name not in MODELS and not outside.is_path(name):
         raise Unexplorable(
-            f"there is no model {name!r}; there are: {', '.join(MODELS)}. A file is ./{name}.py, and one of "
-            "comity's cores --replication NAME"
+            f"unknown model {name!r}: choose from {', '.join(MODELS)}. For a file, pass ./{name}.py; for "
+            "a built-in replication mode, pass --replication NAME"
         )
     with outside.blamed(name):
         module = MODELS.get(name) or outside.from_path(Path(name).resolve())
@@ -246,21 +257,21 @@ def _cores(source: str, name: str, words: Mapping[str, str], sizes: Mapping[str,
 
 
 def _told(result: Result, seconds: float) -> list[str]:
-    alike = f"each for up to {result.symmetries}" if result.symmetries > 1 else "no symmetry"
+    alike = f"up to {result.symmetries}-fold symmetry" if result.symmetries > 1 else "no symmetry"
     lines = [
         f"{many(result.states, 'state')} ({alike}), {many(result.steps, 'step')} taken, "
-        f"{result.commuted:,} spared, {seconds} s"
+        f"{result.commuted:,} skipped, {seconds} s"
     ]
     for number, line in enumerate(result.counterexample, 1):
         lines += [f"{number:4}  {line.words}", *(f"        -> {fact}" for fact in line.facts)]
     limit = INTERRUPT if result.cut_by == INTERRUPT else f"--{result.cut_by}"
     depth, length = many(result.depth, "step"), many(len(result.counterexample), "step")
     verdicts = {
-        search.HELD: f"HELD in every run of this world: nothing new comes after {depth}.",
-        search.BROKEN: f"BROKEN in {length}, and in no fewer: {result.violation}",
-        search.UNDECIDED: f"UNDECIDED: {limit} cut the search. "
-        f"No run of up to {depth} breaks a promise; a longer one may.",
-        search.NOTHING_TESTED: "NOTHING TESTED: no run answers or decides anything. "
+        search.HELD: f"HELD in every execution within these bounds: no new state after {depth}.",
+        search.BROKEN: f"BROKEN in {length} (shortest counterexample): {result.violation}",
+        search.UNDECIDED: f"UNDECIDED: {limit} stopped the search. "
+        f"No execution of up to {depth} violates a property; a longer one may.",
+        search.NOTHING_TESTED: "NOTHING TESTED: no execution completes an operation or decides a value. "
         "Try more --operations or --timeouts.",
     }
     return [*lines, verdicts[result.verdict]]

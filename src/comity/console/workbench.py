@@ -34,54 +34,56 @@ def run(
     context: typer.Context,
     program: Annotated[
         list[str],
-        typer.Argument(help="A .py, .js, .rb or .go file, or any executable; after -- its arguments."),
+        typer.Argument(help="A .py, .js, .rb or .go file, or any executable. Put its options after --."),
     ],
-    workload: Annotated[str, _choice("What clients ask", WORKLOADS)],
-    nodes: Annotated[int, typer.Option(help="How many processes of it run.")] = DEFAULT.nodes,
-    clients: Annotated[int, typer.Option(help="How many clients ask; 0 for two a node.")] = DEFAULT.clients,
-    seconds: Annotated[float, typer.Option(help="How long they ask.")] = DEFAULT.seconds,
-    rate: Annotated[float, typer.Option(help="Requests a second, of all clients.")] = DEFAULT.rate,
-    seed: Annotated[int, typer.Option(help="Chooses faults, delays, losses and requests.")] = DEFAULT.seed,
+    workload: Annotated[str, _choice("Workload to run", WORKLOADS)],
+    nodes: Annotated[int, typer.Option(help="Number of nodes (processes).")] = DEFAULT.nodes,
+    clients: Annotated[int, typer.Option(help="Number of clients; 0 means two per node.")] = DEFAULT.clients,
+    seconds: Annotated[float, typer.Option(help="How long clients send requests.")] = DEFAULT.seconds,
+    rate: Annotated[float, typer.Option(help="Requests per second, across all clients.")] = DEFAULT.rate,
+    seed: Annotated[int, typer.Option(help="Seed for faults, delays, losses and requests.")] = DEFAULT.seed,
     clock: Annotated[
         str,
-        _choice("A run repeats exactly only by the virtual clock, whose ticks a program must answer", CLOCKS),
+        _choice("Clock (virtual is deterministic, but the program must reply to ticks)", CLOCKS),
     ] = DEFAULT.clock,
-    topology: Annotated[str, _choice("The neighbours that broadcast names", TOPOLOGIES)] = DEFAULT.topology,
+    topology: Annotated[str, _choice("Topology for the broadcast workload", TOPOLOGIES)] = DEFAULT.topology,
     latency_ms: Annotated[
-        float, typer.Option(help="The mean delay of a message to another node or a service.")
+        float, typer.Option(help="Mean latency of messages to other nodes and services.")
     ] = DEFAULT.latency_ms,
-    distribution: Annotated[str, _choice("How delays vary", DISTRIBUTIONS)] = DEFAULT.distribution,
-    loss: Annotated[
-        float, typer.Option(help="The share of messages between nodes that is lost.")
-    ] = DEFAULT.loss,
-    faults: Annotated[str, _choice("Some of these, comma separated", FAULTS)] = "none",
+    distribution: Annotated[str, _choice("Latency distribution", DISTRIBUTIONS)] = DEFAULT.distribution,
+    loss: Annotated[float, typer.Option(help="Fraction of messages between nodes to drop.")] = DEFAULT.loss,
+    faults: Annotated[str, _choice("Comma-separated faults to inject", FAULTS)] = "none",
     fault_seconds: Annotated[
-        float, typer.Option(help="About how long a fault lasts, and the calm before it.")
+        float, typer.Option(help="Approximate duration of each fault and of the interval before it.")
     ] = DEFAULT.fault_seconds,
-    timeout_seconds: Annotated[
-        float, typer.Option(help="How long a client waits.")
-    ] = DEFAULT.timeout_seconds,
+    timeout_seconds: Annotated[float, typer.Option(help="Client request timeout.")] = DEFAULT.timeout_seconds,
     settle_seconds: Annotated[
-        float, typer.Option(help="How long nodes have to agree before final reads.")
+        float, typer.Option(help="Time for nodes to converge before the final reads.")
     ] = DEFAULT.settle_seconds,
     start_seconds: Annotated[
-        float, typer.Option(help="How long a node may take to answer init, or a tick.")
+        float, typer.Option(help="Timeout for a node's reply to init or to a tick.")
     ] = DEFAULT.start_seconds,
     model: Annotated[
-        str, typer.Option(help="Of lin-kv and transactions, a weaker consistency model to judge by.")
+        str, typer.Option(help="Check a weaker consistency model (lin-kv and txn workloads only).")
     ] = "",
     availability: Annotated[
-        float, typer.Option(help="The share of requests that must succeed.")
+        float, typer.Option(help="Fraction of requests that must succeed.")
     ] = DEFAULT.availability,
     folder: Annotated[
-        Path | None, typer.Option(help="For the report; by default a new one in results/workbench.")
+        Path | None, typer.Option(help="Report directory (default: a new one in results/workbench).")
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Run a program as a cluster, and judge it.
+    """Run a program as a cluster, inject faults and check its history.
 
-    The program speaks Maelstrom's protocol on standard input and output. Ends with 1 where it broke the
-    promise or misbehaved, 3 where that is undecided, and 4 where a type of request never succeeded.
+    The program must speak the Maelstrom protocol on standard input and output.
+
+    Exit codes: 0 valid; 1 violation, crash or protocol error; 2 usage error; 3 unknown; 4 untested (for
+    example, a request type never succeeded).
+
+    \b
+    Example:
+        comity workbench run node.py --workload broadcast --faults partition
     """
     chosen = {name: value for name, value in context.params.items() if name in Settings.__struct_fields__}
     chosen["faults"] = tuple(kind for kind in faults.replace(",", " ").split() if kind != "none")
@@ -98,9 +100,9 @@ def run(
         counts, figures = result.history.outcomes(), result.figures
         typer.echo(
             f"{result.status}: {result.explanation}\n"
-            f"{counts['ok']:,} requests succeeded, {counts['fail']:,} were refused, "
-            f"{counts['info']:,} are unknown; "
-            f"{figures['messages']:,} messages in {figures['seconds']:.1f} s by the {clock} clock.\n"
+            f"{counts['ok']:,} requests succeeded, {counts['fail']:,} failed, "
+            f"{counts['info']:,} had an unknown outcome; "
+            f"{figures['messages']:,} messages in {figures['seconds']:.1f} s of {clock} time.\n"
             f"Report: {folder / PAGE}"
         )
     raise typer.Exit(result.exit_status)
@@ -108,7 +110,12 @@ def run(
 
 @app.command()
 def workloads(as_json: AsJson = False) -> None:
-    """List the workloads, and what each promises."""
+    """List the workloads and the guarantee that each one checks.
+
+    \b
+    Example:
+        comity workbench workloads
+    """
     promises = {name: workload.promise for name, workload in WORKLOADS.items()}
     lines = (f"{name:17}{promise}" for name, promise in promises.items())
     typer.echo(json.dumps(promises) if as_json else "\n".join(lines))

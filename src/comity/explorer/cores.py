@@ -38,7 +38,7 @@ from comity.replica import (
     View,
 )
 
-DEADLINE = "its deadline"
+DEADLINE = "deadline"
 WALL_MS = 1_700_000_000_000
 
 
@@ -220,7 +220,10 @@ class LogHost(Host):
     def keep(self, effects: Effects) -> None:
         """Write, apply, and answer from what is applied."""
         if effects.snapshot:
-            raise Unexplorable("the core asks for a snapshot, and explored nodes have none: simulate it")
+            raise Unexplorable(
+                "the core requested a snapshot, which the model checker does not support: use `comity "
+                "simulate`"
+            )
         if effects.write:
             self.written += len(effects.write)
             before = self.writes[-1][0] if self.writes else self.durable
@@ -288,7 +291,9 @@ class Cores(Model[Past]):
 
     def __init__(self, protocol: AnyProtocol, options: Any, slow_disks: bool) -> None:
         if is_lattice(protocol) or is_chartered(protocol):
-            raise Unexplorable(f"{protocol.name} replicates no plain register or log: try `comity simulate`")
+            raise Unexplorable(
+                f"{protocol.name} does not replicate a plain register or log: use `comity simulate`"
+            )
         self.protocol, self.options, self.slow_disks = protocol, options, slow_disks
         self.build: Any = protocol.build
         self.bounds = Bounds(clients=1, timeouts=0 if is_viewed(protocol) else 1)  # One, to elect a leader.

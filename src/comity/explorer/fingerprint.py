@@ -69,7 +69,8 @@ class Fingerprints:
             recipe = value.__reduce_ex__(4)
         except TypeError:
             raise Unexplorable(
-                f"the core holds a {kind.__name__}, whose state cannot be read: keep plain data in a core"
+                f"the core holds a {kind.__name__}, whose state cannot be hashed: store only plain "
+                "data in a core"
             ) from None
         if isinstance(recipe, str):
             return (repr(value),)

@@ -73,7 +73,7 @@ class Judge(NamedTuple):
             for (question, value), kinds in self.decisions:
                 differs = value != fact.value or _kinds(value) != _kinds(fact.value)
                 if (question, kinds) == (fact.question, asked) and differs:
-                    raise Violation(f"no agreement: {question} was {value}, and now is {fact.value}")
+                    raise Violation(f"agreement violated: {question} was {value}, and now is {fact.value}")
             return self._replace(decisions=self.decisions | {(fact, asked)})
         if fact.operation.kind not in (READ, WRITE) or (fact.operation.kind, fact.stage) == (WRITE, UNKNOWN):
             return self
@@ -94,10 +94,10 @@ class Judge(NamedTuple):
             effect = (operation, operation.number if operation.kind == WRITE else call.value)
             ways = {(value, done.difference({effect})) for value, done in self.ways if effect in done}
             possible = {value for _, done in self.ways for each, value in done if each == operation}
-            flaw = f"gives {call.value!r}, and could only give {' or '.join(map(str, sorted(possible)))}"
+            flaw = f"returned {call.value!r}, but could only return {' or '.join(map(str, sorted(possible)))}"
         else:
             ways = {(value, done) for value, done in self.ways if operation not in dict(done)}
-            flaw = "is refused, but was read"
+            flaw = "failed, but its value was read"
         if not ways:
             raise Violation(f"not linearizable: {operation} {flaw}")
         return self._replace(pending=self.pending - {operation}, ways=frozenset(ways))

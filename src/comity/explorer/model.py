@@ -51,7 +51,7 @@ class Turn:
     def send(self, target: Node, message: Hashable) -> None:
         """Send a message, which arrives at any later time, or never."""
         if target not in self.nodes:
-            raise ValueError(f"{target!r} is none of {self.nodes}")
+            raise ValueError(f"{target!r} is not one of {self.nodes}")
         self.sent.append((target, message))
 
     def broadcast(self, message: Hashable) -> None:

@@ -98,7 +98,7 @@ def typed(value: Any) -> Any:
         return frozenset(map(typed, value))
     if _can_change(value):
         raise Unexplorable(
-            f"{value!r} can be changed: make states, messages and facts of (named) tuples and frozensets"
+            f"{value!r} is mutable: build states, messages and facts from (named) tuples and frozensets"
         )
     return (bool, value) if type(value) is bool else value
 
@@ -145,7 +145,7 @@ class Reactions:
         try:
             state = self.model.start(turn)
         except Exception as error:
-            raise Unexplorable(f"{turn.node} does not start: {flaw_of(error)}") from error
+            raise Unexplorable(f"{turn.node} failed to start: {flaw_of(error)}") from error
         return self._reaction(turn, Standing(turn.node, state))
 
     def _local(self, standing: Standing) -> Local:
@@ -177,7 +177,7 @@ class Reactions:
                 sorted(self.model.timers(each.standing.state)) for each in self.local_images(local)
             )
         except Exception as error:
-            raise Unexplorable(f"`timers` fails: {flaw_of(error)}") from error
+            raise Unexplorable(f"`timers` failed: {flaw_of(error)}") from error
         if any(each != own for each in others):
             raise Asymmetric
         return own
@@ -190,8 +190,8 @@ class Reactions:
         self.questions += 1
         if self.questions <= ASKED_TWICE and self._ask(local, stimulus) != own:
             raise Unexplorable(
-                f"`{stimulus.method}` does two different things in one state: it may use no clock, no "
-                "randomness and nothing that is kept outside the node's state"
+                f"`{stimulus.method}` is not deterministic: it must not use a clock, randomness or "
+                "data outside the node's state"
             )
         for place in range(1, len(self.renamings)):
             twin, cause = self.local_images(local)[place], self.images(stimulus)[place]
@@ -216,7 +216,9 @@ class Reactions:
         except Exception as error:  # noqa: BLE001 - the run that leads here is what its author needs
             return Reaction(local, flaw=flaw_of(error))
         if state is None and before is not None:
-            raise Unexplorable(f"`{stimulus.method}` returns nothing in {before!r}: return the next state")
+            raise Unexplorable(
+                f"`{stimulus.method}` returned None in state {before!r}: return the next state"
+            )
         if stimulus.method == CRASH:
             turn.facts[:0] = [Call(operation, UNKNOWN) for operation in sorted(waiting)]
         if not turn.sent and not turn.facts and (state is before or typed(state) == typed(before)):

@@ -15,11 +15,11 @@ from comity.svg import circle, document, path, text
 
 GREY, BLUE, ORANGE, RED = "#868e96", "#1c7ed6", "#f08c00", "#e03131"
 KINDS = {
-    RECEIVE: ("hears {}: {!r}", GREY),
-    REQUEST: ("is asked for {}", BLUE),
-    TIMEOUT: ("has a time-out: {}", ORANGE),
-    SYNC: ("has its write on disk", GREY),
-    CRASH: ("crashes and is back", RED),
+    RECEIVE: ("receives from {}: {!r}", GREY),
+    REQUEST: ("starts {}", BLUE),
+    TIMEOUT: ("times out: {}", ORANGE),
+    SYNC: ("syncs its write to disk", GREY),
+    CRASH: ("crashes and restarts", RED),
 }
 LANE, ROW, TOP, COLUMNS, LETTER = 90, 16, 80, 100, 7
 
@@ -50,7 +50,7 @@ def tell(steps: Sequence[Step]) -> list[Line]:
         if cause.method == RECEIVE:
             line.sender, line.sent_in = cause.arguments[0].number, next(iter(sent[cause]), 0)
             if step.cost == DUPLICATES:
-                line.words += " (a copy stays on its way)"
+                line.words += " (a duplicate stays in flight)"
             else:
                 del sent[cause][:1]
         for message in step.reaction.sent:

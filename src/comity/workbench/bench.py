@@ -73,9 +73,9 @@ class Bench:
             if greeting.deadline_ns <= now_ns and node not in self.paused:
                 raise Misbehaved(
                     node,
-                    f"has not answered {greeting.bodies[0]['type']} in {self.settings.start_seconds:g} s.\n"
-                    "Does it end each message with a newline, and flush standard output? "
-                    "A program that starts slowly needs a higher --start-seconds.",
+                    f"did not reply to {greeting.bodies[0]['type']} within "
+                    f"{self.settings.start_seconds:g} s.\nEnd each message with a newline and flush "
+                    "standard output. If the program starts slowly, raise --start-seconds.",
                 )
 
     def _phases(self) -> Iterator[int]:
@@ -162,7 +162,7 @@ class Bench:
         if (body.get("type"), body.get("in_reply_to")) != (f"{asked}_ok", greeting.number):
             raise Misbehaved(
                 node,
-                f"must answer {asked} with type {asked}_ok and in_reply_to {greeting.number}, not with:\n"
+                f"must reply to {asked} with type {asked}_ok and in_reply_to {greeting.number}, not with:\n"
                 f"  {printable(message.line)}",
             )
         if greeting.bodies:
@@ -184,7 +184,9 @@ class Bench:
     def _serve(self, message: Message) -> None:
         name, request = message.receiver, message.opened()
         if request.src in self.services:  # Two services would answer one another for ever.
-            raise Misbehaved(message.sender, f"names a service as src:\n  {printable(message.line)}")
+            raise Misbehaved(
+                message.sender, f"used the name of a service as src:\n  {printable(message.line)}"
+            )
         try:
             reply = self.services[name].answer(self.now_ns, request.src, request.body)
             if "msg_id" in request.body:
@@ -193,4 +195,6 @@ class Bench:
         except RecursionError as error:
             raise nonsense(message.sender, message.line, error) from None
         if self.services[name].held_bytes > (most := self.settings.bounds.service_bytes):
-            raise Misbehaved(message.sender, f"has filled {name}, which holds {most:,} bytes. Write less.")
+            raise Misbehaved(
+                message.sender, f"exceeded the {most:,}-byte capacity of {name}. Store less data."
+            )

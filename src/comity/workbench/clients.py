@@ -128,7 +128,7 @@ class Clients:
                 self.history_bytes += len(message.line)
                 self._answered(now_ns, client, body)
         except UNREADABLE as error:
-            words = f"gave a malformed answer ({error}):\n  {printable(message.line)}"
+            words = f"sent a malformed reply ({error}):\n  {printable(message.line)}"
             if client.name in self.waiting:
                 asked = {**self.waiting[client.name][0].body, "msg_id": client.number}
                 words += f"\nThe request was:\n  {printable(line_of(client.name, client.node, asked))}"

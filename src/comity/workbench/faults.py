@@ -42,4 +42,6 @@ def described(fault: Fault, names: Sequence[str]) -> str:
     nodes = " ".join(fault.nodes)
     if fault.kind != "partition":
         return nodes
-    return f"{nodes} {'unheard by' if fault.one_way else 'cut off from'} {' '.join(_others(fault, names))}"
+    return (
+        f"{nodes} {'cannot send to' if fault.one_way else 'cut off from'} {' '.join(_others(fault, names))}"
+    )

@@ -85,6 +85,7 @@ def nonsense(node: str, line: bytes, error: Exception) -> Misbehaved:
     """The error for a line that is no message."""
     return Misbehaved(
         node,
-        f"printed a line that is no message ({error}):\n  {printable(line)}\nStandard output is for JSON "
-        "objects with src, dest and body, one a line. Print everything else to standard error.",
+        f"printed a line that is not a message ({error}):\n  {printable(line)}\nStandard output must "
+        "contain one JSON object per line, with src, dest and body. Print everything else to standard "
+        "error.",
     )

@@ -105,7 +105,7 @@ class Network:
                     heappush(self._times, message.due_ns)
                 together.append(message)
         if self._flying_bytes > self.settings.bounds.waiting_bytes:
-            raise self._flood("are on their way")
+            raise self._flood("are in flight")
 
     def deliver(self, now_ns: int) -> list[Message]:
         """Put what is due into the inboxes of nodes, and return what is due for clients and services."""
@@ -123,7 +123,7 @@ class Network:
                     inbox += b"\n"
         if sum(map(len, self.inboxes.values())) > self.settings.bounds.waiting_bytes:
             fullest = max(self.inboxes, key=lambda name: len(self.inboxes[name]))
-            raise self._flood(f"have not been read, most of them by {fullest}")
+            raise self._flood(f"are unread, most of them by {fullest}")
         return rest
 
     def sent(self, sender: str, kind: str) -> int:
@@ -146,8 +146,8 @@ class Network:
     def _unknown(self, message: Message, field: str) -> Misbehaved:
         return Misbehaved(
             message.sender,
-            f"sent a message whose {field} does not exist:\n  {printable(message.line)}\n"
-            f"There are the nodes that init names, the clients, and {', '.join(SERVICES)}.",
+            f"sent a message whose {field} does not exist:\n  {printable(message.line)}\nValid names "
+            f"are the nodes listed in init, the clients, and {', '.join(SERVICES)}.",
         )
 
     def _flood(self, where: str) -> Misbehaved:
@@ -155,7 +155,7 @@ class Network:
         loudest = max(sent, key=sent.__getitem__)
         return Misbehaved(
             loudest,
-            f"floods the network: it has sent {sent[loudest]:,} messages, and more than "
-            f"{self.settings.bounds.waiting_bytes:,} bytes {where}.\n"
-            "Does it pass on what it has seen before, or try again without waiting?",
+            f"flooded the network: it sent {sent[loudest]:,} messages, and more than "
+            f"{self.settings.bounds.waiting_bytes:,} bytes {where}.\nCheck whether it forwards "
+            "duplicates or retries without a delay.",
         )

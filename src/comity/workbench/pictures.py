@@ -41,7 +41,7 @@ def latencies(result: Result, guilty: Sequence[Operation]) -> str:
     def place(each: Operation) -> tuple[float, float]:
         return x(each.invoked_ns), y((each.completed_ns or seconds * 1e9) - (each.invoked_ns or 0))
 
-    title = "How long requests took"
+    title = "Request latency"
     parts = [svg.text(20, 28, title, "head")]
     for event, after in pairwise([*(event for _, event in result.history.faults), None]):
         if event and event.f in FAULTS:
@@ -77,9 +77,9 @@ def latencies(result: Result, guilty: Sequence[Operation]) -> str:
 
 def conversation(result: Result, operation: Operation | None) -> str:
     """A row for each message from an operation's request on, or of the last ones; "" where none were kept."""
-    title, shown = "The last messages that were kept", result.messages[-MESSAGES:]
+    title, shown = "Last recorded messages", result.messages[-MESSAGES:]
     if operation:
-        title = f"Messages from the {operation.f} of {operation.process} on"
+        title = f"Messages starting at the {operation.f} request of {operation.process}"
         shown = _around(result.messages, operation)
     if not shown:
         return ""

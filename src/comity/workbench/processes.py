@@ -37,7 +37,7 @@ class Log:
         """Add the end, where it had no room."""
         with self._file:
             if self._room < -TAIL_BYTES:
-                self._file.write(f"\n[{-self._room - TAIL_BYTES:,} bytes are left out]\n".encode())
+                self._file.write(f"\n[{-self._room - TAIL_BYTES:,} bytes omitted]\n".encode())
             if self._room < 0:
                 self._file.write(self.tail[self._room :])
 
@@ -75,7 +75,7 @@ class Process:
             )
         except OSError as error:
             self._guard.communicate()
-            hint = "A script must begin with #! and an interpreter that exists."
+            hint = "A script must start with a #! line that names an installed interpreter."
             raise Unusable(f"{command[0]} cannot be started: {error.strerror}. {hint}") from None
         pipes = [pipe.fileno() for pipe in (child.stdin, child.stdout, child.stderr) if pipe]
         self._input, self._output, self._errors = pipes
@@ -145,9 +145,9 @@ class Process:
         try:
             code = self._child.wait(2)
         except TimeoutExpired:
-            return Misbehaved(self.node, f"has closed its standard {pipe}, which must stay open.")
+            return Misbehaved(self.node, f"closed its standard {pipe}, which must stay open.")
         if code < 0:
-            return Misbehaved(self.node, f"has crashed with signal {-code} ({signal.strsignal(-code)}).")
+            return Misbehaved(self.node, f"crashed with signal {-code} ({signal.strsignal(-code)}).")
         if code:
-            return Misbehaved(self.node, f"has crashed with exit code {code}.")
-        return Misbehaved(self.node, "has ended. A node must go on reading its standard input.")
+            return Misbehaved(self.node, f"crashed with exit code {code}.")
+        return Misbehaved(self.node, "exited. A node must keep reading its standard input.")

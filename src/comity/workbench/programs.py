@@ -29,14 +29,16 @@ def command_of(program: Program, built: Path) -> list[str]:
     name, *arguments = words_of(program)
     path = Path(name if Path(name).exists() else shutil.which(name) or name).absolute()
     if not path.is_file():
-        raise Unusable(f"{name} is no file: name the program that is one node")
+        raise Unusable(f"{name} is not a file: pass the program that implements one node")
     if path.suffix in INTERPRETERS:
         return [_installed(INTERPRETERS[path.suffix], name), str(path), *arguments]
     if path.suffix == ".go":
         _build_go(path, built)
         return [str(built), *arguments]
     if not os.access(path, os.X_OK):
-        raise Unusable(f"{name} is not executable (chmod +x), and is none of {', '.join(INTERPRETERS)}, .go")
+        raise Unusable(
+            f"{name} is not executable: run chmod +x, or pass a {', '.join(INTERPRETERS)} or .go file"
+        )
     return [str(path), *arguments]
 
 
@@ -53,8 +55,8 @@ def _build_go(path: Path, built: Path) -> None:
     try:
         subprocess.run(command, cwd=path.parent, capture_output=True, timeout=BUILD_SECONDS, check=True)
     except subprocess.CalledProcessError as error:
-        raise Unusable(f"{path.name} does not build:\n{printable(error.stderr.strip(), 4000)}") from None
+        raise Unusable(f"{path.name} failed to build:\n{printable(error.stderr.strip(), 4000)}") from None
     except subprocess.TimeoutExpired:
         raise Unusable(
-            f"go build took over {BUILD_SECONDS} s: build {path.name}, and name the result"
+            f"go build took over {BUILD_SECONDS} s: build {path.name} yourself and pass the executable"
         ) from None

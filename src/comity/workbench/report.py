@@ -20,11 +20,11 @@ from comity.workbench.result import Result
 PAGE = "report.html"
 TITLE = 120
 HEADLINES = {
-    "valid": ("The promise was kept", "valid"),
-    "violation": ("The promise was broken", "violation"),
+    "valid": ("The guarantee was satisfied", "valid"),
+    "violation": ("The guarantee was violated", "violation"),
     "misbehaved": ("The program misbehaved", "violation"),
     "unknown": ("Undecided", "unknown"),
-    "untested": ("The promise was not tested", "unknown"),
+    "untested": ("The guarantee was not tested", "unknown"),
 }
 STYLE = """
 main{max-width:1156px}main>svg,main>img{display:block;max-width:100%;height:auto;margin:0 0 22px}
@@ -53,7 +53,7 @@ def write(result: Result, folder: Path) -> None:
         verdict = result.judgement.verdicts[0]
         guilty = _guilty(verdict)
         if not analysis:  # No model names what is wrong, and a long read does not show what it lacks.
-            verdict = msgspec.structs.replace(verdict, model="as promised")
+            verdict = msgspec.structs.replace(verdict, model="as guaranteed")
         why = picture(result.history, verdict, title="" if analysis else result.explanation[:TITLE])
         (folder / "why.svg").write_text(why, encoding="utf-8")
     names = sorted(path.name for path in folder.iterdir() if path.is_file())
@@ -80,7 +80,7 @@ def _page(result: Result, why: str, guilty: Sequence[Operation], names: Sequence
         yield f'<pre class="panel">{escape(more)}</pre>'
     yield '<p id="facts">' + "".join(f'<a href="{quote(name)}">{escape(name)}</a>' for name in names) + "</p>"
     if why:  # As an image, for its style is not that of the page.
-        yield f'<img alt="The operations that show it" src="data:image/svg+xml,{quote(why)}">'
+        yield f'<img alt="Operations involved in the violation" src="data:image/svg+xml,{quote(why)}">'
     operations = result.history.operations
     if operations:
         yield pictures.latencies(result, guilty)
@@ -89,13 +89,13 @@ def _page(result: Result, why: str, guilty: Sequence[Operation], names: Sequence
     else:
         yield pictures.conversation(result, None)
     if (kept := len(result.messages)) < result.figures["messages"]:
-        yield f"<p>Only the first {kept:,} messages were kept. A shorter run shows them all.</p>"
+        yield f"<p>Only the first {kept:,} messages were recorded. Use a shorter run to see them all.</p>"
     yield from _tables(result)
     if others := result.judgement.verdicts[1:]:
-        yield _folded("What else was found", "\n\n".join(verdict.explanation for verdict in others))
+        yield _folded("Other findings", "\n\n".join(verdict.explanation for verdict in others))
     for node, log in result.logs.items():
         if log:
-            yield _folded(f"The end of {node}'s standard error", log)
+            yield _folded(f"Standard error of {node} (last lines)", log)
     yield "</main></html>"
 
 
@@ -108,11 +108,11 @@ def _tables(result: Result) -> Iterator[str]:
         for _, event in result.history.faults
     ]
     panels = (
-        _table(("Requests", "ok", "refused", "unknown"), outcomes)
+        _table(("Requests", "ok", "failed", "unknown"), outcomes)
         + _table(("Errors", ""), result.errors.items())
-        + _table(("First faults", "second"), faults[:10]),
+        + _table(("First faults", "time (s)"), faults[:10]),
         _table(
-            ("Figures", ""),
+            ("Statistics", ""),
             ((name.replace("_", " "), f"{value:,}") for name, value in result.figures.items()),
         ),
         _table(("Options", ""), (each for each in options if each[0] not in ("bounds", "schedule"))),

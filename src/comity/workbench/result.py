@@ -95,18 +95,18 @@ def _verdict(bench: Bench, history: History, judgement: Judgement) -> tuple[str,
         return "violation", judgement.explanation
     done = [each.f for each in history.operations if each.outcome is Outcome.OK]
     if not history.operations:
-        return "untested", "No request was made: choose more --seconds or a higher --rate."
+        return "untested", "No request was sent: raise --seconds or --rate."
     if len(done) / len(history) < (wanted := bench.settings.availability):
         return "violation", f"{len(done):,} of {len(history):,} requests succeeded, less than {wanted:.1%}."
     if never := sorted({each.f for each in history.operations}.difference(done)):
-        return "untested", f"No {' and no '.join(never)} has succeeded, so the promise was not tested."
+        return "untested", f"No {' and no '.join(never)} request succeeded, so the guarantee was not tested."
     if bench.clients.history_bytes > bench.settings.bounds.history_bytes:
         # Else long replies would be a way to have the clients gone before the first fault.
-        return "untested", "The history became full, so the clients stopped early: choose a lower --rate."
+        return "untested", "The history reached its size limit, so the clients stopped early: lower --rate."
     if judgement.status is Status.UNKNOWN:
         return "unknown", judgement.explanation
     if silent := bench.clients.unfinished:
-        return "unknown", f"The final requests to {', '.join(silent)} were not all answered."
+        return "unknown", f"Some final requests to {', '.join(silent)} received no reply."
     return "valid", bench.workload.promise
 
 

@@ -38,7 +38,7 @@ def _applied(body: Body, value: bytes | None) -> tuple[Body, bytes | None]:
     elif body["type"] == "read":
         return {"type": "read_ok", "value": msgspec.Raw(value)}, None
     elif value != canonical(body["from"]):
-        return _error(PRECONDITION_FAILED, "the key has another value"), None
+        return _error(PRECONDITION_FAILED, "the key has a different value"), None
     return {"type": "cas_ok"}, canonical(body["to"])
 
 
@@ -55,7 +55,7 @@ class Service:
     def answer(self, now_ns: int, client: str, body: Body) -> Body:
         """The reply to any body."""
         if (fields := self.fields.get(str(body.get("type")))) is None:
-            return _error(NOT_SUPPORTED, f"this service takes {', '.join(self.fields)}")
+            return _error(NOT_SUPPORTED, f"this service supports {', '.join(self.fields)}")
         if any(name not in body for name in fields):
             return _error(MALFORMED, f"{body['type']} needs {', '.join(fields)}")
         return self.serve(now_ns, client, canonical(body.get("key")), body)

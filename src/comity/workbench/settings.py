@@ -47,7 +47,7 @@ def nanoseconds(seconds: float) -> int:
 def require_among(what: str, name: str, names: Collection[str]) -> None:
     """Raise `Unusable` unless the name is one of those."""
     if name not in names:
-        raise Unusable(f"no {what} is called {name!r}: choose from {', '.join(names)}")
+        raise Unusable(f"unknown {what} {name!r}: choose from {', '.join(names)}")
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -118,9 +118,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         for kind in (*self.faults, *(fault.kind for fault in self.schedule)):
             require_among("fault", kind, FAULTS)
             if kind == "partition" and self.nodes == 1:
-                raise Unusable("a partition needs two nodes or more")
+                raise Unusable("a partition needs at least two nodes")
         if self.faults and self.schedule:
-            raise Unusable("give faults or a schedule, not both")
+            raise Unusable("set either faults or a schedule, not both")
         free = 0.0
         for fault in self.schedule:
             for node in (*fault.nodes, *fault.others):
@@ -128,7 +128,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             if len({*fault.nodes, *fault.others}) < len(fault.nodes) + len(fault.others):
                 raise Unusable(f"{fault} names a node twice")
             if not free <= fault.begin_seconds <= fault.end_seconds <= self.seconds:
-                raise Unusable(f"{fault} must follow the fault before it, and end within {self.seconds} s")
+                raise Unusable(f"{fault} must start after the previous fault and end within {self.seconds} s")
             free = fault.end_seconds
 
     @property

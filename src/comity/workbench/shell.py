@@ -20,7 +20,7 @@ from comity.workbench.settings import NEVER, Settings, Unusable, require_among
 from comity.workbench.workloads import WORKLOADS
 from comity.workbench.workloads.base import Workload
 
-TICKS = "By the virtual clock a program must answer each tick with tick_ok; others need --clock real."
+TICKS = "With --clock virtual, a program must reply to each tick with tick_ok. Otherwise use --clock real."
 
 
 def run(
@@ -45,7 +45,7 @@ def run(
     with TemporaryDirectory(prefix="comity-workbench-") as scratch:
         home = Path(folder or Path(scratch, "run"))
         if home.exists() and (not home.is_dir() or any(home.iterdir())):
-            raise Unusable(f"{home} is in use: name a new or empty folder")
+            raise Unusable(f"{home} is not empty: pass a new or empty directory")
         commands = dict.fromkeys(settings.names, command_of(program, Path(scratch, "node")))
         for node, other in (others or {}).items():
             require_among("node", node, settings.names)
@@ -120,10 +120,12 @@ class Shell:
         while len(answers) < ticks:
             if (now := time.monotonic()) > end:
                 raise Misbehaved(
-                    node, f"is still at work after {settings.bounds.real_seconds:g} real seconds."
+                    node, f"is still running after {settings.bounds.real_seconds:g} seconds of real time."
                 )
             if now > deadline:
-                raise Misbehaved(node, f"has not answered a tick in {settings.start_seconds:g} s.\n{TICKS}")
+                raise Misbehaved(
+                    node, f"did not reply to a tick within {settings.start_seconds:g} s.\n{TICKS}"
+                )
             if inbox:
                 process.write(inbox)
             self._hear(bench.now_ns, self.selector.select(deadline - now))
@@ -131,7 +133,7 @@ class Shell:
         body = last.opened().body
         wake_ns = NEVER if body.get("wake_ns") is None else body["wake_ns"]
         if body.get("type") != "tick_ok" or type(wake_ns) is not int or len(answers) > ticks or inbox:
-            words = "must answer a tick once, and with an integer or null as wake_ns"
+            words = "must reply to each tick exactly once, with an integer or null as wake_ns"
             raise Misbehaved(last.sender, f"{words}:\n  {printable(last.line)}\n{TICKS}")
         process.wake_ns = wake_ns
         answers.clear()

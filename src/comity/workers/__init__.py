@@ -96,7 +96,7 @@ def spread_over(
         under_way = [place for batch in calls.values() for place in batch]
         room = attendance.room(len(waiting) + len(under_way))
         if attendance.given_up:
-            lost |= dict.fromkeys([*waiting, *under_way], f"there was no worker for {patience_s:g} s")
+            lost |= dict.fromkeys([*waiting, *under_way], f"no worker was available for {patience_s:g} s")
             break
         while waiting and len(calls) < room:
             fitting = int(workers.batch_s * len(times) / (sum(times) or 1))
@@ -130,7 +130,7 @@ def spread_over(
                     lost[batch[0]] = f"its worker died {TRIES} times{_signal(error)}"
                 else:
                     waiting.extendleft(reversed(batch))
-                    tell(f"a worker died{_signal(error)}; what it had is tried again")
+                    tell(f"a worker died{_signal(error)}; retrying its tasks")
     if lost:
         raise Unfinished([(tasks[place], why) for place, why in sorted(lost.items())])
 
@@ -184,13 +184,13 @@ class _Attendance:
         self._asked_s = now_s
         if self._room:
             if self._nobody_since_s is not None:
-                self.tell("there are workers again")
+                self.tell("workers are available again")
             self._nobody_since_s = None
         elif self._nobody_since_s is None:
             self._nobody_since_s = now_s
             self.tell(
-                f"no worker is left for {left} calls; if none comes within {self.patience_s:g} s, "
-                "they are given up"
+                f"no worker is available for {left} remaining tasks; they will fail unless one joins "
+                f"within {self.patience_s:g} s"
             )
         else:
             self.given_up = now_s - self._nobody_since_s >= self.patience_s
@@ -200,9 +200,9 @@ class _Attendance:
 def backend_at(backend: str, address: str) -> str:
     """One word for a backend and its scheduler, if any: dask@tcp://host:8786. Raises `ValueError`."""
     if backend not in BACKENDS:
-        raise ValueError(f"there is no backend {backend!r}; there are {', '.join(BACKENDS)}")
+        raise ValueError(f"unknown backend {backend!r}: choose from {', '.join(BACKENDS)}")
     if address and backend != "dask":
-        raise ValueError("--address is that of a Dask scheduler: it goes with --backend dask")
+        raise ValueError("--address is the address of a Dask scheduler and requires --backend dask")
     if backend == "dask":
         address = address or os.environ.get("DASK_SCHEDULER_ADDRESS", "")
     return f"{backend}@{address}" if address else backend

@@ -25,7 +25,7 @@ class Unfinished(Exception):
     """Some calls have no result; those of all others have been handed out. lost: (task, why) of each."""
 
     def __init__(self, lost: Sequence[tuple[Any, str]]) -> None:
-        super().__init__(f"{len(lost)} calls have no result; the first: {lost[0][1]}")
+        super().__init__(f"{len(lost)} tasks have no result; first error: {lost[0][1]}")
         self.lost = list(lost)
 
 

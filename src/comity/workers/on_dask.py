@@ -58,7 +58,7 @@ def _guard(wanted: str) -> Callable[[bytes], tuple[str, str, Any]]:
         try:
             from comity.workers.on_dask import ONE_AT_A_TIME, code_here
         except ImportError as error:
-            return address, f"no comity that fits ({error})", None
+            return address, f"no compatible comity ({error})", None
         if code_here() != wanted:
             return address, code_here(), None
         with ONE_AT_A_TIME:
@@ -104,13 +104,13 @@ class Dask:
                 self.client = distributed.Client(address or self.cluster, set_as_default=False)
             except (OSError, ValueError, TypeError) as error:
                 raise BackendMissing(
-                    f"no Dask scheduler answers at {address} ({error}): `dask scheduler` starts one"
+                    f"cannot reach a Dask scheduler at {address} ({error}): start one with `dask scheduler`"
                 ) from error
             stack.callback(self.client.close)
             self.present = self._threads()
             self.stack = stack.pop_all()
         if any(threads > 1 for threads in self.present.values()):
-            tell("only one thread of a worker is used: start them with --nworkers CORES --nthreads 1")
+            tell("only one thread per worker is used: start workers with --nworkers CORES --nthreads 1")
 
     def _threads(self) -> dict[str, int]:
         try:
@@ -124,12 +124,12 @@ class Dask:
     def room(self) -> int:
         before, self.present = self.present, self._threads()
         for worker in sorted(before.keys() ^ self.present.keys()):
-            change = "is gone" if worker in before else "has joined"
-            self.tell(f"worker {worker} {change}; there are {len(self.present)}")
+            change = "left" if worker in before else "joined"
+            self.tell(f"worker {worker} {change}; {len(self.present)} connected")
         if self.present and not self._fit() and not self.served:
             raise BackendMissing(
                 f"no worker has {self.code}; one has {self.unfit[min(self.present)]}: install the same "
-                "on them, and start them again"
+                "version on the workers and restart them"
             )
         if not self.present and self.cluster is not None:
             # However long it takes, one is being started.
@@ -160,7 +160,7 @@ class Dask:
             call.set_result(found)
             return
         if worker not in self.unfit:
-            self.tell(f"worker {worker} is left out: it has {code}, not {self.code}")
+            self.tell(f"skipping worker {worker}: it has {code}, not {self.code}")
             self.unfit[worker] = code
         call.set_exception(Declined())
 

@@ -80,9 +80,9 @@ def test_what_is_linearizable_needs_no_other_search() -> None:
 def test_values_written_twice_leave_the_models_that_need_them_apart_out() -> None:
     twice = history("0 invoke write x 1", "0 ok write x 1", "0 invoke write x 1", "0 ok write x 1")
     assert set(analyse(twice, "register").models) == {"linearizable", "sequential"}
-    with pytest.raises(UnsuitableHistory, match="causal cannot be asked"):
+    with pytest.raises(UnsuitableHistory, match="causal does not apply"):
         analyse(twice, "register", models=["causal"])
-    with pytest.raises(UnsuitableHistory, match="no model is called"):
+    with pytest.raises(UnsuitableHistory, match="unknown model"):
         analyse(twice, "register", models=["casual"])
 
 
@@ -149,7 +149,7 @@ def test_options_say_what_sources_mean(tmp_path: Path) -> None:
 def test_the_terminal_says_what_holds_and_what_to_do_next(tmp_path: Path) -> None:
     code, output = run(saved(tmp_path, STALE))
     assert code == 1
-    assert "the strongest that holds: sequential" in output
+    assert "strongest model satisfied: sequential" in output
     assert "--html" in output
 
 

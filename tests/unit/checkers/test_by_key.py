@@ -136,9 +136,9 @@ def test_a_key_too_large_is_unknown_and_hides_no_violation(
     write(file, large)
     code, said = check(capsys, file, "--memory", 1)
     assert code == 3
-    assert "it is split by key" in said
+    assert "splitting it by key" in said
     assert "key 'large' alone has 1,500 operations" in said
-    advised = said.partition("that takes --memory ")[2].partition(".")[0]
+    advised = said.partition("pass --memory ")[2].partition(".")[0]
     assert check(capsys, file, "--by-key", "--memory", advised)[0] == 0
     assert check(capsys, file, "--whole", "--memory", 1)[0] == 0
     write(file, [*large, ("read", "small", 1)])
@@ -151,15 +151,15 @@ TWO_KEYS = [("txn", None, [["w", "a", 1], ["w", "b", 1]])]
 @pytest.mark.parametrize(
     ("operations", "words", "says"),
     [
-        (TWO_KEYS, "", "its operations join keys"),
-        (TWO_KEYS, "--type multi-register", "its operations join keys"),
-        ([("put", "a", 1)] * 30 + TWO_KEYS, "", "one key at a time is checked"),
-        ([("write", "a", 1)] * 30 + [("pop", "b", 1)], "", "a register has read and write"),
+        (TWO_KEYS, "", "its operations span keys"),
+        (TWO_KEYS, "--type multi-register", "its operations span keys"),
+        ([("put", "a", 1)] * 30 + TWO_KEYS, "", "an operation must use one key"),
+        ([("write", "a", 1)] * 30 + [("pop", "b", 1)], "", "a register supports read and write"),
         ([("write", None, [1, 1])] * 30 + [("read", None, [1, 1])], "", "[key value] pairs"),
         ([("read", None, [1, None])] * 30 + [("read", None, None)], "", "[key value] pairs"),
-        ([], "--model sequential", "only linearizable is judged key by key"),
+        ([], "--model sequential", "only linearizable can be checked key by key"),
         ([], "--html page.html", "--whole"),
-        ([], "--address tcp://a:1", "it goes with --backend dask"),
+        ([], "--address tcp://a:1", "requires --backend dask"),
     ],
 )
 def test_what_cannot_be_judged_by_key_is_refused(

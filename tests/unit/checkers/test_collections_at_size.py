@@ -177,8 +177,8 @@ def test_one_wrong_answer_in_ten_thousand_is_named(place: int) -> None:
 def test_values_that_come_out_of_turn_are_told_in_four_operations() -> None:
     report, _ = planted(*PLANTS[0], 1000)
     words = report.explanation
-    assert "These 4 operations have no order even by themselves:" in words
-    assert "What should come next and cannot:" in words
+    assert "These 4 operations are enough to show the violation:" in words
+    assert "These operations must come next, but conflict with it:" in words
     assert len(report.verdicts[0].witness) == 4
 
 

@@ -69,10 +69,10 @@ def test_the_events_come_back_as_they_were() -> None:
     [
         ([invoke(1), invoke(1)], "while its write is open"),
         ([complete(1, "ok")], "without having invoked it"),
-        ([invoke(1), complete(1, "ok", "read")], "completes read but has invoked write"),
+        ([invoke(1), complete(1, "ok", "read")], "completes read but invoked write"),
         ([invoke(1), complete(1, "ok", key="y")], "of key 'y'"),
         ([invoke(1), complete(1, "ok"), complete(1, "ok")], "without having invoked it"),
-        ([invoke(1), complete(1, "info"), invoke(1)], "go on under a new process"),
+        ([invoke(1), complete(1, "info"), invoke(1)], "use a new process ID"),
     ],
 )
 def test_what_is_no_history_is_refused(events: list[Event], reason: str) -> None:

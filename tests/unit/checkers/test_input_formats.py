@@ -123,22 +123,22 @@ PACKED = gzip.compress(JEPSEN_LOG.encode(), mtime=0)
 )
 def test_a_gzip_file_that_is_unsound_from_its_beginning_is_refused(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "h.gz").write_bytes(data)
-    with pytest.raises(HistoryError, match="not a sound gzip file"):
+    with pytest.raises(HistoryError, match="not a valid gzip file"):
         open_history(tmp_path / "h.gz")
 
 
 @pytest.mark.parametrize(
     ("text", "line", "reason"),
     [
-        (KNOSSOS.replace("]", ""), 2, "never closed"),
-        (KNOSSOS + "]", 7, "closes nothing"),
+        (KNOSSOS.replace("]", ""), 2, "unterminated"),
+        (KNOSSOS + "]", 7, "unmatched"),
         (KNOSSOS.replace(":ok", ":okay"), 3, "an event's :type"),
         (KNOSSOS.replace(":f :write", ":f", 1), 2, "no value"),
-        (PORCUPINE + '{:process 0, :type :ok, :f :get, :key "0" :value "', 5, "never closed"),
+        (PORCUPINE + '{:process 0, :type :ok, :f :get, :key "0" :value "', 5, "unterminated"),
         (PORCUPINE + "{:process 7, :type :ok, :f :get}", 5, "without having invoked"),
-        (JEPSEN_LOG + "INFO  jepsen.util - 0 :invoke :read [1", 9, "never closed"),
-        (JEPSEN_EDN.replace(":process 0,", "", 1), 1, "without :process"),
-        ("[" * 500, 1, "in one another"),
+        (JEPSEN_LOG + "INFO  jepsen.util - 0 :invoke :read [1", 9, "unterminated"),
+        (JEPSEN_EDN.replace(":process 0,", "", 1), 1, "has no :process"),
+        ("[" * 500, 1, "levels deep"),
     ],
 )
 def test_broken_files_are_refused_with_line_and_reason(

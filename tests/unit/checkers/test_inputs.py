@@ -65,7 +65,7 @@ def test_histories_come_back_from_their_files(tmp_path: Path) -> None:
         (SOUND + b'{"process":1,"type":"ok","f":"read"}\n', 2, "without having invoked"),
         (SOUND + b'{"process":0,"type":"ok","f":"w\xff"}\n', 2, "not "),
         (SOUND + b"[1]\n", 2, "not an event"),
-        (b"\x00\x01\x02", 0, "no known history format"),
+        (b"\x00\x01\x02", 0, "unrecognized history format"),
     ],
 )
 def test_broken_input_is_refused_with_file_line_and_reason(

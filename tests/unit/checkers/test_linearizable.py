@@ -76,15 +76,14 @@ def test_a_stale_read_is_explained_in_words() -> None:
     assert [o.index for o in verdict.linearization] == [0, 1]
     assert [o.index for o in verdict.stuck] == [2]
     assert verdict.explanation.splitlines() == [
-        "the history is not linearizable as a register: its smallest failing prefix has 4 operations, "
-        "and no order explains them.",
-        "Numbers in brackets are the events an operation lies between.",
-        "There is an order up to event 6, where the answer came of",
+        "the history is not linearizable as a register: its smallest failing prefix has 4 operations.",
+        "Brackets show the event numbers of each operation's invocation and response.",
+        "The history is linearizable until event 6, the response to:",
         "  process 3: read → 1 [4..6]",
-        "The order that gets furthest places 2 of them and ends:",
+        "The longest valid order has 2 of these operations and ends with:",
         "  process 1: write 1 [0..1]",
         "  process 2: write 2 [2..3]",
-        "The state is then 2. What should come next and cannot:",
+        "The state is then 2. These operations must come next, but conflict with it:",
         "  process 3: read → 1 [4..6]",
     ]
 
@@ -95,7 +94,7 @@ def test_a_read_of_a_value_from_nowhere_is_explained_as_that() -> None:
             history("1 invoke write 1", "1 ok write 1", "2 invoke read", "2 ok read 7"), name
         )
         assert report.status is Status.VIOLATION
-        assert "Nothing that may have happened leaves behind" in report.explanation
+        assert "No operation could have produced this result" in report.explanation
         assert "process 2: read → 7 [2..3]" in report.explanation
 
 
@@ -198,7 +197,7 @@ def hard_history(operations: int = 60) -> History:
 @pytest.mark.parametrize(
     ("limits", "limit"),
     [
-        (Limits(states=500, clock_ns=lambda: 0), "limit of remembered states"),
+        (Limits(states=500, clock_ns=lambda: 0), "limit on cached states"),
         (Limits(memory_bytes=1_000_000, clock_ns=lambda: 0), "memory limit"),
     ],
 )
@@ -208,7 +207,7 @@ def test_a_limit_gives_unknown_and_says_which(limits: Limits, limit: str) -> Non
     assert report.exit_status == 3
     assert limit in report.explanation
     assert report.verdicts[0].statistics["limit"] == limit
-    assert "0 of 1 keys are linearizable, for 1 a limit was reached first" in report.established
+    assert "0 of 1 keys are linearizable, 1 reached a limit" in report.established
 
 
 def test_the_time_limit_is_that_of_the_clock_passed_in() -> None:
@@ -236,15 +235,15 @@ def test_a_violation_elsewhere_outweighs_an_unknown() -> None:
 @pytest.mark.parametrize(
     ("lines", "name", "reason"),
     [
-        (["1 invoke cas [1, 2]"], "register", "a register has read and write"),
+        (["1 invoke cas [1, 2]"], "register", "a register supports read and write"),
         (["1 invoke cas 5"], "cas-register", "cas takes"),
-        (['1 invoke SET ["v", "EX", 10]', '1 ok SET "OK"'], "kv", "time is not modelled"),
-        (['1 invoke LPUSH "v"', "1 ok LPUSH 1"], "kv", "kv has get"),
+        (['1 invoke SET ["v", "EX", 10]', '1 ok SET "OK"'], "kv", "expiry is not modelled"),
+        (['1 invoke LPUSH "v"', "1 ok LPUSH 1"], "kv", "kv supports get"),
         (['1 invoke GET "v"', "1 ok GET null"], "kv", "0 to 0 arguments"),
-        (['1 invoke APPEND "v"', "1 ok APPEND null"], "kv", "is an integer, not nothing"),
-        (['1 invoke EXEC [["GET"]]', "1 ok EXEC [1, 2]"], "kv", "one reply a command"),
-        (["1 invoke read", "1 info read", "2 invoke dance"], "register", "a register has"),
-        (["1 invoke read"], "log", "no data type is called 'log'"),
+        (['1 invoke APPEND "v"', "1 ok APPEND null"], "kv", "must be an integer, not nothing"),
+        (['1 invoke EXEC [["GET"]]', "1 ok EXEC [1, 2]"], "kv", "one reply per command"),
+        (["1 invoke read", "1 info read", "2 invoke dance"], "register", "a register supports"),
+        (["1 invoke read"], "log", "unknown data type 'log'"),
     ],
 )
 def test_what_a_type_cannot_judge_is_refused_never_called_valid(
@@ -256,7 +255,7 @@ def test_what_a_type_cannot_judge_is_refused_never_called_valid(
 
 def test_a_transaction_over_two_keys_is_refused() -> None:
     value = (("r", "x", None), ("w", "y", 1))
-    with pytest.raises(UnsuitableHistory, match="one key at a time"):
+    with pytest.raises(UnsuitableHistory, match="must use one key"):
         check_history(History.of([Event(1, EventType.INVOKE, "txn", None, value)]), "kv")
 
 

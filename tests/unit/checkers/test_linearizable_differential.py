@@ -222,7 +222,7 @@ def assert_witness_holds(case: Case, history: History, report: Report) -> None:
     assert is_linearizable(History.of(only[:-1]), case.initial, case.specification)
     assert {o.index for o in verdict.linearization} <= {o.index for o in verdict.witness}
     assert_is_an_order(case.data_type, verdict.linearization)
-    unheard_of = "Nothing that may have happened" in verdict.explanation
+    unheard_of = "No operation could have produced" in verdict.explanation
     if not unheard_of:
         # All that returned before the first one that is stuck has its place.
         placed = {o.index for o in verdict.linearization}
@@ -241,7 +241,11 @@ def test_an_explanation_that_would_cost_too_much_is_found_with_less(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("comity.checkers.linearizability.EXPLANATION_STATES", 4)
-    said = {"What comes next leaves": 0, "A limit was reached": 0, "What should come next": 0}
+    said = {
+        "Applying these operations next": 0,
+        "A limit was reached": 0,
+        "These operations must come next": 0,
+    }
     for case in CASES[4:]:
         for history in histories(case, HISTORIES, "costly"):
             report = check_history(history, case.data_type, LIMITS)

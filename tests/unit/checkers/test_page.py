@@ -105,7 +105,7 @@ def test_the_headline_says_what_holds_and_the_weakest_that_does_not(
 def test_the_headline_of_an_empty_history_claims_no_guarantee() -> None:
     assert (
         judged({"linearizable": VALID}, ["linearizable"], 0)
-        == "Nothing was tested: no operation was answered"
+        == "Nothing was tested: no operation received a response"
     )
 
 

@@ -202,7 +202,7 @@ def test_an_unknown_outcome_is_open_and_dashed_and_a_failure_is_struck() -> None
     words = " ".join(drawn(chosen).itertext())
     assert "no answer" in words
     assert "outcome unknown" in words
-    assert "did not happen" in words
+    assert "failed (no effect)" in words
 
 
 def test_of_a_long_history_the_witness_is_drawn_with_what_lies_around_it() -> None:
@@ -217,7 +217,7 @@ def test_of_a_long_history_the_witness_is_drawn_with_what_lies_around_it() -> No
     assert len(told) <= MOST_OPERATIONS
     assert "of 2,001 operations" in " ".join(root.itertext())
     assert ["write x", "3"] in told
-    assert "operations left out" in " ".join(root.itertext())
+    assert "operations omitted" in " ".join(root.itertext())
     valid = history(*lines[:2000])
     assert len(list(bars(drawn(valid)))) == MOST_OPERATIONS
 

@@ -138,7 +138,7 @@ def test_the_plugin_fails_a_test_whose_history_breaks_its_promise(
     result = pytester.runpytest("--comity-save", "kept", "-p", "no:xdist")
     result.assert_outcomes(passed=2, failed=1, warnings=1)
     result.stdout.fnmatch_lines(["*comity: the history is not sequential*"])
-    assert result.stdout.str().count("each of these has to come before the next") == 1
+    assert result.stdout.str().count("these ordering constraints form a cycle") == 1
     result.stdout.fnmatch_lines(["*nothing was recorded, so nothing was tested*"])
     assert len(list((pytester.path / "kept").glob("*stale.jsonl"))) == 1
     assert len(list((pytester.path / "kept").glob("*stale.html"))) == 1

@@ -57,8 +57,8 @@ def test_one_hard_key_leaves_time_to_find_what_is_wrong_with_another() -> None:
     assert report.status is Status.VIOLATION
     assert [verdict.key for verdict in report.verdicts] == ["broken", "hard"]
     assert report.statistics["states"] < 10_000
-    assert "no more was tried, for another key is not linearizable" in report.verdicts[1].explanation
-    assert report.established == "0 of 2 keys are linearizable, 1 are not, 1 were left open"
+    assert "the search stopped because another key is not linearizable" in report.verdicts[1].explanation
+    assert report.established == "0 of 2 keys are linearizable, 1 are not, 1 are undecided"
 
 
 @pytest.mark.slow

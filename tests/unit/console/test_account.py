@@ -60,23 +60,27 @@ def test_all_is_well_when_every_acknowledged_write_is_there() -> None:
     ("found", "operations", "said"),
     [
         (None, [("SET", "ledger:1", "a", "ok", "OK")], "SET 'a' by process 0 was acknowledged"),
-        ("a", [("SET", "ledger:1", "a", "fail", None)], "was refused, and at the end its value is there"),
-        ("z", [("SET", "ledger:1", "a", "ok", "OK")], "'z', which nobody wrote"),
+        (
+            "a",
+            [("SET", "ledger:1", "a", "fail", None)],
+            "was rejected, but the final read returned its value",
+        ),
+        ("z", [("SET", "ledger:1", "a", "ok", "OK")], "'z', which was never written"),
         (
             "a",
             [("SET", "register:1", "a", "ok", "OK"), ("SET", "register:1", "b", "ok", "OK")],
-            "SET 'b' by process 1 was acknowledged, and at the end the key holds the older 'a'",
+            "SET 'b' by process 1 was acknowledged, but the final read returned the older 'a'",
         ),
         ("y;", [("APPEND", "log:1", "x;", "ok", 2)], "APPEND 'x;' by process 0 was acknowledged"),
         ("x;x;", [("APPEND", "log:1", "x;", "info", None)], "is in the log 2 times"),
-        ("x;", [("APPEND", "log:1", "x;", "fail", None)], "was refused, and at the end it is in the log"),
-        ("x;y;", [("APPEND", "log:1", "x;", "ok", 2)], "'y;', which nobody appended"),
+        ("x;", [("APPEND", "log:1", "x;", "fail", None)], "was rejected, but is in the final log"),
+        ("x;y;", [("APPEND", "log:1", "x;", "ok", 2)], "'y;', which was never appended"),
         (
             "1",
             [("INCR", "counter:1", None, "ok", 1), ("INCR", "counter:1", None, "ok", 2)],
-            "2 INCRs were acknowledged, and at the end it is 1: 1 lost",
+            "2 INCRs were acknowledged, but the final value is 1: 1 lost",
         ),
-        ("2", [("INCR", "counter:1", None, "ok", 1)], "at most 1 INCRs can have happened"),
+        ("2", [("INCR", "counter:1", None, "ok", 1)], "at most 1 INCRs could have been applied"),
         (
             "2",
             [("INCR", "counter:1", None, "ok", 1), ("INCR", "counter:1", None, "ok", 1)],
@@ -94,7 +98,7 @@ def test_each_way_of_breaking_the_promise_is_said_in_a_sentence(
 
 
 def test_a_key_that_was_not_looked_for_is_a_problem() -> None:
-    assert "not looked for" in problems({}, ("SET", "ledger:1", "a", "ok", "OK"))[0]
+    assert "has no final read" in problems({}, ("SET", "ledger:1", "a", "ok", "OK"))[0]
 
 
 def test_writes_that_overlap_may_end_in_either_order() -> None:

@@ -47,7 +47,7 @@ def test_a_linearizable_history_is_valid_and_exits_0(linearizable: Path) -> None
     done = run(str(linearizable))
     assert done.exit_code == 0
     assert "2 operations" in done.output
-    assert "the strongest that holds: linearizable" in done.output
+    assert "strongest model satisfied: linearizable" in done.output
 
 
 def test_a_stale_read_is_a_violation_and_exits_1(stale: Path) -> None:
@@ -63,7 +63,7 @@ def test_findings_that_are_not_shown_are_counted(tmp_path: Path) -> None:
         recorder.ok(1, "never written")
     write_history(recorder.history(), tmp_path / "many.jsonl")
     done = run(str(tmp_path / "many.jsonl"), "--model", "linearizable")
-    assert "and 3 more: --html PAGE or --json tells them" in done.output
+    assert "and 3 more: see --html FILE or --json" in done.output
 
 
 def test_json_says_the_same(linearizable: Path, stale: Path) -> None:

@@ -165,7 +165,7 @@ def test_a_node_that_ends_by_itself_is_reported_with_its_last_words(monkeypatch:
     fake = FakeCluster()
     fake.nodes[1].crash_once = True
     nemesis = run_nemesis(fake, monkeypatch, lambda n: len(n.events) >= 3)
-    assert nemesis.crashes == ["node 2 ended by itself with exit code 70\nbroken invariant"]
+    assert nemesis.crashes == ["node 2 exited unexpectedly with exit code 70\nbroken invariant"]
 
 
 # -- processes

@@ -48,7 +48,7 @@ def test_each_anomaly_is_counted_under_one_name(
         ("--target etcd --setting reads=standby", "choose from reads=linearizable|serializable"),
         ("--target postgresql --setting nodes", "replication=asynchronous|"),
         ("--target etcd --faults failover", "choose from kill, pause, cut"),
-        ("--target etcd --secure", "does not go with"),
+        ("--target etcd --secure", "cannot be combined with"),
         ("--target etcd --clients 1", "two clients"),
         ("--setting reads=standby", "needs --target"),
         ("--target etcd", "apt-get install etcd-server"),

@@ -51,7 +51,7 @@ def test_each_mutant_is_found_by_a_shortest_run(run: Run, mutant: str, steps: in
 )
 def test_without_their_bugs_all_models_hold(run: Run, words: str) -> None:
     code, out = run(words)
-    assert (code, out.count("HELD in every run")) == (0, 4)
+    assert (code, out.count("HELD in every execution")) == (0, 4)
 
 
 def test_each_reduction_spares_states(run: Run) -> None:
@@ -96,13 +96,13 @@ def test_the_model_of_the_guide_breaks_as_it_says_and_is_drawn(run: Run, tmp_pat
 @pytest.mark.parametrize(
     ("body", "code", "says"),
     [
-        ("return [1]", 2, "[1] can be changed"),
-        ("return self", 2, "can be changed"),
-        ("pass", 2, "`receive` returns nothing"),
-        ("return object()", 2, "two different things"),
+        ("return [1]", 2, "[1] is mutable"),
+        ("return self", 2, "is mutable"),
+        ("pass", 2, "`receive` returned None"),
+        ("return object()", 2, "is not deterministic"),
         ("return (", 2, "SyntaxError in line 7"),
         ("return 1 / 0", 1, "ZeroDivisionError in own.py, line 7"),
-        ("raise KeyboardInterrupt", 130, "Ctrl-C cut the search"),
+        ("raise KeyboardInterrupt", 130, "Ctrl-C stopped the search"),
         ("return A(1) if state == 0 else B(1) if type(state) is A else 1 / 0", 1, "BROKEN in 3 steps"),
     ],
 )
@@ -126,7 +126,7 @@ MODEL = Own()
     [
         ("raft", "--replication NAME"),
         (str(ABD), "a core needs --protocol"),
-        ("abd --mutant x", "there are: no-write-back"),
+        ("abd --mutant x", "available mutants: no-write-back"),
         ("abd --replication raft", "only one of"),
         ("--replication gossip", "comity simulate"),
         ("--replication quorum --option r=1 --option w=1", "is not linearizable"),
@@ -180,12 +180,12 @@ def test_the_other_cores_come_back_from_a_crash(run: Run, name: str) -> None:
 
 
 def test_a_mutant_that_survives_comes_with_advice(run: Run) -> None:
-    assert "a larger world" in run("election --mutants --crashes 0")[1]
+    assert "larger bounds" in run("election --mutants --crashes 0")[1]
 
 
 @pytest.mark.parametrize(
     ("body", "code", "says"),
-    [("while True: pass", 3, "--seconds cut"), ("raise SystemExit(0)", 2, "calls exit")],
+    [("while True: pass", 3, "--seconds stopped"), ("raise SystemExit(0)", 2, "called exit")],
 )
 def test_a_step_that_never_returns_neither_hangs_nor_holds(
     run: Run, tmp_path: Path, body: str, code: int, says: str

@@ -53,6 +53,6 @@ class Abort(NamedTuple):
 
 def test_named_tuples_with_equal_fields_are_neither_one_value_nor_one_question() -> None:
     judge = Judge().after(Decision("outcome", Commit(1))).after(Decision("outcome", Commit(1)))
-    with pytest.raises(Violation, match="no agreement"):
+    with pytest.raises(Violation, match="agreement violated"):
         judge.after(Decision("outcome", Abort(1)))
     assert len(Judge().after(Decision(Commit(1), "yes")).after(Decision(Abort(1), "no")).decisions) == 2

@@ -88,7 +88,7 @@ def test_timestamps_grow_whoever_asks() -> None:
         ({"faults": ("partition",), "nodes": 1}, "two nodes"),
         ({"schedule": (Fault("kill", 1, 2, ("n9",)),)}, "no node is called 'n9'"),
         ({"schedule": (Fault("kill", 1, 2, ("n0", "n0")),)}, "names a node twice"),
-        ({"schedule": (Fault("kill", 1, 2, ("n0",)),) * 2}, "must follow"),
+        ({"schedule": (Fault("kill", 1, 2, ("n0",)),) * 2}, "must start after"),
     ],
 )
 def test_wrong_settings_are_refused(options: dict[str, Any], words: str) -> None:

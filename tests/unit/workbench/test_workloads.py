@@ -103,7 +103,7 @@ def test_nodes_that_share_nothing_fail_with_a_picture(workload: str, tmp_path: P
     result = played(workload, lambda node, body: stores[node].answer(node, body))
     assert (result.status, result.exit_status) == ("violation", 1)
     report.write(result, tmp_path)
-    assert "Messages from the" in (tmp_path / "report.html").read_text()
+    assert "Messages starting at the" in (tmp_path / "report.html").read_text()
     assert (tmp_path / "why.svg").exists()
 
 
@@ -117,7 +117,7 @@ def test_a_wrong_echo_fails_and_cannot_write_markup_into_the_report(tmp_path: Pa
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_a_program_that_is_silent_or_answers_without_results_does_not_pass(workload: str) -> None:
     assert played(workload, lambda *_: None).status == "untested"
-    assert "it has no field" in played(workload, lambda *_: {}).explanation
+    assert " is missing" in played(workload, lambda *_: {}).explanation
 
 
 @pytest.mark.parametrize(
@@ -225,4 +225,4 @@ def test_what_a_program_has_said_cannot_command_a_terminal_and_heads_the_picture
     result = played("unique-ids", lambda node, body: {"id": "\x9b2J"})
     assert "\ufffd2J" in result.explanation
     report.write(result, tmp_path)
-    assert "gave out the id" in (tmp_path / "why.svg").read_text("utf-8")
+    assert "generated the ID" in (tmp_path / "why.svg").read_text("utf-8")

@@ -31,7 +31,7 @@ from comity.workers import Tell, Workers, silent, spread_over
 
 PART_BYTES = 128 << 20
 """Piles go to a worker together up to so much memory: some megabytes on the wire."""
-WHOLE = "--whole reads all of it into memory"
+WHOLE = "pass --whole to load the entire history into memory"
 
 Progress = Callable[[int], AbstractContextManager[Callable[[int, str], None]]]
 """Given how much there is to do: what is told how much more is done, and of what."""
@@ -58,10 +58,12 @@ class ByKey:
     ) -> None:
         if data_type in (*TRANSACTION_TYPES, "multi-register"):
             raise UnsuitableHistory(
-                f"{data_type} is not judged key by key, for its operations join keys: {WHOLE}"
+                f"{data_type} cannot be checked key by key because its operations span keys: {WHOLE}"
             )
         if others := [model for model in models or () if model != MODEL]:
-            raise UnsuitableHistory(f"only {MODEL} is judged key by key, not {', '.join(others)}: {WHOLE}")
+            raise UnsuitableHistory(
+                f"only {MODEL} can be checked key by key, not {', '.join(others)}: {WHOLE}"
+            )
         self.data_type = data_type_named(data_type, semantics)
         self.semantics = semantics
         self.limits = replace(limits, memory_bytes=limits.memory_bytes // jobs)
@@ -129,7 +131,7 @@ class ByKey:
             room -= pile.memory_bytes
 
     def _too_large(self, pile: Pile) -> None:
-        where = "the history has no keys, and" if pile.key is None else f"key {pile.key!r} alone has"
+        where = "the history has no keys and contains" if pile.key is None else f"key {pile.key!r} alone has"
         needed = (pile.memory_bytes * self.jobs * 3 // 2 >> 20) + 1
         verdict = Verdict(
             status=Status.UNKNOWN,
@@ -137,8 +139,8 @@ class ByKey:
             data_type=self.data_type.name,
             key=pile.key,
             operations=pile.operations,
-            explanation=f"{where} {pile.operations:,} operations, which are judged together: that takes "
-            f"--memory {needed}.",
+            explanation=f"{where} {pile.operations:,} operations that must be checked together: pass --memory "
+            f"{needed}.",
         )
         finding = Finding((pile.operations, 0), -1, verdict, verdict)
         self._tally.add(Tally(keys=Counter([Status.UNKNOWN]), unknown=[finding]))
@@ -162,7 +164,7 @@ class ByKey:
             return Part(number, list(shelf.chunks(self._parts[number])), self.data_type, limits, only)
 
         for states in rounds(self.limits.states):
-            words = f"operations judged again, with {states:,} states" if hard else "operations judged"
+            words = f"operations rechecked with {states:,} states" if hard else "operations checked"
             with progress(sum(sizes[number] for number in waiting)) as advance:
                 for decided in (
                     map(decide_part, map(load, waiting))

@@ -85,8 +85,8 @@ class Shelf:
                     chunk = chunk[self.file.write(chunk) :]
             except OSError as error:
                 raise CheckerError(
-                    f"the keys cannot be sorted in {tempfile.gettempdir()}: {error.strerror}; set TMPDIR to "
-                    "a folder with as much room as the history takes"
+                    f"cannot sort the history by key in {tempfile.gettempdir()}: {error.strerror}; set "
+                    "TMPDIR to a directory with enough free space for the uncompressed history"
                 ) from error
 
     def _again(self, pile: Pile) -> Iterator[list[Operation]]:

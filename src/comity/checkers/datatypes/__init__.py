@@ -71,5 +71,5 @@ def data_type_named(name: str, semantics: Semantics | None = None) -> DataType:
     found = DATA_TYPES.get(_ALIASES.get(name, name))
     if found is None:
         names = ", ".join([*DATA_TYPES, *TRANSACTION_TYPES])
-        raise UnsuitableHistory(f"no data type is called {name!r}: choose from {names}")
+        raise UnsuitableHistory(f"unknown data type {name!r}: choose from {names}")
     return found(semantics if semantics is not None else Semantics())

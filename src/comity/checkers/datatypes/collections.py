@@ -49,7 +49,7 @@ class Set(DataType):
             return state if not known or (operation.value in state) is bool(operation.result) else REFUSED
         if f == "read":
             return state if not known or frozenset(read_elements(operation.result)) == state else REFUSED
-        raise self.unsuitable(operation, "a set has add, remove, contains and read")
+        raise self.unsuitable(operation, "a set supports add, remove, contains and read")
 
     def needless(self, operations: Sequence[Operation]) -> set[int]:
         seen: set[Any] = set()
@@ -140,7 +140,7 @@ class List(DataType):
             return state if not known or (() if result is None else result) == state else REFUSED
         if f == "len":
             return state if not known or result == len(state) else REFUSED
-        raise self.unsuitable(operation, "a list has append, push, prepend, pop, read and len")
+        raise self.unsuitable(operation, "a list supports append, push, prepend, pop, read and len")
 
 
 def read_elements(result: Any) -> tuple[Any, ...] | frozenset[Any]:

@@ -51,13 +51,13 @@ def command(name: str, arguments: Sequence[Any]) -> Apply:
     """The command `name`, upper case, with its arguments after the key. Raises `BadArguments`."""
     make = _COMMANDS.get(name)
     if make is None:
-        raise BadArguments(f"kv has get, put, append, delete, cas, txn, EXEC and {', '.join(_COMMANDS)}")
+        raise BadArguments(f"kv supports get, put, append, delete, cas, txn, EXEC and {', '.join(_COMMANDS)}")
     make_with, least, most = make
     if not least <= len(arguments) <= most:
         raise BadArguments(f"{name} takes {least} to {most} arguments after its key, not {len(arguments)}")
     texts = [text_of(argument) for argument in arguments]
     if any(text is None for text in texts):
-        raise BadArguments(f"{name} has a null among its arguments")
+        raise BadArguments(f"{name} does not accept a null argument")
     return make_with(texts)
 
 
@@ -112,9 +112,9 @@ def _set(arguments: list[str]) -> Apply:
     options = {option.upper() for option in arguments[1:]}
     unknown = options - {"NX", "XX", "GET", "KEEPTTL"}
     if unknown:
-        raise BadArguments(f"SET with {' '.join(sorted(unknown))} cannot be judged: time is not modelled")
+        raise BadArguments(f"SET with {' '.join(sorted(unknown))} cannot be checked: expiry is not modelled")
     if {"NX", "XX"} <= options:
-        raise BadArguments("SET with both NX and XX")
+        raise BadArguments("SET cannot have both NX and XX")
     only_new, only_old, returns_old = "NX" in options, "XX" in options, "GET" in options
 
     def apply(state: Any) -> tuple[Any, Any]:

@@ -86,7 +86,9 @@ class KeyValue(DataType):
         named = [operation.key, *(micro[1] for micro in self._micro_operations(operation))]
         keys = list(dict.fromkeys(key for key in named if key is not None))
         if len(keys) > 1:
-            raise self.unsuitable(operation, f"one key at a time is checked, and it has {show(tuple(keys))}")
+            raise self.unsuitable(
+                operation, f"an operation must use one key, but this one uses {show(tuple(keys))}"
+            )
         return keys[0] if keys else None
 
     def observes(self, operation: Operation) -> bool:
@@ -156,14 +158,14 @@ class KeyValue(DataType):
             apply = transaction(operation.value)
             replies = operation.result
             if known and not (isinstance(replies, tuple) and len(replies) == len(operation.value)):
-                raise BadArguments("the reply of EXEC is a list with one reply a command, or null")
+                raise BadArguments("the reply to EXEC must be null or a list with one reply per command")
             return Action(_replying(apply, replies) if known else _silent(apply), False)
         apply = command(operation.f, arguments)
         reply = operation.result
         if known and is_error(reply):
             return Action(_erring(apply), True)
         if known and operation.f in COUNTING and (not isinstance(reply, int) or isinstance(reply, bool)):
-            raise BadArguments(f"the reply of {operation.f} is an integer, not {show(reply)}")
+            raise BadArguments(f"the reply to {operation.f} must be an integer, not {show(reply)}")
         if operation.f == "GET" and known:
             return _read(text_of(reply))
         if operation.f == "SET" and len(arguments) == 1:
@@ -178,7 +180,7 @@ class KeyValue(DataType):
             isinstance(micro, tuple) and len(micro) == 3 and micro[0] in {"r", "w", "append"}
             for micro in micros
         ):
-            raise self.unsuitable(operation, "txn takes [[f, key, value], ...], f one of r, w, append")
+            raise self.unsuitable(operation, "txn takes [[f, key, value], ...], where f is r, w or append")
         return micros
 
     def _transaction(self, operation: Operation) -> Step:
@@ -186,7 +188,9 @@ class KeyValue(DataType):
         asked = self._micro_operations(operation)
         filled = operation.result if known else asked
         if not isinstance(filled, tuple) or [m[:2] for m in filled] != [m[:2] for m in asked]:
-            raise self.unsuitable(operation, "its ok value is not the same transaction with reads filled in")
+            raise self.unsuitable(
+                operation, "the ok value must repeat the transaction with its reads filled in"
+            )
         steps: list[Step] = []
         for f, _, value in filled:
             if f == "r":

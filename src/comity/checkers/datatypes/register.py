@@ -64,7 +64,7 @@ class Register(DataType):
                 return Action(_unchanged, True)
             result = operation.result
             return Action(_equals(result), True, RegisterView(False, result))
-        raise self.unsuitable(operation, f"a {self.name} has read and write")
+        raise self.unsuitable(operation, f"a {self.name} supports read and write")
 
     def needless(self, operations: Sequence[Operation]) -> set[int]:
         # Nothing reads it, so whatever follows it in an order is another write, or nothing.
@@ -132,7 +132,7 @@ class CasRegister(Register):
         if operation.f != "cas":
             if operation.f in READS or operation.f in WRITES:
                 return super().action(operation)
-            raise self.unsuitable(operation, "a cas-register has read, write and cas")
+            raise self.unsuitable(operation, "a cas-register supports read, write and cas")
         if not isinstance(operation.value, tuple) or len(operation.value) != 2:
             raise self.unsuitable(operation, f"cas takes [from, to], not {show(operation.value)}")
         return compare_and_set(operation)

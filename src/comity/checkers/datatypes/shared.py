@@ -42,7 +42,7 @@ class Counter(DataType):
         if operation.f == "read":
             return state if not known or operation.result == state else REFUSED
         if operation.f not in _UP and operation.f not in _DOWN:
-            raise self.unsuitable(operation, "a counter has add, inc, dec and read")
+            raise self.unsuitable(operation, "a counter supports add, inc, dec and read")
         after = state + self._delta(operation)
         told = operation.result
         if known and told is not None and told not in (operation.value, after):
@@ -75,7 +75,7 @@ class Mutex(DataType):
             return (("held", operation.process), token if told is None else told)
         if operation.f in {"release", "unlock"}:
             return (None, token) if holder == ("held", operation.process) else REFUSED
-        raise self.unsuitable(operation, "a mutex has acquire and release")
+        raise self.unsuitable(operation, "a mutex supports acquire and release")
 
     def describe_state(self, state: Any) -> str:
         holder, token = state
@@ -111,12 +111,12 @@ class Bank(DataType):
                 return state
             told = _balances(operation.result)
             if told is None:
-                raise self.unsuitable(operation, "a read of a bank returns its balances")
+                raise self.unsuitable(operation, "a read of a bank must return its balances")
             if not self._negative and any(balance < 0 for _, balance in told):
                 return REFUSED
             return _settled(state, told)
         if operation.f != "transfer":
-            raise self.unsuitable(operation, "a bank has transfer and read")
+            raise self.unsuitable(operation, "a bank supports transfer and read")
         moved = dict(operation.value) if isinstance(operation.value, Table) else None
         if moved is None or not {"from", "to", "amount"} <= moved.keys():
             raise self.unsuitable(operation, "transfer takes {from, to, amount}")
@@ -173,7 +173,7 @@ class UniqueIds(DataType):
 
     def step(self, state: Any, operation: Operation) -> Any:
         if operation.f != "generate":
-            raise self.unsuitable(operation, "unique-ids has generate")
+            raise self.unsuitable(operation, "unique-ids supports only generate")
         return False if state else REFUSED
 
 
@@ -215,7 +215,7 @@ class Kafka(DataType):
         elif operation.f == "poll":
             return state if self._agrees(log, operation) else REFUSED
         else:
-            raise self.unsuitable(operation, "kafka has send and poll")
+            raise self.unsuitable(operation, "kafka supports send and poll")
         return tuple((key, tuple(sorted(entries.items()))) for key, entries in sorted(log.items()))
 
     def _sent(self, operation: Operation) -> tuple[Any, int, Any] | None:
@@ -227,13 +227,13 @@ class Kafka(DataType):
             return str(key), told, value
         if isinstance(told, tuple) and len(told) == 2 and isinstance(told[1], tuple) and len(told[1]) == 2:
             return str(told[0]), told[1][0], told[1][1]
-        raise self.unsuitable(operation, "an ok send returns its offset, or [key, [offset, value]]")
+        raise self.unsuitable(operation, "an ok send must return its offset or [key, [offset, value]]")
 
     def _agrees(self, log: dict[Any, dict[int, Any]], operation: Operation) -> bool:
         if operation.outcome is not Outcome.OK or operation.result is None:
             return True
         if not isinstance(operation.result, Table):
-            raise self.unsuitable(operation, "an ok poll returns {key: [[offset, value], ...]}")
+            raise self.unsuitable(operation, "an ok poll must return {key: [[offset, value], ...]}")
         for key, pairs in operation.result:
             entries = log.get(str(key), {})
             offsets = [offset for offset, _ in pairs]
@@ -275,7 +275,7 @@ class MultiRegister(DataType):
             isinstance(step, tuple) and len(step) == 3 and step[0] in {"read", "write", "r", "w"}
             for step in steps
         ):
-            raise self.unsuitable(operation, "a multi-register has txn [[read|write, key, value], ...]")
+            raise self.unsuitable(operation, "a multi-register supports txn [[read|write, key, value], ...]")
         return steps
 
     def observes(self, operation: Operation) -> bool:

@@ -70,14 +70,14 @@ def detect(head: bytes, source: str = "") -> Format:
     for candidate in FORMATS.values():
         if candidate.recognises(head):
             return candidate
-    raise HistoryError(f"no known history format ({', '.join(FORMATS)}) begins like this file", source)
+    raise HistoryError(f"unrecognized history format; the supported formats are {', '.join(FORMATS)}", source)
 
 
 def format_named(name: str) -> Format:
     """The format of that name or alias. Raises `HistoryError`."""
     chosen = FORMATS.get(ALIASES.get(name, name))
     if chosen is None:
-        raise HistoryError(f"no history format is called {name!r}: {', '.join([*FORMATS, *ALIASES])}")
+        raise HistoryError(f"unknown history format {name!r}: choose from {', '.join([*FORMATS, *ALIASES])}")
     return chosen
 
 
@@ -117,7 +117,7 @@ def _chosen(stream: BinaryIO, source: str, format_name: str | None) -> tuple[For
     try:
         peeked = _Peeked(stream)
     except UNSOUND_GZIP as error:
-        raise HistoryError(f"not a sound gzip file: {error}", source) from None
+        raise HistoryError(f"not a valid gzip file: {error}", source) from None
     chosen = format_named(format_name) if format_name is not None else detect(peeked.head, source)
     return chosen, peeked
 
@@ -154,7 +154,7 @@ def _located(
     except HistoryError as error:
         raise error.at(source, error.line) from None
     except UNSOUND_GZIP as error:
-        raise HistoryError(f"not a sound gzip file: {error}", source) from None
+        raise HistoryError(f"not a valid gzip file: {error}", source) from None
     if progress is not None:
         progress(_position(stream))
 

@@ -88,18 +88,18 @@ class EdnReader:
         for number, line in lines:
             text = held + line
             if held and len(text) > FORM_LIMIT_BYTES:
-                raise HistoryError("a text that is never closed", "", held_line)
+                raise HistoryError("unterminated string", "", held_line)
             rest = yield from self._line(text, number)
             if rest and not held:
                 held_line = number
             held = rest
         if held:
-            raise HistoryError("a text that is never closed", "", held_line)
+            raise HistoryError("unterminated string", "", held_line)
         open_one = self._stack[-1]
         if len(self._stack) > 1:
-            raise HistoryError(f"the {open_one.kind} is never closed: the file is cut", "", open_one.line)
+            raise HistoryError(f"unterminated {open_one.kind}: the file may be truncated", "", open_one.line)
         if open_one.pending:
-            raise HistoryError(f"{open_one.pending[-1]} has no value behind it", "", number)
+            raise HistoryError(f"{open_one.pending[-1]} is not followed by a value", "", number)
 
     def _line(self, text: str, number: int) -> Generator[Form, None, str]:
         """The values completed by one line; returns an unfinished text at its end."""
@@ -112,7 +112,7 @@ class EdnReader:
             if found is None:
                 if text[position] == '"':
                     return text[position:]
-                raise HistoryError(f"no EDN from {text[position : position + 20]!r} on", "", number)
+                raise HistoryError(f"invalid EDN at {text[position : position + 20]!r}", "", number)
             position = found.end()
             kind = found.lastgroup
             if kind is None:
@@ -128,7 +128,9 @@ class EdnReader:
                     value = self._atom(token, number)
             elif kind == "open":
                 if len(self._stack) > DEPTH_LIMIT:
-                    raise HistoryError(f"more than {DEPTH_LIMIT} collections in one another", "", number)
+                    raise HistoryError(
+                        f"collections are nested more than {DEPTH_LIMIT} levels deep", "", number
+                    )
                 self._stack.append(_Open(token, number))
                 continue
             elif kind == "close":
@@ -169,7 +171,9 @@ class EdnReader:
             else:
                 top.items.append(value)
         if self._size > FORM_LIMIT_BYTES:
-            raise HistoryError(f"a form of more than {FORM_LIMIT_BYTES} bytes", "", self._stack[-1].line)
+            raise HistoryError(
+                f"an EDN form is larger than {FORM_LIMIT_BYTES} bytes", "", self._stack[-1].line
+            )
         return ""
 
     def _is_event(self, begun: _Open) -> bool:
@@ -187,12 +191,14 @@ class EdnReader:
 
     def _close(self, token: str, number: int) -> _Open:
         if len(self._stack) == 1:
-            raise HistoryError(f"a {token} that closes nothing", "", number)
+            raise HistoryError(f"unmatched {token}", "", number)
         begun = self._stack.pop()
         if _CLOSES[begun.kind] != token:
-            raise HistoryError(f"a {token} closes the {begun.kind} of line {begun.line}", "", number)
+            raise HistoryError(
+                f"{token} does not match the {begun.kind} opened on line {begun.line}", "", number
+            )
         if begun.pending:
-            raise HistoryError(f"{begun.pending[-1]} has no value behind it", "", number)
+            raise HistoryError(f"{begun.pending[-1]} is not followed by a value", "", number)
         return begun
 
     def _collection(self, begun: _Open, number: int) -> Any:
@@ -203,10 +209,10 @@ class EdnReader:
             if begun.kind == "#{":
                 return frozenset(items)
             if len(items) % 2:
-                raise HistoryError("a map with a key that has no value", "", number)
+                raise HistoryError("a map key has no value", "", number)
             pairs = dict(zip(items[::2], items[1::2], strict=True))
         except TypeError:
-            raise HistoryError("a key that cannot be one", "", number) from None
+            raise HistoryError("invalid map key", "", number) from None
         if self._is_event(begun) or len(self._stack) == 1:
             return pairs
         return Table(sorted(pairs.items(), key=canonical))
@@ -217,10 +223,10 @@ class EdnReader:
         if first == ":":
             value = token[1:]
             if not value:
-                raise HistoryError("a keyword without a name", "", number)
+                raise HistoryError("a keyword has no name", "", number)
         elif first.isdigit() or (first in "+-" and len(token) > 1 and token[1].isdigit()):
             if len(token) > 4000:
-                raise HistoryError("a number of more than 4,000 digits", "", number)
+                raise HistoryError("a number has more than 4,000 digits", "", number)
             if _INTEGER.match(token):
                 value = int(token.removesuffix("N"))
             elif _FLOAT.match(token):
@@ -240,7 +246,7 @@ def _unescape(text: str, number: int) -> str:
         if len(name) == 5:
             return chr(int(name[1:], 16))
         if name not in _ESCAPES:
-            raise HistoryError(f"no escape \\{name} in texts", "", number)
+            raise HistoryError(f"invalid escape \\{name} in a string", "", number)
         return _ESCAPES[name]
 
     return _ESCAPE.sub(replaced, text)
@@ -251,5 +257,5 @@ def read_value(text: str) -> Any:
     reader = EdnReader()
     forms = list(reader.forms([(1, f"[[{text}\n]]")]))
     if len(forms) != 1 or len(forms[0].value) != 1 or len(forms[0].value[0]) != 1:
-        raise HistoryError(f"not one value: {text[:60]!r}")
+        raise HistoryError(f"expected exactly one value: {text[:60]!r}")
     return forms[0].value[0][0]

@@ -27,13 +27,13 @@ class _Events:
     def of(self, fields: Any) -> Iterator[Event]:
         """The events of one map: one, or two where only a completion was written down."""
         if not isinstance(fields, Mapping):
-            raise HistoryError(f"an event is a map, not {str(fields)[:60]!r}")
+            raise HistoryError(f"an event must be a map, not {str(fields)[:60]!r}")
         if any("/" in str(name) for name in fields):
             fields = {str(name).rpartition("/")[2]: value for name, value in fields.items()}
         kind = _TYPES.get(fields.get("type"))
         if kind is None:
             raise HistoryError(
-                f"an event's :type is :invoke, :ok, :fail or :info, not {fields.get('type')!r}"
+                f"an event's :type must be :invoke, :ok, :fail or :info, not {fields.get('type')!r}"
             )
         value = fields.get("value")
         if value is not None and not isinstance(value, str | int | float | tuple | frozenset):
@@ -41,7 +41,7 @@ class _Events:
         f = fields.get("f")
         if f is None:
             if not _is_transaction(value):
-                raise HistoryError("an event without :f")
+                raise HistoryError("the event has no :f")
             f = "txn"
         time = fields.get("time", fields.get("index"))
         if not isinstance(time, int):
@@ -50,14 +50,14 @@ class _Events:
         process = fields.get("process")
         if process is None:
             if self._strict:
-                raise HistoryError("an event without :process")
+                raise HistoryError("the event has no :process")
             yield from self._unnamed_events(kind, str(f), key, value, time)
         elif process == NEMESIS:
             yield Event(NEMESIS, kind, str(f), None, None, time)
         elif isinstance(process, int | str):
             yield Event(process, kind, str(f), key, value, time)
         else:
-            raise HistoryError(f"a process is a number or a keyword, not {process!r}")
+            raise HistoryError(f"a process must be a number or a keyword, not {process!r}")
 
     def _unnamed_events(
         self, kind: EventType, f: str, key: Any, value: Any, time: int | None
@@ -133,7 +133,7 @@ def _is_jepsen(head: bytes) -> bool:
 
 PORCUPINE_KV = Format(
     name="porcupine-kv",
-    summary="Porcupine's key-value tests: maps with :key; a missing key reads as an empty text",
+    summary="Porcupine's key-value tests: maps with :key; a missing key reads as an empty string",
     recognises=_is_porcupine,
     events=_events(True),
     semantics=Semantics(initial=""),
@@ -148,14 +148,14 @@ ELLE_EDN = Format(
 )
 JEPSEN_EDN = Format(
     name="jepsen-edn",
-    summary="Jepsen's and Maelstrom's history.edn: a map a line, or one vector of maps, with :index",
+    summary="Jepsen's and Maelstrom's history.edn: one map per line, or one vector of maps, with :index",
     recognises=_is_jepsen,
     events=_events(True),
     reuse=True,
 )
 KNOSSOS_EDN = Format(
     name="knossos-edn",
-    summary="Knossos's tests: maps without :index; registers begin at 0, nil reads say nothing",
+    summary="Knossos's tests: maps without :index; registers start at 0, and a nil read matches any value",
     recognises=_is_edn,
     events=_events(False),
     semantics=Semantics(initial=0, nil_read="wildcard", failed_cas="did-not-happen"),

@@ -26,7 +26,7 @@ def _events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
         found = _EVENT.match(line)
         if found is None:
             if not _LOG_LINE.match(line) or re.search(r":(invoke|ok|fail)\s+:", line):
-                raise HistoryError(f"not a line of Jepsen's log: {line.strip()[:60]!r}", "", number)
+                raise HistoryError(f"not a Jepsen log line: {line.strip()[:60]!r}", "", number)
             continue
         process, kind, f, text = found.groups()
         if process.endswith("nemesis"):
@@ -52,7 +52,7 @@ def _recognises(head: bytes) -> bool:
 
 JEPSEN_LOG = Format(
     name="jepsen-log",
-    summary="Jepsen's old text log; a failed compare-and-set compared with another value",
+    summary="Jepsen's old text log; a failed compare-and-set means that the comparison failed",
     recognises=_recognises,
     events=_events,
     semantics=Semantics(failed_cas="compare-failed"),

@@ -13,7 +13,7 @@ from comity.checkers.history import Event, History, freeze, thaw
 from comity.checkers.inputs.lines import Format, split_lines
 
 DEPTH_LIMIT = 100
-TOO_DEEP = f"more than {DEPTH_LIMIT} collections in one another"
+TOO_DEEP = f"collections are nested more than {DEPTH_LIMIT} levels deep"
 
 _decoder = msgspec.json.Decoder(Event)
 _encoder = msgspec.json.Encoder()
@@ -106,7 +106,7 @@ def _events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
 
 JSON_LINES = Format(
     name="json-lines",
-    summary="one JSON object an event: process, type, f, key, value, time",
+    summary="one JSON object per event: process, type, f, key, value, time",
     recognises=_recognises,
     events=_events,
     reuse=True,

@@ -36,7 +36,7 @@ def split_lines(stream: BinaryIO) -> Iterator[tuple[int, bytes]]:
     while text := stream.readline(LINE_LIMIT_BYTES + 1):
         number += 1
         if len(text) > LINE_LIMIT_BYTES:
-            raise HistoryError(f"a line of more than {LINE_LIMIT_BYTES} bytes", "", number)
+            raise HistoryError(f"the line is longer than {LINE_LIMIT_BYTES} bytes", "", number)
         yield number, text
 
 

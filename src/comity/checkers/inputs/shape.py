@@ -88,8 +88,8 @@ def split_as_begun(batches: Iterable[list[Operation]], independent: bool) -> Ite
         yield [_split(o) for o in batch] if independent else batch
     if independent != (paired and read):
         raise UnsuitableHistory(
-            "its beginning and the rest differ in whether values are [key value] pairs: give every event a "
-            "key, or check it with --whole"
+            "only part of the history uses [key value] pairs as values: give every event a key, or "
+            "pass --whole"
         )
 
 

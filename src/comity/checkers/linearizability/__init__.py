@@ -283,9 +283,9 @@ def unknown_verdict(
     completed = [o.completed for o in operations if o.outcome is not Outcome.INFO and o.completed is not None]
     reached = sum(end < found.reached for end in completed)
     where = "the history" if key is None else f"key {key!r}"
-    why = f"the {found.ending.value} was reached after {found.states} remembered states"
+    why = f"the {found.ending.value} was reached after {found.states} cached states"
     if violated and found.ending is Ending.STATES:
-        why = "no more was tried, for another key is not linearizable"
+        why = "the search stopped because another key is not linearizable"
     return Verdict(
         status=Status.UNKNOWN,
         model=MODEL,
@@ -293,8 +293,8 @@ def unknown_verdict(
         key=key,
         operations=len(operations),
         explanation=(
-            f"{where}: {why}; the first {reached} of {len(completed)} completed operations have an order, "
-            "the rest is open."
+            f"{where}: {why}; the first {reached} of {len(completed)} completed operations are "
+            "linearizable, and the rest are undecided."
         ),
         statistics={**_statistics(found, "search"), "limit": found.ending.value, "established": reached},
     )
@@ -326,7 +326,5 @@ def _established(objects: int, violations: int, unknown: int) -> str:
     if violations:
         parts.append(f"{violations} are not")
     if unknown:
-        parts.append(
-            f"{unknown} were left open" if violations else f"for {unknown} a limit was reached first"
-        )
+        parts.append(f"{unknown} are undecided" if violations else f"{unknown} reached a limit")
     return ", ".join(parts)

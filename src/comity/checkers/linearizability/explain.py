@@ -54,38 +54,39 @@ def explanation(
     where = "the history" if key is None else f"key {key!r}"
     size = "its smallest failing prefix" if smallest else "a failing prefix"
     lines = [
-        f"{where} is not linearizable as a {data_type.name}: {size} has {len(witness)} operations, "
-        "and no order explains them.",
-        "Numbers in brackets are the events an operation lies between.",
+        f"{where} is not linearizable as a {data_type.name}: {size} has {len(witness)} operations.",
+        "Brackets show the event numbers of each operation's invocation and response.",
     ]
     if smallest:
         breaking = max((o for o in witness if o.outcome is not Outcome.INFO), key=lambda o: o.completed or 0)
-        lines.append(f"There is an order up to event {breaking.completed}, where the answer came of")
+        lines.append(f"The history is linearizable until event {breaking.completed}, the response to:")
         lines.append(f"  {describe(data_type, breaking)}")
     if CORE_SHOWN < len(core) < len(witness):
-        lines.append(f"Already {len(core)} operations have no order even by themselves.")
+        lines.append(f"A subset of {len(core)} operations is enough to show the violation.")
     elif len(core) < len(witness):
-        lines.append(f"These {len(core)} operations have no order even by themselves:")
+        lines.append(f"These {len(core)} operations are enough to show the violation:")
         lines.extend(f"  {describe(data_type, operation)}" for operation in core)
     if len(core) < len(witness) and any(operation.f == "read" for operation in core):
-        lines.append("(Of what a read found, only the elements that matter here are shown.)")
+        lines.append("(Read results show only the relevant elements.)")
     if reason is Reason.LIMIT:
-        lines.append("A limit was reached before the order that gets furthest was found.")
+        lines.append("A limit was reached before the longest valid order was found.")
         return "\n".join(lines)
     if reason is Reason.UNHEARD_OF:
-        lines.append("Nothing that may have happened leaves behind what this one found:")
+        lines.append("No operation could have produced this result:")
         lines.extend(f"  {describe(data_type, operation)}" for operation in stuck)
         return "\n".join(lines)
     if order:
-        lines.append(f"The order that gets furthest places {len(order)} of them and ends:")
+        lines.append(f"The longest valid order has {len(order)} of these operations and ends with:")
         if len(order) > LAST_SHOWN:
             lines.append("  ...")
         lines.extend(f"  {describe(data_type, operation)}" for operation in order[-LAST_SHOWN:])
     state = data_type.describe_state(state_after(data_type, order))
     if reason is Reason.STUCK:
-        lines.append(f"The state is then {state}. What should come next and cannot:")
+        lines.append(f"The state is then {state}. These operations must come next, but conflict with it:")
     else:
-        lines.append(f"The state is then {state}. What comes next leaves a later answer unexplained:")
+        lines.append(
+            f"The state is then {state}. Applying these operations next makes a later response impossible:"
+        )
     lines.extend(f"  {describe(data_type, operation)}" for operation in stuck[:LAST_SHOWN])
     if len(stuck) > LAST_SHOWN:
         lines.append(f"  and {len(stuck) - LAST_SHOWN} more")

@@ -53,7 +53,7 @@ class Ending(enum.Enum):
     FOUND = "found"
     NONE = "none"
     TIME = "time limit"
-    STATES = "limit of remembered states"
+    STATES = "limit on cached states"
     MEMORY = "memory limit"
 
 

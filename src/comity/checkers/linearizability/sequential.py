@@ -208,7 +208,7 @@ class _Search:
                 failed.add(key)
                 self.bytes += STATE_BYTES + sum(map(sys.getsizeof, (*key, *states.values())))
                 if len(failed) >= self.limits.states or self.bytes > self.limits.memory_bytes:
-                    return self._unknown("limit of remembered states", self.best, total)
+                    return self._unknown("limit on cached states", self.best, total)
                 if not stack:
                     return self._violation(self.best, total)
                 take_back(stack[-1][0])
@@ -228,8 +228,8 @@ class _Search:
     def _violation(self, best: int, total: int) -> Verdict:
         return self._verdict(
             Status.VIOLATION,
-            f"no order keeps what each process did in its own order: {best} of {total} operations is the "
-            "most that any order explains.",
+            f"no valid order preserves the program order of every process: the longest has {best} of "
+            f"{total} operations.",
             tuple(self.operations),
         )
 

@@ -133,7 +133,7 @@ class _Check:
             return self.views(model)
         if model == "sequential":
             return self.sequential()
-        raise ValueError(f"{model} is not decided on registers here")
+        raise ValueError(f"{model} is not a register model")
 
     def causal(self) -> Closure:
         """Causality, closed; the base must hold."""
@@ -182,8 +182,8 @@ class _Check:
                     return self.verdict(
                         "eventual",
                         Status.VIOLATION,
-                        f"after the end, process {first.process} read {value_of(first)} and process "
-                        f"{second.process} read {value_of(second)} of key {key!r}.",
+                        f"the final reads of key {key!r} disagree: process {first.process} read "
+                        f"{value_of(first)} and process {second.process} read {value_of(second)}.",
                         (first, second),
                         anomaly="divergence",
                     )
@@ -241,7 +241,8 @@ class _Check:
         return self.verdict(
             model,
             Status.VIOLATION,
-            "every order that keeps each process's own was ruled out by search; no short cycle shows it.",
+            "an exhaustive search found no valid order that preserves program order; no short cycle "
+            "shows the violation.",
             tuple(self.problem.operations),
             anomaly="no sequential order",
         )
@@ -308,8 +309,8 @@ class _Check:
         return self.verdict(
             model,
             Status.VIOLATION,
-            f"process {late.process} read {value_of(late)}, the initial value, though {who(early)} came "
-            f"before: {self.words(steps)}.",
+            f"process {late.process} read {value_of(late)}, the initial value, although {who(early)} "
+            f"precedes the read: {self.words(steps)}.",
             self.members(steps),
             "stale read",
             [
@@ -326,7 +327,7 @@ class _Check:
         return self.verdict(
             model,
             Status.VIOLATION,
-            f"each of these has to come before the next, and the last before the first: {self.words(cycle)}.",
+            f"these ordering constraints form a cycle: {self.words(cycle)}.",
             self.members(cycle),
             anomaly,
             self.edges(cycle),
@@ -363,13 +364,13 @@ class _Check:
         """Why one step holds."""
         operations = self.problem.operations
         if step.kind == "session":
-            return f"process {operations[step.before].process} did them in this order"
+            return f"program order of process {operations[step.before].process}"
         if step.kind == "reads-from":
-            return "it was read"
+            return "the read returned this write"
         read = operations[step.via]
         if step.before == step.via:
-            return f"process {read.process} read {value_of(read)}, not what came after it"
-        return f"process {read.process} read {value_of(read)} though the other write was before it"
+            return f"process {read.process} read {value_of(read)}, not the later value"
+        return f"process {read.process} read {value_of(read)} although the other write precedes that read"
 
 
 def _as_model(verdict: Verdict, model: str) -> Verdict:

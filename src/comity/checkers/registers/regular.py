@@ -84,10 +84,11 @@ def _wrong(line: Timeline, read: Operation, latest: Operation | None) -> WrongRe
         return None
     told, between = "the initial value", "before the read began"
     if source is not None:
-        told = f"what process {source.process} had written"
+        told = f"written by process {source.process}"
         between = f"after that write and {between}"
     return WrongRead(
         (latest, read) if source is None else (source, latest, read),
         "stale read",
-        f"process {read.process} read {value_of(read)}, {told}, though {who(latest)} lies wholly {between}",
+        f"process {read.process} read {value_of(read)}, {told}, although {who(latest)} ran entirely "
+        f"{between}",
     )

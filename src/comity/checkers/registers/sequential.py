@@ -130,7 +130,7 @@ def search(problem: Registers, closure: Closure, budget: Budget, states: int) ->
             take_back(length)
             failed.add((frozenset(ready), frozenset(holds.values())))
             if len(failed) > states or len(failed) * 500 > budget.memory_bytes:
-                raise Limited("limit of remembered states")
+                raise Limited("limit on cached states")
             if not stack:
                 return None
             take_back(stack[-1][0])

@@ -88,7 +88,14 @@ def monotonic_reads(problem: Registers, budget: Budget) -> Conflict | None:
                 continue
             if source in left:
                 between = before[1] if before is not None else place
-                return _back(problem, process, between, place, "what it had read before that", left[source])
+                return _back(
+                    problem,
+                    process,
+                    between,
+                    place,
+                    "a value that it had already seen overwritten",
+                    left[source],
+                )
             author = problem.operations[source].process
             newer = furthest.get((key, author))
             position = problem.positions[source]
@@ -176,8 +183,8 @@ def _out_of_order(
     return Conflict(
         tuple(dict.fromkeys(places)),
         "writes out of order",
-        f"process {process} {_read(problem, newer)} and then {_read(problem, older)}, though process "
-        f"{author} had made {_write(problem, missed)} in between or before",
+        f"process {process} {_read(problem, newer)} and then {_read(problem, older)}, which misses the "
+        f"earlier {_write(problem, missed)} by process {author}",
     )
 
 
@@ -252,8 +259,8 @@ def _unfollowed(
     return Conflict(
         tuple(dict.fromkeys(places)),
         "write without what it followed",
-        f"process {process} {_read(problem, witness)}, which follows {_write(problem, missed)} of process "
-        f"{problem.operations[missed].process}, and then {_read(problem, read)}",
+        f"process {process} {_read(problem, witness)}, which depends on the {_write(problem, missed)} "
+        f"by process {problem.operations[missed].process}, and then {_read(problem, read)}",
     )
 
 

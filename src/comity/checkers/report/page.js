@@ -34,7 +34,7 @@ function lines(i){
 const label=i=>lines(i).join(isTransaction(i)?" · ":"")+(O.outcomes[i]==="f"?" ✗":"");
 const brief=i=>{const t=label(i);return t.length>48?t.slice(0,22)+"…"+t.slice(-22):t};
 const short=(text,most)=>text.length>most?text.slice(0,most/2-1)+"…"+text.slice(-most/2):text;
-const OUTCOME={o:"ok",f:"failed",i:"of unknown outcome: it happened later, or never"};
+const OUTCOME={o:"ok",f:"failed",i:"unknown outcome: may take effect later, or never"};
 
 // What each row holds, and where each operation begins and ends on the axis that is chosen.
 const rows=D.processes.map(()=>[]);
@@ -65,7 +65,7 @@ function facts(){
  const n=D.total,o=D.outcomes;
  say(number(n),D.transactions?n===1?"transaction":"transactions":n===1?"operation":"operations");
  if(o.fail)say(number(o.fail),"failed");
- if(o.info)say(number(o.info),"of unknown outcome");
+ if(o.info)say(number(o.info),"with unknown outcome");
  say(number(D.processes.length),D.processes.length===1?"process":"processes");
  if(!D.transactions&&D.keys>1)say(number(D.keys),"keys");
  if(D.faults.length)say(number(D.faults.length),D.faults.length===1?"fault event":"fault events");
@@ -77,12 +77,12 @@ const FIRST=D.verdicts.find(v=>v.cycle.length||v.order.length)??D.verdicts[0]??n
 const NOT={violation:"not ",unknown:"undecided: "};
 function lead(){
  const box=el("lead"),v=FIRST;
- if(D.status==="untested"){box.textContent=D.total?"Nobody knows what came of the operations in this history.":"The history has no operations.";return}
- if(!v||D.status==="valid"){box.textContent="Every model that was asked for holds: all that was answered can be explained.";return}
+ if(D.status==="untested"){box.textContent=D.total?"Every operation in this history has an unknown outcome.":"The history has no operations.";return}
+ if(!v||D.status==="valid"){box.textContent="The history satisfies every model that was checked.";return}
  if(v.anomaly){make("b",v.status,v.anomaly,box);box.append(": "+(v.meaning||v.explanation)+".")}
  else if(v.order.length&&v.stuck.length){
   const last=at(v.order.at(-1)),next=at(v.stuck[0]);
-  box.append("No order in real time explains every answer: the one that gets furthest ends with ");
+  box.append("No order that respects real time explains every response. The longest valid order ends with ");
   make("code","",brief(last),box);box.append(" ("+process(last)+"), and ");make("code",v.status,brief(next),box);
   box.append(" ("+process(next)+") cannot follow.")}
  else box.textContent=v.explanation.split("\n")[0]}
@@ -132,11 +132,11 @@ function lattice(){
    if(own==="violation")t.style.opacity=.95})}
  const keyed=el("lattice-legend");keyed.textContent="";
  const say=(style,text)=>{const s=make("span","",undefined,keyed),i=make("i","","",s);Object.assign(i.style,style);s.append(text)};
- if(strongest.size)say({background:"var(--ok)"},"the strongest that holds");
- if(D.models.some(m=>m[1]==="valid"&&!strongest.has(m[0])))say({background:"var(--ok-soft)",borderColor:"var(--ok)"},"implied by it");
+ if(strongest.size)say({background:"var(--ok)"},"strongest model satisfied");
+ if(D.models.some(m=>m[1]==="valid"&&!strongest.has(m[0])))say({background:"var(--ok-soft)",borderColor:"var(--ok)"},"implied");
  if(D.models.some(m=>m[1]==="violation"))say({borderColor:"var(--bad)"},"violated");
  if(D.models.some(m=>m[1]!=="valid"&&m[2].some(w=>status.get(w)==="valid")))
-  say({height:0,width:"26px",borderRadius:0,border:0,borderTop:"2px dashed var(--bad)",verticalAlign:"3px"},"the frontier");
+  say({height:0,width:"26px",borderRadius:0,border:0,borderTop:"2px dashed var(--bad)",verticalAlign:"3px"},"boundary of satisfied models");
  // Next to it, in words: the strongest that hold, and the weakest that do not.
  const list=el("models");list.textContent="";
  const told=D.models.filter(([n,own,weaker])=>strongest.has(n)||own!=="valid"&&weaker.every(w=>status.get(w)!==own));
@@ -150,10 +150,10 @@ lattice();
 let chosen=null,witness=[],stuck=new Set,marked=new Set,order=[],rank=new Map,points=[],inRow=new Map,picked=-1,hover=-1;
 D.verdicts.forEach((v,n)=>{
  const b=make("button","verdict "+v.status,undefined,el("verdicts"));b.type="button";b.dataset.verdict=n;
- make("b","",v.anomaly||(v.status==="violation"?"no order explains it":"a limit was reached"),b);
+ make("b","",v.anomaly||(v.status==="violation"?"no valid order":"a limit was reached"),b);
  make("span","not",(v.key?" · key "+v.key:"")+" · "+NOT[v.status]+v.models.join(", "+NOT[v.status]),b);
  const told=v.meaning||(v.order.length?number(v.order_begins-1+v.order.length)+" of "+many(v.witness_operations,"operation")+
-  " have an order; no other one can follow":v.explanation.split("\n")[0]);make("span","meaning",told.length>200?told.slice(0,200)+"…":told,b);
+  " can be ordered; no other operation can follow":v.explanation.split("\n")[0]);make("span","meaning",told.length>200?told.slice(0,200)+"…":told,b);
  b.onclick=()=>choose(v)});
 // The first ones, and the others for who asks.
 const SOME=6,others=[...el("verdicts").children].slice(SOME);
@@ -162,7 +162,7 @@ if(others.length>2&&D.verdicts.indexOf(FIRST)<SOME){
  el("others").hidden=false;el("others").textContent="show "+others.length+" more";
  el("others").onclick=()=>{for(const b of others)b.hidden=false;el("others").hidden=true}}
 el("findings").hidden=!D.verdicts.length;el("pair").classList.toggle("alone",!D.verdicts.length);
-el("found").textContent=D.more_verdicts?"the first "+(D.verdicts.length)+", "+D.more_verdicts+" more were left out":"";
+el("found").textContent=D.more_verdicts?"the first "+(D.verdicts.length)+", "+D.more_verdicts+" more omitted":"";
 
 function choose(v){
  chosen=v;witness=v?places(v.witness):[];stuck=new Set(v?places(v.stuck):[]);order=v?places(v.order):[];
@@ -206,13 +206,13 @@ function picture(){
  else if(small&&D.models.length<3)el("left").append(el("picture"));
  else el("pair").after(el("picture"));
  if(chosen.cycle.length){
-  el("picture-title").textContent="Each comes before the next, and the last before the first";
+  el("picture-title").textContent="Dependency cycle";
   ring(box);
   chosen.cycle.forEach((e,n)=>{const li=make("li","",undefined,steps),b=make("b","",(n+1)+". "+e[2],li);
    b.style.color=inkOf(e[2]);li.append(e[4])});
   if(chosen.cycle_steps>chosen.cycle.length)make("li","","… and "+(chosen.cycle_steps-chosen.cycle.length)+" more steps",steps)}
  else if(order.length){
-  el("picture-title").textContent="The order that gets furthest, and what cannot come next";
+  el("picture-title").textContent="Longest valid order and conflicting operations";
   box.className="flow";const last=order.slice(-8),from=order.length-last.length;
   if(from||chosen.order_begins>1)make("span","then","… →",box);
   last.forEach((i,n)=>{if(n)make("span","then","→",box);card(i,new Set,"",box).querySelector("b").textContent=rank.get(i)+"."});
@@ -221,7 +221,7 @@ function picture(){
   if(stuck.size>6)make("span","then","and "+(stuck.size-6)+" more",box)}
  else{
   const few=stuck.size?[...stuck].slice(0,12):witness.slice(-12);
-  el("picture-title").textContent=chosen.status==="unknown"?"How far the check came":"The operations it shows in";
+  el("picture-title").textContent=chosen.status==="unknown"?"Progress before the limit":"Operations involved";
   box.className="flow";for(const i of few)card(i,new Set([chosen.key]),stuck.has(i)?"stuck":"",box)}}
 
 function ring(box){

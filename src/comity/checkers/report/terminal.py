@@ -47,12 +47,12 @@ def show(
     for verdict in different[:SHOWN_VERDICTS]:
         _verdict(console, verdict)
     if len(different) > SHOWN_VERDICTS:
-        console.print(f"\nand {len(different) - SHOWN_VERDICTS} more: --html PAGE or --json tells them")
-    holds = ", ".join(analysis.strongest) or "none of the models asked for"
+        console.print(f"\nand {len(different) - SHOWN_VERDICTS} more: see --html FILE or --json")
+    holds = ", ".join(analysis.strongest) or "none of those requested"
     colour = COLOURS[analysis.status]
     if analysis.staleness is not None and analysis.staleness.at_most > 1:
-        console.print(f"\nhow stale: {_how_stale(analysis.staleness)}")
-    console.print(f"\n[{colour} bold]{analysis.status.value}[/]: the strongest that holds: [bold]{holds}[/]")
+        console.print(f"\nstaleness: {_how_stale(analysis.staleness)}")
+    console.print(f"\n[{colour} bold]{analysis.status.value}[/]: strongest model satisfied: [bold]{holds}[/]")
     console.print(_next_step(analysis, page), style="dim")
 
 
@@ -81,23 +81,22 @@ def _line(o: Operation) -> str:
 
 def _how_stale(told: Staleness) -> str:
     if told.at_least == told.at_most:
-        return (
-            f"k = {told.at_most}: in some order that keeps real time every read returns one of the last "
-            f"{told.at_most} writes, in none one of the last {told.at_most - 1}"
-        )
+        return f"k = {told.at_most} (at best, every read returns one of the last {told.at_most} writes)"
     return (
-        f"k is {told.at_least} to {told.at_most}: in some order that keeps real time every read returns one "
-        f"of the last {told.at_most} writes, in none one of the last {told.at_least - 1}"
+        f"k is {told.at_least} to {told.at_most} (every read returns one of the last {told.at_most} "
+        f"writes, but not always one of the last {told.at_least - 1})"
     )
 
 
 def _next_step(analysis: Analysis, page: Path | None) -> str:
     if page is not None:
-        return f"the page with the timeline: {page}"
+        return f"HTML report: {page}"
     if analysis.status is Status.UNKNOWN:
-        return "next: raise --seconds, --memory or --states, or ask for one --model"
+        return "next: raise --seconds, --memory or --states, or check a single --model"
     if "parts" in analysis.statistics:
-        return f"{analysis.keys:,} keys were judged apart; other models and pictures need --whole"
+        return f"{analysis.keys:,} keys were checked separately; other models, --html and --svg need --whole"
     if analysis.status is Status.VIOLATION:
-        return "next: --html PAGE draws the witness; --model NAME asks whether what you were promised holds"
-    return "every model that applies holds"
+        return (
+            "next: pass --html FILE for a timeline, or --model NAME to check only the model that you expect"
+        )
+    return "every model that was checked holds"

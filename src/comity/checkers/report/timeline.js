@@ -3,7 +3,7 @@ const view=el("view"),map=el("map"),g=view.getContext("2d"),m=map.getContext("2d
 const TOP=26,ROW=40,BAR=24,FONT='12.5px system-ui,-apple-system,"Segoe UI",Roboto,"DejaVu Sans",sans-serif';
 let taken=[],LEFT=112,from=0,to=1,scrolled=0,shownRows=[],rowAt=new Map,width=800,height=300,hits=null,density=null,queued=false,crowded=false;
 el("timeline").hidden=!N;map.hidden=D.events<=60;view.style.borderRadius=map.hidden?"8px":"";
-if(N<D.total)el("cut").textContent=number(N)+" of "+number(D.total)+" operations, those around the first finding";
+if(N<D.total)el("cut").textContent=number(N)+" of "+number(D.total)+" operations, around the first finding";
 el("clock").hidden=!O.begun;
 
 function arrange(onlyWitness){
@@ -209,7 +209,7 @@ function tip(i,x,y){
  const who=make("div","who",undefined,box);make("b","",nameOf(i),who);who.append(" · "+process(i)+" · "+OUTCOME[O.outcomes[i]]);
  for(const text of lines(i))make("code","",text,box);
  if(stuck.has(i))make("div","bad","cannot come next in any order",box);
- else if(rank.has(i))make("div","good","number "+rank.get(i)+" in the order found",box);
+ else if(rank.has(i))make("div","good","position "+rank.get(i)+" in the longest valid order",box);
  if(chosen)chosen.cycle.forEach((e,n)=>{if(at(e[0])===i)make("div",tone(e[2])==="rw"?"bad":"good",`${n+1}. before ${nameOf(at(e[1])??0)}: ${e[4]||e[2]}`,box)});
  let when="events "+number(O.invoked[i])+" to "+(O.completed[i]<0?"the end":number(O.completed[i]));
  if(O.begun&&O.begun[i]>=0){when+=" · from "+clock(O.begun[i],0);
@@ -292,10 +292,10 @@ function legend(){
  const box=el("legend");box.textContent="";
  const say=(style,text)=>{const s=make("span","",undefined,box),i=make("i","","",s);Object.assign(i.style,style);s.append(text)};
  if(witness.length)say({background:"var(--accent-soft)",borderColor:"var(--accent)"},"witness");
- if(order.length)say({background:"var(--accent)"},"its number in the order found; the line goes from point to point");
+ if(order.length)say({background:"var(--accent)"},"position in the longest valid order; the line joins the linearization points");
  if(stuck.size)say({background:"var(--bad-soft)",borderColor:"var(--bad)"},"cannot be ordered");
  say({background:"var(--bar)",borderColor:"var(--edge)"},marked.size?"other operations":"operation");
- if(D.outcomes.info)say({background:"linear-gradient(90deg,var(--bar),transparent)",border:"1.5px dashed var(--edge)"},"unknown outcome: any time later, or never");
+ if(D.outcomes.info)say({background:"linear-gradient(90deg,var(--bar),transparent)",border:"1.5px dashed var(--edge)"},"unknown outcome: may take effect later, or never");
  if(D.outcomes.fail)say({border:"1.5px dashed var(--edge)"},"failed ✗");
  if(D.faults.length)say({background:"var(--maybe)",width:"3px"},"fault")}
 function repaint(){colours={};draw()}

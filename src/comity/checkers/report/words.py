@@ -18,68 +18,68 @@ NAMED = 3
 Tone = Literal["valid", "violation", "unknown", ""]
 
 MODEL_MEANINGS: Final = {
-    "linearizable": "one order of all operations, in real time, explains every answer",
-    "sequential": "one order of all operations, each process's in its own order, explains every answer",
-    "causal": "each process sees its operations and all writes in an order that keeps what caused what",
-    "causal-convergence": "writes have one order for all; a read returns the last of those it knows of",
-    "pram": "each process sees its operations and all writes, every process's in its own order",
-    "read-your-writes": "a process that wrote reads its write, or what came after it",
-    "monotonic-reads": "a process that read a value never reads an older one later",
-    "monotonic-writes": "whoever sees a write sees what the same process wrote before it",
-    "writes-follow-reads": "whoever sees a write sees what its writer had read before it",
-    "eventual": "every value read was written; once all is quiet, final reads agree",
-    "strict-serializable": "one order of all transactions, in real time, explains every read",
-    "strong-session-serializable": "serializable, and each process's transactions in its own order",
-    "serializable": "one order of all transactions explains every read",
-    "strong-snapshot-isolation": "snapshot isolation whose snapshots are never older than real time allows",
-    "strong-session-snapshot-isolation": "snapshot isolation in which each process sees its own past",
-    "snapshot-isolation": "each transaction reads one snapshot; of two writers of a key, one sees the other",
-    "parallel-snapshot-isolation": "snapshot isolation whose commits need not have one order for all",
-    "repeatable-read": "no cycle of dependencies through items that were read or written",
+    "linearizable": "one total order of all operations respects real time and explains every response",
+    "sequential": "one total order of all operations respects program order and explains every response",
+    "causal": "each process sees its operations and all writes in an order that respects causality",
+    "causal-convergence": "writes have one total order; a read returns the last write in its causal past",
+    "pram": "each process sees the writes of every process in the order they were issued",
+    "read-your-writes": "a process reads its own write or a later one",
+    "monotonic-reads": "a process never reads an older value after a newer one",
+    "monotonic-writes": "a process that sees a write also sees the writer's earlier writes",
+    "writes-follow-reads": "a process that sees a write also sees what the writer had read",
+    "eventual": "every value read was written, and final reads agree after writes stop",
+    "strict-serializable": "one serial order of all transactions respects real time and explains every read",
+    "strong-session-serializable": "serializable in an order that respects each process's program order",
+    "serializable": "one serial order of all transactions explains every read",
+    "strong-snapshot-isolation": "snapshot isolation in which each snapshot includes all earlier commits",
+    "strong-session-snapshot-isolation": "snapshot isolation in which a process sees its own commits",
+    "snapshot-isolation": "each transaction reads one snapshot; write-write conflicts abort",
+    "parallel-snapshot-isolation": "snapshot isolation without a single global commit order",
+    "repeatable-read": "the items that transactions read and write form no dependency cycle",
     "cursor-stability": "no update is lost between a transaction's read of a key and its write",
-    "monotonic-atomic-view": "who has seen one write of a transaction sees all of them from then on",
-    "read-atomic": "all writes of a transaction are seen, or none",
-    "read-committed": "nothing is read that was aborted, or that was not final",
-    "read-uncommitted": "transactions do not overwrite one another in a circle",
+    "monotonic-atomic-view": "a transaction that sees one write of another then sees all of its writes",
+    "read-atomic": "either all writes of a transaction are visible or none are",
+    "read-committed": "no transaction reads an aborted or intermediate write",
+    "read-uncommitted": "transactions do not overwrite each other in a cycle",
 }
 """Model -> what it promises."""
 
 _CYCLES: Final = {
-    "G0": "transactions overwrote each other's writes in a circle",
-    "G1c": "each transaction depends on the next by what it wrote or read, around in a circle",
-    "G-single": "a transaction saw a part of the past and missed another part (a circle with one rw)",
-    "G-nonadjacent": "a circle in which no two rw follow one another: no snapshots explain these reads",
-    "G2-item": "a circle with rw in it: no order of these transactions explains what they read",
+    "G0": "transactions overwrote each other's writes in a cycle",
+    "G1c": "write and read dependencies between transactions form a cycle",
+    "G-single": "a transaction saw some earlier writes and missed others (a cycle with one rw edge)",
+    "G-nonadjacent": "a cycle without adjacent rw edges: no snapshots explain these reads",
+    "G2-item": "a cycle with rw edges: no serial order explains these reads",
 }
 
 ANOMALY_MEANINGS: Final = {
     **_CYCLES,
-    **{f"{name}-process": f"{words}, with each process's own order" for name, words in _CYCLES.items()},
-    **{f"{name}-realtime": f"{words}, with real time" for name, words in _CYCLES.items()},
-    "G1a": "a transaction read what one that failed had written",
-    "G1b": "a transaction read what another had written only on the way to its final write",
+    **{f"{name}-process": f"{words}, counting program order" for name, words in _CYCLES.items()},
+    **{f"{name}-realtime": f"{words}, counting real-time order" for name, words in _CYCLES.items()},
+    "G1a": "a transaction read a value written by an aborted transaction",
+    "G1b": "a transaction read an intermediate value that its writer later overwrote",
     "internal": "a transaction did not see its own earlier writes",
-    "dirty-update": "what a failed transaction wrote lives on in one that committed",
-    "lost-update": "two transactions changed a key from the same version: one change is lost",
+    "dirty-update": "a committed transaction built on a write of an aborted transaction",
+    "lost-update": "two transactions updated the same version of a key, so one update was lost",
     "incompatible-order": "reads disagree about the order in which a key was written",
-    "duplicate-elements": "one element was there twice",
-    "cyclic-versions": "versions of a key come before one another in a circle",
-    "future-read": "a transaction read what it wrote itself only later",
-    "garbage-read": "a value was read that nobody wrote",
-    "fractured-read": "a transaction saw one write of another and missed another of its writes",
-    "vanishing-transaction": "a transaction saw a write of another, and later missed one",
-    "write-skew": "two transactions each read what the other then changed",
+    "duplicate-elements": "a read returned the same element twice",
+    "cyclic-versions": "the versions of a key form a cycle",
+    "future-read": "a transaction read a value before writing it",
+    "garbage-read": "a read returned a value that was never written",
+    "fractured-read": "a transaction saw only some writes of another transaction",
+    "vanishing-transaction": "a transaction saw one write of another transaction and then missed a second",
+    "write-skew": "two transactions each read a key that the other then changed",
     "long-fork": "two writes were seen in opposite orders",
-    "stale read": "an old value was read though a newer one has to come before",
-    "thin-air read": "a value was read that no write which happened had written",
-    "causality cycle": "causes lead around in a circle",
-    "conflicting arbitration": "no one order of the writes fits what was read",
-    "no sequential order": "every order that keeps each process's own was ruled out",
-    "divergence": "after the end, final reads disagree",
-    "lost own write": "a process did not find what it had written itself",
+    "stale read": "a read returned an old value although a newer write must precede it",
+    "thin-air read": "a read returned a value that no successful write produced",
+    "causality cycle": "causal dependencies form a cycle",
+    "conflicting arbitration": "no single order of the writes explains all reads",
+    "no sequential order": "no valid order preserves the program order of every process",
+    "divergence": "final reads disagree after writes stopped",
+    "lost own write": "a process did not see its own write",
     "non-monotonic read": "a process read an older value after a newer one",
-    "writes out of order": "a later write was seen, and an earlier one of the same process was not",
-    "write without what it followed": "a write was seen, and what its writer had read before was not",
+    "writes out of order": "a process saw a write but missed an earlier write by the same writer",
+    "write without what it followed": "a process saw a write but missed a write that it depends on",
 }
 """Anomaly -> what happened."""
 
@@ -97,7 +97,7 @@ def spoken(model: str) -> str:
 def headline(analysis: Analysis) -> list[tuple[str, Tone]]:
     """What holds and what does not, as pieces of one sentence, each with the tone it is said in."""
     if not analysis.tested:
-        return [("Nothing was tested", "unknown"), (": no operation was answered", "")]
+        return [("Nothing was tested", "unknown"), (": no operation received a response", "")]
     broken = _weakest(analysis, Status.VIOLATION)
     undecided = _weakest(analysis, Status.UNKNOWN)
     pieces: list[tuple[str, Tone]] = []
@@ -116,7 +116,7 @@ def headline(analysis: Analysis) -> list[tuple[str, Tone]]:
     elif undecided:
         pieces += [("Undecided: ", ""), (_listed(undecided, "and"), "unknown")]
     else:
-        pieces.append(("No model was asked for", ""))
+        pieces.append(("No model was requested", ""))
     first, tone = pieces[0]
     return [(first[0].upper() + first[1:], tone), *pieces[1:]]
 

@@ -121,7 +121,7 @@ class _Check:
         elif self.data_type == "rw-register":
             facts = register_facts(self.history, self.semantics.initial)
         else:
-            raise UnsuitableHistory(f"{self.data_type} is no type of transactions")
+            raise UnsuitableHistory(f"{self.data_type} is not a transactional data type")
         statuses: dict[str, Status] = {}
         edges = 0
         try:
@@ -212,7 +212,7 @@ class _Check:
             data_type=self.data_type,
             key=next((edge.key for edge in edges if edge.key is not None), None),
             operations=len(self.history),
-            explanation=f"{name}: {words}: each comes before the next, and the last before the first.",
+            explanation=f"{name}: these dependencies form a cycle: {words}.",
             witness=_by_invocation([facts.all[place].operation for place in places]),
             anomaly=name,
             cycle=tuple(edges),
@@ -247,8 +247,8 @@ class _Check:
             data_type=self.data_type,
             key=next((edge.key for edge in edges if edge.key is not None), None),
             operations=len(self.history),
-            explanation=f"{name}: no order of the versions is {model}. In one of them: {words}: each comes "
-            "before the next, and the last before the first.",
+            explanation=f"{name}: no version order satisfies {model}. In one such order, these dependencies form a "
+            f"cycle: {words}.",
             witness=_by_invocation([facts.all[place].operation for step in steps for place in step[:2]]),
             anomaly=name,
             cycle=edges,
@@ -317,7 +317,7 @@ def _edge(
     if why is not None:
         key = why.key
     if kind == PROCESS:
-        words = f"process {before.operation.process} did {before.name} before {after.name}"
+        words = f"process {before.operation.process} ran {before.name} before {after.name}"
     elif kind == REAL_TIME:
         words = f"{before.name} had completed before {after.name} was invoked"
     elif chosen and kind == WW:
@@ -329,10 +329,10 @@ def _edge(
     elif kind == WW:
         words = f"{after.name} wrote {why.after!r} to {key!r} after {before.name}'s {why.before!r} (ww)"
     elif kind == WR:
-        words = f"{after.name} read {why.after!r} of {key!r}, which {before.name} wrote (wr)"
+        words = f"{after.name} read {why.after!r} from {key!r}, which {before.name} wrote (wr)"
     else:
         words = (
-            f"{before.name} read {key!r} at {show(why.before)}, before {after.name} wrote {why.after!r} (rw)"
+            f"{before.name} read {key!r} as {show(why.before)} before {after.name} wrote {why.after!r} (rw)"
         )
     return Edge(before.operation, after.operation, NAMES[kind], words, key)
 

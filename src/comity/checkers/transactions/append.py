@@ -122,8 +122,8 @@ class _Appends:
                 continue
             if aborted is not None:
                 words = (
-                    f"{author.name} appended {element!r} to {key!r} on top of what {aborted.name} had "
-                    "appended, which failed"
+                    f"{author.name} appended {element!r} to {key!r} after an element appended by "
+                    f"{aborted.name}, which aborted"
                 )
                 facts.findings.append(Finding("dirty-update", (aborted, author, reader), words, key))
                 aborted = None
@@ -149,8 +149,10 @@ class _Appends:
                 continue
             before = seen.get(key)
             if before is not None and before != others:
-                words = f"{transaction.name} read {key!r} as {list(elements)[-8:]}, by what it had read and "
-                words += f"appended it must be {[*before, *mine][-8:]}"
+                words = (
+                    f"{transaction.name} read {key!r} as {list(elements)[-8:]}, but its earlier reads and "
+                )
+                words += f"appends imply {[*before, *mine][-8:]}"
                 facts.findings.append(Finding("internal", (transaction,), words, key, ("read-atomic",)))
             seen[key] = others
             self._external(transaction, key, others, elements, None if mine else step)
@@ -176,8 +178,8 @@ class _Appends:
         if not agrees:
             reader = self.by_longest[key]
             words = (
-                f"{transaction.name} read {key!r} as {list(elements)[-8:]}, {reader.name} as "
-                f"{list(longest)[-8:]}: neither is the beginning of the other"
+                f"{transaction.name} read {key!r} as {list(elements)[-8:]} and {reader.name} read it "
+                f"as {list(longest)[-8:]}: neither is a prefix of the other"
             )
             facts.findings.append(Finding("incompatible-order", (transaction, reader), words, key))
         if len(set(elements)) != len(elements):
@@ -187,14 +189,14 @@ class _Appends:
         for element in others:
             author = self.author.get((key, element))
             if author is None:
-                words = f"{transaction.name} read {element!r} of {key!r}, which nobody appended"
+                words = f"{transaction.name} read {element!r} from {key!r}, which was never appended"
                 facts.findings.append(Finding("garbage-read", (transaction,), words, key))
             elif author is transaction:
-                words = f"{transaction.name} read {element!r} of {key!r}, which it appended only afterwards"
+                words = f"{transaction.name} read {element!r} from {key!r} before appending it"
                 facts.findings.append(Finding("future-read", (transaction,), words, key))
             elif author.operation.outcome is Outcome.FAIL:
-                words = f"{transaction.name} read {element!r} of {key!r}, which {author.name} appended, "
-                words += "and failed"
+                words = f"{transaction.name} read {element!r} from {key!r}, which {author.name} appended "
+                words += "before aborting"
                 facts.findings.append(Finding("G1a", (author, transaction), words, key))
         if step is None:
             return
@@ -274,8 +276,8 @@ class _Appends:
             if last != read.version:
                 reader, writer = facts.all[read.transaction], facts.all[author]
                 words = (
-                    f"{reader.name} read {read.key!r} with {read.version!r} at its end, which {writer.name} "
-                    f"went on to append {last!r} to"
+                    f"{reader.name} read {read.key!r} ending in {read.version!r}, an intermediate "
+                    f"state: {writer.name} then appended {last!r}"
                 )
                 facts.findings.append(Finding("G1b", (writer, reader), words, read.key))
 
@@ -284,5 +286,5 @@ def _elements(transaction: Transaction, value: Any) -> tuple[Any, ...]:
     if value is None:
         return ()
     if not isinstance(value, tuple):
-        raise unsuitable(transaction, f"a read of a list returns a list, not {value!r}")
+        raise unsuitable(transaction, f"a read of a list must return a list, not {value!r}")
     return value

@@ -160,7 +160,7 @@ def lost_updates(facts: Facts) -> list[Finding]:
             words = (
                 f"{' and '.join(t.name for t in who)} read {key!r} at the same version ({show(version)}) and "
             )
-            words += "then wrote it: only one update can have built on it"
+            words += "then wrote it, so an update was lost"
             found.append(Finding("lost-update", who, words, key))
     return found
 
@@ -189,7 +189,7 @@ def overtaken(facts: Facts) -> Finding | None:
             writer = facts.writer[key, value]
             if writer != place:
                 words = (
-                    f"{facts.all[place].name} read {key!r} at {show(read.version)} and wrote {own!r}, but "
+                    f"{facts.all[place].name} read {key!r} as {show(read.version)} and wrote {own!r}, but "
                 )
                 words += f"{facts.all[writer].name} had written {value!r} in between"
                 return Finding("lost-update", (facts.all[writer], facts.all[place]), words, key)

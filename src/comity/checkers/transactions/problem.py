@@ -81,12 +81,12 @@ def _steps(operation: Operation, writes: str) -> tuple[MicroOperation, ...]:
     asked, told = operation.value, operation.result
     steps = told if known and told is not None else asked
     if not isinstance(steps, tuple):
-        raise _unsuitable(operation, "a transaction is a list of [f, key, value]")
+        raise _unsuitable(operation, "a transaction must be a list of [f, key, value]")
     for step in steps:
         if not isinstance(step, tuple) or len(step) != 3 or step[0] not in {READ, writes}:
-            raise _unsuitable(operation, f"a micro-operation is [{READ} or {writes}, key, value]")
+            raise _unsuitable(operation, f"a micro-operation must be [{READ} or {writes}, key, value]")
         if isinstance(step[1], Table):
-            raise _unsuitable(operation, "a key is a number or a text")
+            raise _unsuitable(operation, "a key must be a number or a string")
     return steps
 
 

@@ -143,7 +143,7 @@ class _Writes:
                 facts.reads.append(ExternalRead(transaction.place, key, None, step))
                 continue
             if (key, value) in mine:
-                words = f"{transaction.name} read {value!r} of {key!r}, which it wrote only afterwards"
+                words = f"{transaction.name} read {value!r} from {key!r} before writing it"
                 facts.findings.append(Finding("future-read", (transaction,), words, key))
                 continue
             self._external(transaction, key, value, step)
@@ -152,16 +152,18 @@ class _Writes:
         facts = self.facts
         author = self.author.get((key, value))
         if author is None:
-            words = f"{transaction.name} read {value!r} of {key!r}, which nobody wrote"
+            words = f"{transaction.name} read {value!r} from {key!r}, which was never written"
             facts.findings.append(Finding("garbage-read", (transaction,), words, key))
             return
         if author.operation.outcome is Outcome.FAIL:
-            words = f"{transaction.name} read {value!r} of {key!r}, which {author.name} wrote, and failed"
+            words = (
+                f"{transaction.name} read {value!r} from {key!r}, which {author.name} wrote before aborting"
+            )
             facts.findings.append(Finding("G1a", (author, transaction), words, key))
             return
         last = facts.last_write[author.place, key]
         if last != value:
-            words = f"{transaction.name} read {value!r} of {key!r}, which {author.name} went on to overwrite "
+            words = f"{transaction.name} read {value!r} from {key!r}, which {author.name} later overwrote "
             words += f"with {last!r}"
             facts.findings.append(Finding("G1b", (author, transaction), words, key))
             self.intermediate.add((transaction.place, step))
@@ -196,7 +198,7 @@ class _Writes:
             if node in walk:
                 key = node[1]
                 who = tuple(facts.all[place] for place, _ in list(walk)[walk[node] :])
-                words = f"the versions of {key!r} follow one another in a circle: "
+                words = f"the versions of {key!r} form a cycle: "
                 words += ", ".join(f"{t.name} wrote {facts.last_write[t.place, key]!r}" for t in who)
                 facts.findings.append(Finding("cyclic-versions", who, words, key))
             done.update(walk)

@@ -50,7 +50,7 @@ def account_for(history: History, final: Mapping[str, str | None]) -> Account:
     problems: list[str] = []
     for key, writes in by_key.items():
         if key not in final:
-            problems.append(f"{key} was written and not looked for at the end")
+            problems.append(f"{key} was written but has no final read")
             continue
         problems.extend(_problems(key, writes, final[key]))
     return Account(counts[Outcome.OK], counts[Outcome.FAIL], counts[Outcome.INFO], tuple(problems))
@@ -75,16 +75,16 @@ def _register(key: str, writes: Sequence[Operation], found: str | None) -> Itera
     acknowledged = [write for write in writes if write.outcome is Outcome.OK]
     if found is None:
         if acknowledged:
-            yield f"{key}: {_who(acknowledged[-1])} was acknowledged, and at the end the key does not exist"
+            yield f"{key}: {_who(acknowledged[-1])} was acknowledged, but the final read found no key"
         return
     if found in possible:
         yield from _lost_since(key, acknowledged, found)
         return
     refused = [write for write in writes if written_value(write) == found]
     if refused:
-        yield f"{key}: {_who(refused[0])} was refused, and at the end its value is there"
+        yield f"{key}: {_who(refused[0])} was rejected, but the final read returned its value"
     else:
-        yield f"{key}: at the end it holds {found!r}, which nobody wrote"
+        yield f"{key}: the final read returned {found!r}, which was never written"
 
 
 def _lost_since(key: str, acknowledged: Sequence[Operation], found: str) -> Iterator[str]:
@@ -95,7 +95,7 @@ def _lost_since(key: str, acknowledged: Sequence[Operation], found: str) -> Iter
     later = [write for write in acknowledged if write.invoked > kept[0].completed]
     if later:
         yield (
-            f"{key}: {_who(later[-1])} was acknowledged, and at the end the key holds the older "
+            f"{key}: {_who(later[-1])} was acknowledged, but the final read returned the older "
             f"{found!r}: {len(later)} acknowledged writes lost"
         )
 
@@ -105,13 +105,13 @@ def _log(key: str, writes: Sequence[Operation], found: str) -> Iterator[str]:
     for write in writes:
         times = words.pop(write.value, 0)
         if write.outcome is Outcome.OK and times == 0:
-            yield f"{key}: {_who(write)} was acknowledged, and at the end it is not in the log"
+            yield f"{key}: {_who(write)} was acknowledged, but is not in the final log"
         elif write.outcome is Outcome.FAIL and times:
-            yield f"{key}: {_who(write)} was refused, and at the end it is in the log"
+            yield f"{key}: {_who(write)} was rejected, but is in the final log"
         elif times > 1:
-            yield f"{key}: {_who(write)} was sent once, and is in the log {times} times"
+            yield f"{key}: {_who(write)} was sent once, but is in the log {times} times"
     for word in words:
-        yield f"{key}: the log holds {word!r}, which nobody appended"
+        yield f"{key}: the log contains {word!r}, which was never appended"
 
 
 def _counter(key: str, writes: Sequence[Operation], found: str | None) -> Iterator[str]:
@@ -119,13 +119,13 @@ def _counter(key: str, writes: Sequence[Operation], found: str | None) -> Iterat
     value = int(found or 0)
     least, most = counts[Outcome.OK], counts[Outcome.OK] + counts[Outcome.INFO]
     if value < least:
-        yield f"{key}: {least} INCRs were acknowledged, and at the end it is {value}: {least - value} lost"
+        yield f"{key}: {least} INCRs were acknowledged, but the final value is {value}: {least - value} lost"
     elif value > most:
-        yield f"{key}: at most {most} INCRs can have happened, and at the end it is {value}"
+        yield f"{key}: at most {most} INCRs could have been applied, but the final value is {value}"
     answers = Counter(write.result for write in writes if write.outcome is Outcome.OK)
     for answer, times in answers.items():
         if times > 1:
-            yield f"{key}: INCR answered {answer} {times} times"
+            yield f"{key}: INCR returned {answer} {times} times"
 
 
 def _who(write: Operation) -> str:

@@ -192,7 +192,7 @@ class Cluster(Servers):
         try:
             wait_until(ready, timeout_s, "")
         except TimeoutError:
-            said = [f"{node.name}: {(node.ask('/health') or (0, b'no answer'))[1]!r}" for node in waited]
+            said = [f"{node.name}: {(node.ask('/health') or (0, b'unreachable'))[1]!r}" for node in waited]
             raise NotConverged(f"not ready within {timeout_s:g} s; {'; '.join(said)}") from None
 
     def leader(self, group: str = "default") -> Node | None:
@@ -238,7 +238,9 @@ class Cluster(Servers):
                     return found
             time.sleep(0.1)
         indices = ", ".join(f"node {number} at {index}" for number, (index, _) in sorted(found.items()))
-        raise NotConverged(f"the nodes did not reach one index within {timeout_s:g} s: {indices}{trouble}")
+        raise NotConverged(
+            f"the nodes did not reach the same log index within {timeout_s:g} s: {indices}{trouble}"
+        )
 
     @staticmethod
     def _digest(node: Node, keyspace: str) -> tuple[int, str]:

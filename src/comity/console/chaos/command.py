@@ -36,87 +36,107 @@ from comity.console.options import AsJson, Engine
 
 
 def chaos(
-    minutes: Annotated[float, typer.Option(min=0.05, help="How long faults go on.")] = 5.0,
+    minutes: Annotated[float, typer.Option(min=0.05, help="How long to inject faults, in minutes.")] = 5.0,
     nodes: Annotated[
-        int | None, typer.Option(min=1, max=9, help="Of the cluster: 3, with --byzantine 4.")
+        int | None, typer.Option(min=1, max=9, help="Number of nodes (default: 3, or 4 with --byzantine).")
     ] = None,
     cut_links: Annotated[
-        bool, typer.Option(help="Also cut links between nodes (Linux, root, ip and iptables).")
+        bool, typer.Option(help="Also inject network partitions (needs Linux, root, ip and iptables).")
     ] = False,
-    clients: Annotated[int, typer.Option(min=1, help="Concurrent stock clients.")] = 10,
-    rate: Annotated[float, typer.Option(min=1, help="Operations a second of all clients, at most.")] = 300.0,
-    seed: Annotated[int | None, typer.Option(help="Draws faults and operations; random by default.")] = None,
+    clients: Annotated[int, typer.Option(min=1, help="Number of concurrent clients.")] = 10,
+    rate: Annotated[
+        float, typer.Option(min=1, help="Maximum operations per second, across all clients.")
+    ] = 300.0,
+    seed: Annotated[
+        int | None, typer.Option(help="Seed for faults and operations (default: random).")
+    ] = None,
     faults: Annotated[
         str,
         typer.Option(
-            help=f"Families to draw from: {', '.join(FAMILIES)}; with --earlier also none; "
-            "a target has its own.",
+            help=f"Comma-separated fault types: {', '.join(FAMILIES)}. With --earlier, none is also "
+            "accepted. Each --target has its own types.",
             metavar="LIST",
         ),
     ] = "",
     all_keyspaces: Annotated[
-        bool, typer.Option("--all-keyspaces", help="Also a keyspace of every kind, each at its level.")
+        bool,
+        typer.Option(
+            "--all-keyspaces", help="Also test a keyspace of every replication mode against its guarantee."
+        ),
     ] = False,
     transactions: Annotated[
-        bool, typer.Option("--transactions", help="Also transactions over keyspaces of several kinds.")
+        bool,
+        typer.Option(
+            "--transactions",
+            help="Also test transactions that span keyspaces of different replication modes.",
+        ),
     ] = False,
     byzantine: Annotated[
         bool,
         typer.Option(
-            "--byzantine", help="One node is malicious; clients trust a quorum of a Byzantine keyspace."
+            "--byzantine",
+            help="Make one node malicious; clients verify replies from a quorum of a Byzantine keyspace.",
         ),
     ] = False,
     earlier: Annotated[
         str,
         typer.Option(
             metavar="WHEEL|REVISION",
-            help="Begin with this version; upgrade node by node, go back, upgrade again, finalize.",
+            help="Test a rolling upgrade from this version: upgrade, roll back, upgrade again and finalize.",
         ),
     ] = "",
     secure: Annotated[
-        bool, typer.Option("--secure", help="With TLS at every port, and users, as after comity init.")
+        bool,
+        typer.Option(
+            "--secure", help="Enable TLS on all ports and user authentication, as comity init does."
+        ),
     ] = False,
     target: Annotated[
-        str, typer.Option(metavar="NAME", help="Break another system instead, such as etcd or postgresql.")
+        str, typer.Option(metavar="NAME", help="Test another system instead, such as etcd or postgresql.")
     ] = "",
     setting: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="NAME=VALUE", help="Of the target, such as replication=synchronous; may be repeated."
+            metavar="NAME=VALUE", help="Setting for --target, such as replication=synchronous. Repeatable."
         ),
     ] = None,
     engine: Engine = "rocksdb",
     keep: Annotated[
-        bool, typer.Option(help="Keep the nodes' data and logs; on a violation they are.")
+        bool, typer.Option(help="Keep the nodes' data and logs. They are always kept after a violation.")
     ] = False,
-    history: Annotated[Path, typer.Option(help="Where the history is written.")] = Path(
+    history: Annotated[Path, typer.Option(help="File to write the history to.")] = Path(
         "results/chaos-history.jsonl"
     ),
     as_json: AsJson = False,
 ) -> None:
-    """Break a real cluster for a while, and check that its guarantees held.
+    """Inject faults into a temporary local cluster and check its guarantees.
 
-    Stock redis-py clients work on any node while nodes are killed with -9, stopped, restarted and, with
-    --cut-links, cut off from each other. Then everything is healed, every key is read, the history is
-    checked for linearizability, every acknowledged write is accounted for and the replicas' state is
-    compared. Exit status 0: all held; 1: a violation; 2: usage, or links cannot be cut here; 3: unknown; 4:
-    nothing was tested, for no write was acknowledged; 70: the cluster did not start.
+    redis-py clients send commands while nodes are killed, paused, restarted and, with --cut-links,
+    partitioned. The command then heals the cluster, reads every key, checks linearizability, looks for
+    lost writes and compares the replicas.
+
+    Exit codes: 0 all guarantees held; 1 violation; 2 usage error, or links cannot be cut on this machine;
+    3 unknown; 4 no write was acknowledged; 70 the cluster did not start.
+
+    \b
+    Example:
+        comity chaos --minutes 1 --faults kill,pause --seed 7
     """
     seed = random.SystemRandom().randrange(1 << 32) if seed is None else seed
     nodes = nodes or (4 if byzantine else 3)
     if byzantine and (nodes < 4 or secure):
-        raise typer.BadParameter("--byzantine needs four nodes at least, and does not go with --secure")
+        raise typer.BadParameter("--byzantine needs at least four nodes and cannot be combined with --secure")
     if byzantine and earlier:
-        raise typer.BadParameter("--byzantine does not go with --earlier")
+        raise typer.BadParameter("--byzantine cannot be combined with --earlier")
     if target and (all_keyspaces or transactions or byzantine or earlier or secure or engine != "rocksdb"):
         raise typer.BadParameter(
-            "--target does not go with --all-keyspaces, --transactions, --byzantine, --earlier, --secure "
-            "or --engine: they are about comity's own nodes"
+            "--target cannot be combined with --all-keyspaces, --transactions, --byzantine, "
+            "--earlier, --secure or --engine, which apply only to comity nodes"
         )
     if setting and not target:
         raise typer.BadParameter("--setting needs --target")
     if target and clients < 2:
-        raise typer.BadParameter("--target needs two clients at least: one writes and one reads")
+        raise typer.BadParameter("--target needs at least two clients: a writer and a reader")
     console = Console(stderr=as_json, highlight=False, soft_wrap=True)
     history.parent.mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGTERM, _interrupt)
@@ -144,7 +164,7 @@ def chaos(
     except (ProcessFailed, NotConverged) as error:
         _fail(str(error), exits.CRASHED)
     except KeyboardInterrupt:
-        _fail("interrupted; everything that was started has been stopped", exits.INTERRUPTED)
+        _fail("interrupted; all processes that it started have been stopped", exits.INTERRUPTED)
     finally:
         if network is not None:
             network.close()
@@ -164,11 +184,11 @@ def _families(faults: str, cut_links: bool, nodes: int, known: Families) -> list
     wanted = [name.strip() for name in faults.split(",") if name.strip()]
     for name in wanted:
         if name not in known:
-            raise typer.BadParameter(f"no faults are called {name!r}: choose from {', '.join(known)}")
+            raise typer.BadParameter(f"unknown fault type {name!r}: choose from {', '.join(known)}")
     if "cut" in wanted and not cut_links:
-        raise typer.BadParameter("the faults 'cut' need --cut-links")
+        raise typer.BadParameter("the fault type 'cut' needs --cut-links")
     if cut_links and nodes < 2:
-        raise typer.BadParameter("one node has no links to cut")
+        raise typer.BadParameter("--cut-links needs at least two nodes")
     usual = [name for name in known if name != "move"]  # A move is no fault, but what has to bear them.
     return wanted or [name for name in usual if cut_links or name != "cut"]
 
@@ -250,7 +270,7 @@ class _Run(Run):
                 self.level_files |= transactions.save(self.history_file)
                 missed += transactions.wrong()
                 left = transactions.left(cluster.directory)
-                losses[NAME] = f"{left:,} were brought to an end by others than the node that had begun them"
+                losses[NAME] = f"{left:,} transactions were resolved by a node other than their coordinator"
             if keyspaces is not None:
                 keyspaces.finish()
                 self.level_files |= keyspaces.save(self.history_file)
@@ -294,7 +314,7 @@ class _Run(Run):
         last = self.events[-1] if self.events else None
         doing = f"{last.kind} ({last.detail})" if last is not None and not last.healed_ns else "no fault"
         ok, fail, info = (trial.counts[outcome] for outcome in (Outcome.OK, Outcome.FAIL, Outcome.INFO))
-        return f"{ok:,} ok, {fail:,} refused, {info:,} unknown; {len(self.events)} faults; {doing}"
+        return f"{ok:,} ok, {fail:,} failed, {info:,} unknown; {len(self.events)} faults; {doing}"
 
     def _find_out(self, trial: Trial, progress: Progress) -> list[str]:
         task = progress.add_task("reading every key", total=None, status="")

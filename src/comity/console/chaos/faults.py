@@ -137,20 +137,20 @@ def _mute(cluster: Servers, draw: random.Random) -> str:
     node = _leader_or_any(cluster, draw) if draw.random() < 0.5 else draw.choice(cluster.nodes)
     for other in _others(cluster, node):
         cluster.network.cut(node.number, other.number)
-    return f"{node.name} hears and is not heard"
+    return f"{node.name} can receive but not send"
 
 
 def _deafen(cluster: Servers, draw: random.Random) -> str:
     node = _leader_or_any(cluster, draw) if draw.random() < 0.5 else draw.choice(cluster.nodes)
     for other in _others(cluster, node):
         cluster.network.cut(other.number, node.number)
-    return f"{node.name} is heard and hears nothing"
+    return f"{node.name} can send but not receive"
 
 
 def _part_pair(cluster: Servers, draw: random.Random) -> str:
     one, other = draw.sample(cluster.nodes, 2)
     _separate(cluster, [one], [other])
-    return f"{one.name} and {other.name} reach only the others"
+    return f"{one.name} and {other.name} cannot reach each other"
 
 
 def _move(cluster: Servers, draw: random.Random) -> str:
@@ -298,7 +298,7 @@ class Nemesis(threading.Thread):
 
     def _note_crashes(self) -> None:
         self.crashes.extend(
-            f"{node.name} ended by itself with exit code {node.exit_code}\n{node.tail()}"
+            f"{node.name} exited unexpectedly with exit code {node.exit_code}\n{node.tail()}"
             for node in self._cluster.nodes
             if node.crashed()
         )

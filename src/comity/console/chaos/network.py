@@ -103,7 +103,7 @@ class Loopback:
 
     def cut(self, source: int, target: int) -> None:
         """Refused: there is nothing between two processes on loopback."""
-        raise CannotCutLinks("links on loopback cannot be cut")
+        raise CannotCutLinks("cannot cut links on the loopback interface")
 
     def heal(self) -> None:
         """Nothing was cut."""
@@ -227,7 +227,7 @@ def _require_tools() -> None:
     if not sys.platform.startswith("linux"):
         raise CannotCutLinks(f"cutting links needs Linux network namespaces; this is {sys.platform}")
     if os.geteuid() != 0:
-        raise CannotCutLinks("cutting links needs root: run it with sudo, or leave --cut-links out")
+        raise CannotCutLinks("cutting links needs root: run with sudo, or omit --cut-links")
     missing = [tool for tool in ("ip", "iptables") if shutil.which(tool) is None]
     if missing:
         packages = {"ip": "iproute2", "iptables": "iptables"}

@@ -114,7 +114,7 @@ class ServerProcess:
     def expect_running(self) -> None:
         """Raises ProcessFailed when the process has ended."""
         if not self.running:
-            raise ProcessFailed(f"{self.name} ended with exit code {self.exit_code}\n{self.tail()}")
+            raise ProcessFailed(f"{self.name} exited with exit code {self.exit_code}\n{self.tail()}")
 
     def _signal(self, number: signal.Signals) -> bool:
         pid = self.pid

@@ -228,7 +228,7 @@ class Keyspaces(Promises):
             while len(set((found := _digests(cluster, name)).values())) != 1:
                 if time.monotonic() > deadline:
                     each = ", ".join(f"node {number}: {digest[:40]}" for number, digest in found.items())
-                    problems.append(f"keyspace {name}: the replicas differ in the end: {each}")
+                    problems.append(f"keyspace {name}: the replicas did not converge: {each}")
                     break
                 time.sleep(0.3)
         return problems
@@ -246,13 +246,13 @@ class Keyspaces(Promises):
                     lost += max(0, counter.acknowledged - value)
                     acknowledged += counter.acknowledged
                     if value > counter.acknowledged + counter.unknown:
-                        problems.append(f"{counter.key} is {value}, more than was ever asked for")
+                        problems.append(f"{counter.key} is {value}, more than the number of INCRs sent")
             failovers = info["view"]["epoch"] - 1
             bound = info["here"].get("loss_bound_entries", 0)
-            words = f"{acknowledged:,} acknowledged INCRs, {lost} lost in {failovers} changes of view"
-            told[name] = f"{words}; stated: at most {bound} entries each" if bound else words
+            words = f"{acknowledged:,} acknowledged INCRs, {lost} lost in {failovers} failovers"
+            told[name] = f"{words}; documented limit: {bound} entries per failover" if bound else words
             if bound and lost > bound * max(1, failovers) * CLIENTS:
-                problems.append(f"keyspace {name} lost more than it states: {told[name]}")
+                problems.append(f"keyspace {name} lost more writes than its guarantee allows: {told[name]}")
         return problems, told
 
 

@@ -38,7 +38,7 @@ class Run(abc.ABC):
     level_files: dict[str, Path] = field(default_factory=dict, init=False)
     counts: Counter[Outcome] = field(default_factory=Counter, init=False)
 
-    kept: ClassVar[str] = "every promise was kept"
+    kept: ClassVar[str] = "all guarantees held"
     broken: ClassVar[str] = ""
     """What the last line says after `valid`, and after `violation`."""
 
@@ -63,7 +63,7 @@ class Run(abc.ABC):
         try:
             self.cluster.wait_ready(60)
         except (NotConverged, ProcessFailed) as late:
-            return [f"the cluster did not become whole after the last fault: {late}"]
+            return [f"the cluster did not recover after the last fault: {late}"]
         return []
 
     def to_json(self, judgement: Judgement) -> dict[str, object]:
@@ -86,12 +86,10 @@ class Run(abc.ABC):
 
         account, report = judgement.account, judgement.report
         ok, fail, info = (self.counts[outcome] for outcome in (Outcome.OK, Outcome.FAIL, Outcome.INFO))
-        say("operations", f"{ok:,} acknowledged, {fail:,} refused, {info:,} of unknown outcome")
+        say("operations", f"{ok:,} acknowledged, {fail:,} failed, {info:,} with unknown outcome")
         kinds = Counter(event.kind for event in self.events)
         say("faults", ", ".join(f"{kind} {count}" for kind, count in sorted(kinds.items())) or "none")
-        say(
-            "longest without a write", f"{judgement.silence_ns / 1e9:.2f} s, faults without a quorum included"
-        )
+        say("longest write outage", f"{judgement.silence_ns / 1e9:.2f} s, including periods without a quorum")
         say(
             "slowest recovery",
             f"{judgement.recovery_ns / 1e9:.2f} s from the end of a fault to the next write",
@@ -139,7 +137,7 @@ def _digest_line(judgement: Judgement) -> str:
     index = next(iter(judgement.digests.values()))[0]
     if len(digests) == 1:
         return f"{len(judgement.digests)} equal at index {index:,}, digest {next(iter(digests))[:16]}"
-    return f"they DIFFER at index {index:,}"
+    return f"DIFFERENT at index {index:,}"
 
 
 def _escaped(text: str) -> str:

@@ -60,7 +60,7 @@ class _Teller(Worker):
                 pipe.get(account)
             found = pipe.execute()
         if sum(int(each or 0) for each in found):
-            self.wrong.append(f"all accounts together had nothing, and somebody saw {found}")
+            self.wrong.append(f"the account balances must sum to zero, but a client read {found}")
 
     def _lists(self, client: redis.Redis) -> bool:
         steps: list[list[Any]] = []

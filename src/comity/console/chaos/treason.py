@@ -50,10 +50,12 @@ class Treason:
         for verifier in self.verifiers:
             verifier.close()
         caught = (
-            f"its double vote at height {proof.first.height:,} is proved" if proof else "nobody can prove it"
+            f"its double vote at height {proof.first.height:,} was detected"
+            if proof
+            else "no evidence was recorded"
         )
-        return f"{self.traitor.name} lied; {caught}", [
-            f"honest node {node} has voted twice" for node in proofs
+        return f"{self.traitor.name} was Byzantine; {caught}", [
+            f"honest node {node} voted twice" for node in proofs
         ]
 
 

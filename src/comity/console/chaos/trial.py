@@ -146,7 +146,7 @@ class Trial:
             except redis.RedisError as error:
                 if time.monotonic() > deadline:
                     raise NotConverged(
-                        f"{host}:{port} does not answer reads after all faults are healed: {error}"
+                        f"reads on {host}:{port} still fail after all faults were healed: {error}"
                     ) from None
                 time.sleep(0.2)
                 continue

@@ -43,11 +43,12 @@ def unpacked(source: str, directory: Path) -> Path:
             packed.getinfo("comity/__init__.py")  # Without it, this version would be run in its place.
             packed.extractall(target)
     except (OSError, KeyError, zipfile.BadZipFile) as error:
-        raise NoSuchVersion(f"--earlier {source} is no wheel of comity: {error}") from None
+        raise NoSuchVersion(f"--earlier {source} is not a comity wheel: {error}") from None
     if not (target / "comity" / "formats" / "versions.py").exists():
         raise NoSuchVersion(
-            f"--earlier {source} writes format 1 and cannot run beside later versions; upgrading it takes a "
-            "full stop, see docs/operating/upgrades.md"
+            f"--earlier {source} uses cluster format version 1 and cannot run alongside later "
+            "versions; upgrading it requires stopping the whole cluster (see "
+            "docs/operating/upgrades.md)"
         )
     return target
 
@@ -58,8 +59,8 @@ def _build(source: str, *command: str | Path) -> None:
     except (OSError, subprocess.SubprocessError) as error:
         said = str(getattr(error, "stderr", "") or error).strip().splitlines()[-1]
         raise NoSuchVersion(
-            f"no wheel can be built of --earlier {source} ({said}); name a .whl file, or a git revision "
-            "in the root of comity's repository"
+            f"cannot build a wheel from --earlier {source} ({said}); pass a .whl file, or pass a git "
+            "revision and run from the root of the comity repository"
         ) from None
 
 
@@ -118,7 +119,9 @@ class Upgrade(Nemesis):
         self._recover([event])
         self._end(event)
         if self._formats() - {self._format}:
-            self.recoveries_missed.append(f"the cluster has left format {self._format}, and nobody finalized")
+            self.recoveries_missed.append(
+                f"the cluster format version changed from {self._format} before the upgrade was finalized"
+            )
 
     def _finalize(self) -> None:
         event, said = self._begin("finalize", f"format {READ.newest}"), ""
@@ -152,7 +155,7 @@ class Upgrade(Nemesis):
         faults, only a node that starts may have refused anything."""
         seen = "; ".join(f"{count:,} times {error}" for error, count in errors.most_common())
         wrong = [
-            f"a client got an error although nothing failed: {error}"
+            f"a client got an error although no fault was injected: {error}"
             for error in errors
             if not error.startswith(PASSING)
         ]

@@ -29,7 +29,7 @@ class Commit(Model[Party]):
         return self.end(turn, state, "abort") if state.stage in ("working", "collecting") else state
 
     def timers(self, state: Party) -> list[str]:
-        return ["nothing heard"] if state.stage in ("working", "collecting") else []
+        return ["no reply"] if state.stage in ("working", "collecting") else []
 
     def timeout(self, turn: Turn, state: Party, timer: str) -> Party:
         return self.end(turn, state, "abort")
@@ -59,7 +59,7 @@ class Impatient(Commit):
     """A node that has prepared aborts when it hears nothing."""
 
     def timers(self, state: Party) -> list[str]:
-        return ["nothing heard"] if state.stage == "prepared" else super().timers(state)
+        return ["no reply"] if state.stage == "prepared" else super().timers(state)
 
 
 MODEL = Commit()

@@ -27,7 +27,7 @@ class Election(Model[Voter]):
         return Voter(state.term, state.vote)
 
     def timers(self, state: Voter) -> list[str]:
-        return ["no leader heard"]
+        return ["election timer"]
 
     def timeout(self, turn: Turn, state: Voter, timer: str) -> Voter:
         turn.broadcast(("elect me", state.term + 1))

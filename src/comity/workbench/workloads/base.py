@@ -43,7 +43,7 @@ def field(name: str, shape: Any = Any) -> Callable[[Body], Any]:
 
     def taken(body: Body) -> Any:
         if name not in body:
-            raise ValueError(f"it has no field {name}")
+            raise ValueError(f"the field {name} is missing")
         try:
             return msgspec.convert(body[name], shape)
         except msgspec.ValidationError as error:
@@ -93,7 +93,7 @@ class Workload(ABC):
         """For values that are used once, so that a read tells which write it saw."""
         if settings.model:
             if not self.models:
-                raise Unusable(f"{self.name} has no models to choose from: leave --model out")
+                raise Unusable(f"{self.name} has no consistency models to choose from: omit --model")
             require_among(f"model of {self.name}", settings.model, self.models)
             self.promise = f"The history is {settings.model}."
 

@@ -9,7 +9,7 @@ from comity.workbench.workloads.g_set import GrowingSet
 
 class Broadcast(GrowingSet):
     name = "broadcast"
-    promise = "Every message reaches every node, and none is made up."
+    promise = "Every message reaches every node, and no node returns a message that was never sent."
     add, element, elements = "broadcast", "message", "messages"
 
     def greetings(self, node: str) -> list[Body]:

@@ -17,7 +17,7 @@ from comity.workbench.workloads.base import (
 
 class Echo(Workload):
     name = "echo"
-    promise = "Every answer repeats its request."
+    promise = "Every reply repeats its request."
 
     def requests(self, node: str, stream: Stream) -> Script:
         while True:

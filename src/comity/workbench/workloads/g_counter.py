@@ -22,7 +22,7 @@ from comity.workbench.workloads.base import (
 
 class GrowingCounter(Workload):
     name = "g-counter"
-    promise = "In the end every node has the sum of what was added."
+    promise = "Every node converges to the sum of all increments."
     settles = True
     deltas = (0, 5)
 
@@ -51,12 +51,19 @@ def _findings(history: History) -> Iterator[Finding]:
     for read in reads:
         if read.result < least or not sums >> (read.result - least) & 1:
             words = (
-                f"In the end {node_of(read)} has {read.result}, but what was acknowledged makes {certain}."
+                f"The final read of {node_of(read)} returned {read.result}, but the acknowledged "
+                f"additions sum to {certain}."
             )
             if unknown:
-                words += f" No choice among the {len(unknown)} additions of unknown outcome explains that."
+                words += (
+                    f" No subset of the {len(unknown)} additions with unknown outcome explains the "
+                    "difference."
+                )
             yield "wrong-sum", words, (read,)
     for one, other in pairwise(reads):
         if one.result != other.result:
-            words = f"In the end {node_of(one)} has {one.result}, and {node_of(other)} has {other.result}."
+            words = (
+                f"The final reads disagree: {node_of(one)} has {one.result}, and {node_of(other)} has "
+                f"{other.result}."
+            )
             yield "diverged", words, (one, other)

@@ -23,7 +23,7 @@ from comity.workbench.workloads.base import (
 
 class GrowingSet(Workload):
     name = "g-set"
-    promise = "Every element reaches every node, and none is made up."
+    promise = "Every element reaches every node, and no node returns an element that was never added."
     settles = True
     add, element, elements = "add", "element", "value"
     """The type of the request that adds, its field, and the field of a read's reply."""
@@ -54,16 +54,16 @@ class GrowingSet(Workload):
             for number in sorted(set(read.result).difference(seen)):
                 seen[number] = read
                 if number not in adds or not may_see(read, adds[number]):
-                    words = f"{node_of(read)} has {number}, which was refused or which no client had sent."
+                    words = f"{node_of(read)} returned {number}, which was rejected or never sent."
                     yield "made-up", words, (adds[number], read) if number in adds else (read,)
         owed = seen | acknowledged
         for read in finals(history, "read"):
             if lost := sorted(owed.keys() - set(read.result)):
                 proof = owed[lost[0]]
-                how = "shown" if proof.f == "read" else "acknowledged"
+                how = "returned" if proof.f == "read" else "acknowledged"
                 words = (
-                    f"In the end {node_of(read)} lacks {len(lost)} of {len(owed)} {self.element}s. "
-                    f"The first is {lost[0]}, which {node_of(proof)} has {how}."
+                    f"The final read of {node_of(read)} is missing {len(lost)} of {len(owed)} "
+                    f"{self.element}s. The first is {lost[0]}, which {node_of(proof)} had {how}."
                 )
                 yield "lost", words, (proof, read)
 

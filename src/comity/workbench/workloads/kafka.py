@@ -36,7 +36,7 @@ Offset = Annotated[int, msgspec.Meta(ge=0, lt=2**63 - 1)]
 
 class Kafka(Workload):
     name = "kafka"
-    promise = "Each message has one offset of its own, and polls skip and lose none."
+    promise = "Each message has a unique offset, and polls neither skip nor lose messages."
     settles = True
 
     def __init__(self, settings: Settings) -> None:
@@ -99,7 +99,7 @@ def _findings(history: History) -> Iterator[Finding]:
     for key, offset, message, each in _entries(succeeded(history, "send") + succeeded(history, "poll")):
         told = f"{node_of(each)} has message {message} at offset {offset} of key {key!r:.50}"
         if (key, message) not in sends or not may_see(each, sends[key, message]):
-            yield "made-up", f"{told}, but it was refused, or no client had sent it.", (each,)
+            yield "made-up", f"{told}, but it was rejected or never sent.", (each,)
         other, first = logs[key].setdefault(offset, (message, each))
         if other != message:
             yield "shared-offset", f"{told}, where {node_of(first)} has message {other}.", (first, each)
@@ -124,7 +124,7 @@ def _of_poll(poll: Operation, logs: dict[str, dict[int, tuple[int, Operation]]])
         if any(one >= other for one, other in pairwise([asked[key] - 1, *offsets])):
             yield "poll-out-of-order", f"{told}.", (poll,)
         elif skipped := {each for each in logs[key] if asked[key] <= each < offsets[-1]}.difference(offsets):
-            yield "skipped", f"{told}, without {min(skipped)}.", (logs[key][min(skipped)][1], poll)
+            yield "skipped", f"{told}, skipping {min(skipped)}.", (logs[key][min(skipped)][1], poll)
 
 
 def _of_sends(history: History) -> Iterator[Finding]:
@@ -139,13 +139,13 @@ def _of_sends(history: History) -> Iterator[Finding]:
             yield "send-out-of-order", f"{told}, after {before.result} for the same client.", (before, send)
         latest[send.process, send.key] = send
         if ends and send.value not in kept:
-            yield "lost", f"{told}, and in the end no node shows it.", (send, ends[0])
+            yield "lost", f"{told}, but no final poll returned it.", (send, ends[0])
     kept |= {send.value for send in succeeded(history, "send")}
     for key, offset, message, poll in _entries(succeeded(history, "poll") if ends else []):
         if message not in kept:
             kept.add(message)
-            told = f"{node_of(poll)} showed message {message} at offset {offset} of key {key!r:.50}"
-            yield "lost", f"{told}, and in the end no node shows it.", (poll, ends[0])
+            told = f"{node_of(poll)} returned message {message} at offset {offset} of key {key!r:.50}"
+            yield "lost", f"{told}, but no final poll returned it.", (poll, ends[0])
 
 
 def _of_commits(history: History) -> Iterator[Finding]:
@@ -159,4 +159,4 @@ def _of_commits(history: History) -> Iterator[Finding]:
         for key, offset in listing.result:
             if offset > max((at + 1 for at, commit in commits[key] if may_see(listing, commit)), default=0):
                 told = f"{node_of(listing)} has key {key!r:.50} committed up to {offset}"
-                yield "commit-ahead", f"{told}, further than any client has committed it.", (listing,)
+                yield "commit-ahead", f"{told}, beyond any offset that a client committed.", (listing,)

@@ -7,5 +7,5 @@ from comity.workbench.workloads.g_counter import GrowingCounter
 
 class SignedCounter(GrowingCounter):
     name = "pn-counter"
-    promise = "In the end every node has the sum of what was added and taken away."
+    promise = "Every node converges to the sum of all increments and decrements."
     deltas = (-5, 5)

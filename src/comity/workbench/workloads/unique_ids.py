@@ -21,7 +21,7 @@ from comity.workbench.workloads.base import (
 
 class UniqueIds(Workload):
     name = "unique-ids"
-    promise = "No id is given out twice."
+    promise = "Every generated ID is unique."
 
     def requests(self, node: str, stream: Stream) -> Script:
         while True:
@@ -35,5 +35,8 @@ def _duplicates(history: History) -> Iterator[Finding]:
     given: dict[str, Operation] = {}
     for each in succeeded(history, "generate"):
         if (first := given.setdefault(each.result, each)) is not each:
-            words = f"{node_of(first)} gave out the id {each.result:.200}, and {node_of(each)} did so again."
+            words = (
+                f"{node_of(first)} generated the ID {each.result:.200}, and {node_of(each)} generated it "
+                "again."
+            )
             yield "duplicate", words, (first, each)

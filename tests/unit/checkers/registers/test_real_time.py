@@ -161,7 +161,7 @@ def test_regular_and_safe_are_told_only_where_they_are_asked_for() -> None:
     assert analyse(TWO_BACK, "register", models=["sequential"]).to_json()["staleness"] is None
     twice = one_key((0, "invoke", "write", 1), (0, "ok", "write", 1), (0, "invoke", "write", 1))
     assert analyse(twice, "register").staleness is None
-    with pytest.raises(UnsuitableHistory, match="regular cannot be asked"):
+    with pytest.raises(UnsuitableHistory, match="regular does not apply"):
         analyse(twice, "register", models=["regular"])
 
 

@@ -32,8 +32,8 @@ WORDS_OF_KINDS = {
     "wr": "B reads what A wrote",
     "rw": "B overwrites what A read",
     "reads-from": "B reads what A wrote",
-    "session": "one process did A, then B",
-    "real-time": "A had ended before B began",
+    "session": "one process ran A, then B",
+    "real-time": "A ended before B began",
 }
 """What the label of an arrow from A to B says."""
 
@@ -218,22 +218,22 @@ class _Drawing:
         """(sign, what it means, how far the words are from its left)."""
         order, violation = self.shown.order, self.shown.violation
         if order:
-            words = "the order that gets furthest" if violation else "an order that explains every answer"
+            words = "longest valid order" if violation else "a valid order"
             yield _badge(8.5, 0, 1), words, 24
         if self.shown.stuck & self.bars.keys():
-            words = "cannot come next and cannot wait" if order else "nothing explains this answer"
+            words = "cannot be ordered" if order else "impossible response"
             yield _cross(8.5, 0), words, 24
         if any(is_open(bar.operation) for bar in self.bars.values()):
             sign = path("M24 -7H5q-5 0 -5 5V2q0 5 5 5H24", class_="bar")
             yield [element("g", sign, class_="info")], "outcome unknown", 32
         if any(bar.operation.outcome is Outcome.FAIL for bar in self.bars.values()):
             sign = rect(0, -7, 24, 14, rx=5, class_="bar")
-            yield [element("g", sign, class_="fail")], "failed: did not happen", 32
+            yield [element("g", sign, class_="fail")], "failed (no effect)", 32
         if self.layout.breaks:
-            yield [path("M6 -9V9", class_="break")], "operations left out", 16
+            yield [path("M6 -9V9", class_="break")], "operations omitted", 16
         if self.shown.cycle:
             arrow = [path("M0 0H19", class_="arrow"), path("M26 0l-9 -4.5v9z", class_="head")]
-            yield arrow, "A → B: A has to come before B", 34
+            yield arrow, "A → B: A must precede B", 34
         for kind in dict.fromkeys(map(_kind_of, self.shown.cycle)):
             yield _chip(0, -9, kind), WORDS_OF_KINDS.get(kind, "A comes first"), chip_width(kind) + 8
 

@@ -18,7 +18,7 @@ from comity.checkers.report.picture.shown import Shown
 FAULT_CHARACTERS = 24
 MOST_PERMUTED = 5
 """Of how many processes of a cycle the best order is looked for."""
-GAVE_UP = "no answer"
+GAVE_UP = "no reply"
 LEAP = 8
 """Where more events than this are left out between two, a line says so."""
 

@@ -188,7 +188,7 @@ class Shown:
             pills += [("found", ""), *((name, "bad") for name in [*names, f"not {verdict.model}"])]
         if analysis is not None:
             unknown = [name for name, status in analysis.models.items() if status is Status.UNKNOWN]
-            pills.append(("strongest that holds", ""))
+            pills.append(("strongest model", ""))
             pills += [(name, "good") for name in analysis.strongest] or [("none", "open")]
             pills += [(f"{name} unknown", "open") for name in unknown[:2]]
         elif verdict is not None and not self.violation:
@@ -199,5 +199,5 @@ class Shown:
     def left_out(self) -> str:
         if len(self.operations) == len(self.history):
             return ""
-        about = "the first ones" if self.verdict is None else "those it is about, and some around them"
+        about = "the earliest" if self.verdict is None else "the witness and nearby operations"
         return f"{len(self.operations)} of {len(self.history):,} operations: {about}"

@@ -18,5 +18,5 @@ def target_called(name: str) -> type[Target]:
         importlib.import_module(f"{__name__}.{module.name}")
     known = {kind.__module__.rpartition(".")[2]: kind for kind in Target.__subclasses__()}
     if name not in known:
-        raise Unusable(f"no target is called {name!r}: choose from {', '.join(sorted(known))}")
+        raise Unusable(f"unknown target {name!r}: choose from {', '.join(sorted(known))}")
     return known[name]

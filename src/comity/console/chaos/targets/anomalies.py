@@ -13,10 +13,10 @@ from comity.checkers.history import History, Outcome
 from comity.console.chaos.keyspace import Kind, kind_of
 
 ANOMALIES = {
-    "lost": "acknowledged writes that were gone at the end",
-    "phantom": "writes that were never acknowledged, were read, and were gone at the end",
-    "stale": "reads that missed an acknowledged write which was not lost",
-    "backward": "other reads that missed a write which an earlier read had seen and which was not lost",
+    "lost": "acknowledged writes missing from the final read",
+    "phantom": "unacknowledged writes that were read and later lost",
+    "stale": "reads that missed an acknowledged, surviving write",
+    "backward": "other reads that missed a surviving write seen by an earlier read",
 }
 
 

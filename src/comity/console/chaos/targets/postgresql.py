@@ -131,7 +131,7 @@ class PostgreSQL(Target):
         self.primary = self.nodes[0]
         for name in ("replication", "reads"):
             if not self.standbys and self.settings[name] != self.choices[name][0]:
-                raise Unusable(f"{name}={self.settings[name]} needs a standby: two nodes at least")
+                raise Unusable(f"{name}={self.settings[name]} needs a standby: use at least two nodes")
         configuration = CONFIGURATION | self._replication()
         for folder in (self.directory, *map(_socket, self.nodes)):
             folder.mkdir(exist_ok=True)
@@ -200,7 +200,7 @@ class PostgreSQL(Target):
                 cursor = connection.execute(statement)
                 return cursor.fetchall() if cursor.description else []
         except psycopg.OperationalError as error:
-            raise ProcessFailed(f"{node.name} does not answer: {error}\n{node.tail()}") from None
+            raise ProcessFailed(f"{node.name} is unreachable: {error}\n{node.tail()}") from None
 
     def serves(self, node: Member) -> bool:
         """Whether it answers and, if it is a standby, has caught up with the primary."""
@@ -301,7 +301,7 @@ class PostgreSQL(Target):
                 if rows := self.sql(query, node):
                     return int(rows[0][0])
             time.sleep(0.1)
-        raise NotConverged(f"{node.name} has no answer to {query}\n{node.tail()}")
+        raise NotConverged(f"{node.name} returned no result for {query}\n{node.tail()}")
 
     def close(self) -> None:
         """A server that is asked to end gives its shared memory back."""
@@ -318,7 +318,9 @@ def _fault(kind: str, cut: int | None, deaths: int = 0) -> Fault:
     def inject(cluster: Servers, draw: random.Random) -> str:
         assert isinstance(cluster, PostgreSQL)
         if not cluster.standbys:
-            raise Unusable(f"one node cannot {kind}: give it a standby, or choose --faults kill,pause")
+            raise Unusable(
+                f"the fault '{kind}' needs a standby: use at least two nodes, or pass --faults kill,pause"
+            )
         victims = draw.sample(cluster.standbys, len(cluster.standbys))[:cut]
         cluster.cut_off(victims)
         if not deaths:

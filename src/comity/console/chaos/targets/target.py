@@ -80,7 +80,7 @@ class Target(Servers):
         for name, value in settings.items():
             if value not in self.choices.get(name, ()):
                 offered = ", ".join(f"{each}={'|'.join(values)}" for each, values in self.choices.items())
-                raise Unusable(f"{name}={value} is no setting of this target: choose from {offered}")
+                raise Unusable(f"{name}={value} is not a setting of this target: choose from {offered}")
         if missing := self.missing():
             raise Unusable(missing)
         self.settings = {name: values[0] for name, values in self.choices.items()} | settings
@@ -136,7 +136,7 @@ class Target(Servers):
             wait_until(ready, timeout_s, "", pause_s=0.1)
         except TimeoutError:
             raise NotConverged(
-                f"{late[0].name} does not serve within {timeout_s:g} s\n{late[0].tail()}"
+                f"{late[0].name} was not ready within {timeout_s:g} s\n{late[0].tail()}"
             ) from None
 
     def close(self) -> None:

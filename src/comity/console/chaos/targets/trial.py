@@ -114,7 +114,7 @@ class Clients:
                         final[left.pop()], answered = found, time.monotonic()
             except ConnectionError as error:
                 if time.monotonic() > answered + READ_PATIENCE_S:
-                    raise NotConverged(f"no read is answered after all faults are healed: {error}") from None
+                    raise NotConverged(f"reads still fail after all faults were healed: {error}") from None
                 time.sleep(RECONNECT_PAUSE_S)
         return final
 
@@ -123,8 +123,8 @@ class TargetRun(Run):
     """One run on a target that serves."""
 
     cluster: Target
-    kept = "linearizable, and nothing acknowledged was lost"
-    broken = ", by the measure of linearizability; these settings may never have promised it"
+    kept = "linearizable, and no acknowledged write was lost"
+    broken = " of linearizability, which these settings may not guarantee"
 
     def go(self, seconds: float) -> Judgement:
         """Run it all; the verdict."""
@@ -157,7 +157,7 @@ class TargetRun(Run):
                     raise nemesis.error
                 missed = nemesis.recoveries_missed + self.settle()
                 time.sleep(CALM_S)
-            progress.add_task("reading every key, and checking", total=None, status="")
+            progress.add_task("reading every key and checking the history", total=None, status="")
             final = clients.read_everything()
             history = recorder.history()
             self.counts = Counter(operation.outcome for operation in history.operations)
