@@ -155,7 +155,7 @@ def test_hovering_an_operation_tells_what_it_was_and_that_it_has_no_place(
     told = hover(browser, 2)
     assert told.startswith("#2 · process 2 · ok\nread x → 1\n")
     assert "cannot come next" in told
-    assert "of unknown outcome" in hover(browser, 3)
+    assert "unknown outcome: may take effect later" in hover(browser, 3)
 
 
 def test_a_click_on_a_finding_shows_its_picture(opened: Opener, browser: webdriver.Chrome) -> None:

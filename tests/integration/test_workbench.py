@@ -120,7 +120,7 @@ def test_of_a_long_log_the_beginning_and_the_end_are_kept(tmp_path: Path) -> Non
 
 def test_what_cannot_run_is_refused_and_no_folder_is_overwritten(tmp_path: Path) -> None:
     program = script(tmp_path, "")
-    with pytest.raises(Unusable, match="is in use"):
+    with pytest.raises(Unusable, match="is not empty"):
         run(program, "echo", folder=tmp_path)
     program.write_text("no first line")
     with pytest.raises(Unusable, match="must start with a #!"):

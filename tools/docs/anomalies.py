@@ -83,14 +83,14 @@ def about(name: str, analysis: Analysis) -> Verdict | None:
     return next((verdict for verdict in analysis.verdicts if verdict.model == model), None)
 
 
-HEAD = ("| history | strongest models that hold | found |", "|---|---|---|")
+HEAD = ("| History | Strongest models satisfied | Anomalies |", "|---|---|---|")
 
 
 def row(title: str, analysis: Analysis) -> str:
     """A history's line in the table of all."""
     holds = ", ".join(f"`{model}`" for model in analysis.strongest)
     anchor = re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
-    return f"| [{title}](#{anchor}) | {holds} | {', '.join(analysis.anomalies) or 'nothing'} |"
+    return f"| [{title}](#{anchor}) | {holds} | {', '.join(analysis.anomalies) or 'none'} |"
 
 
 def block(name: str, title: str) -> str:

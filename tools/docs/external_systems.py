@@ -65,7 +65,7 @@ def line(number: int, row: Row, found: dict[str, Any]) -> str:
         str(number),
         found["target"]["version"],
         " ".join(f"`{setting}`" for setting in row.settings.split()),
-        f"{sum(found['faults'].values())} of {row.faults.replace(',', ', ') or 'all'}",
+        f"{sum(found['faults'].values())} ({row.faults.replace(',', ', ') or 'all types'})",
         f"{found['writes']['acknowledged']:,}",
         *(f"**{count:,}**" if (count := found["anomalies"][name]) else "0" for name in ANOMALIES),
         {"valid": "yes", "violation": "**no**"}.get(found["linearizable"]["status"], "undecided"),
@@ -92,7 +92,7 @@ def main() -> int:
         found = run(number, row)
         told, wrong = line(number, row, found), contradictions(row, found)
         PAGE.write_text(re.sub(rf"(?m)^\| {number} \|.*", told, PAGE.read_text()))
-        print(told, *wrong, sep="\n  against the text: ")
+        print(told, *wrong, sep="\n  contradicts the page: ")
         contradicted |= bool(wrong)
         if found["kept"] and not wrong:
             shutil.rmtree(found["kept"])

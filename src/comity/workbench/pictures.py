@@ -22,7 +22,7 @@ MESSAGES = 20
 GREEN, RED, AMBER, BLUE, GREY = "#2f9e44", "#e03131", "#f08c00", "#4c6ef5", "#868e96"
 OUTCOMES = {
     Outcome.OK: ("succeeded", GREEN),
-    Outcome.FAIL: ("refused", BLUE),
+    Outcome.FAIL: ("failed", BLUE),
     Outcome.INFO: ("unknown", AMBER),
 }
 

@@ -139,7 +139,7 @@ class ByKey:
             data_type=self.data_type.name,
             key=pile.key,
             operations=pile.operations,
-            explanation=f"{where} {pile.operations:,} operations that must be checked together: pass --memory "
+            explanation=f"{where} {pile.operations:,} operations to check together: pass --memory "
             f"{needed}.",
         )
         finding = Finding((pile.operations, 0), -1, verdict, verdict)

@@ -247,8 +247,7 @@ class _Check:
             data_type=self.data_type,
             key=next((edge.key for edge in edges if edge.key is not None), None),
             operations=len(self.history),
-            explanation=f"{name}: no version order satisfies {model}. In one such order, these dependencies form a "
-            f"cycle: {words}.",
+            explanation=f"{name}: no version order satisfies {model}. One order has this cycle: {words}.",
             witness=_by_invocation([facts.all[place].operation for step in steps for place in step[:2]]),
             anomaly=name,
             cycle=edges,
