@@ -1,5 +1,7 @@
 """`comity check`: what does a recorded history really guarantee?"""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json

@@ -1,5 +1,7 @@
 """`comity explore`: every run of a small world."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import gc

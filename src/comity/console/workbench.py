@@ -1,5 +1,7 @@
 """`comity workbench`: programs in any language, under faults."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json

@@ -84,7 +84,7 @@ def test_all_is_well_when_every_acknowledged_write_is_there() -> None:
         (
             "2",
             [("INCR", "counter:1", None, "ok", 1), ("INCR", "counter:1", None, "ok", 1)],
-            "INCR answered 1 2 times",
+            "INCR returned the value 1 to 2 requests",
         ),
     ],
 )

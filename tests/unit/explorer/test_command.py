@@ -65,7 +65,7 @@ def test_each_reduction_spares_states(run: Run) -> None:
 def test_a_search_that_was_cut_is_undecided_and_says_why(run: Run, limit: str) -> None:
     code, out = run(f"--mutant forgets-vote --{limit}")
     assert code == 3
-    assert f"UNDECIDED: --{limit.split(maxsplit=1)[0]} cut" in out
+    assert f"UNDECIDED: --{limit.split(maxsplit=1)[0]} stopped" in out
 
 
 def test_a_depth_that_is_just_enough_decides(run: Run) -> None:

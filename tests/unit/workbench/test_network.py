@@ -86,7 +86,7 @@ def test_timestamps_grow_whoever_asks() -> None:
         ({"loss": float("nan")}, "loss must be from 0 to 1"),
         ({"faults": ("fire",)}, "choose from partition, kill, pause"),
         ({"faults": ("partition",), "nodes": 1}, "two nodes"),
-        ({"schedule": (Fault("kill", 1, 2, ("n9",)),)}, "no node is called 'n9'"),
+        ({"schedule": (Fault("kill", 1, 2, ("n9",)),)}, "unknown node 'n9'"),
         ({"schedule": (Fault("kill", 1, 2, ("n0", "n0")),)}, "names a node twice"),
         ({"schedule": (Fault("kill", 1, 2, ("n0",)),) * 2}, "must start after"),
     ],

@@ -139,8 +139,7 @@ class ByKey:
             data_type=self.data_type.name,
             key=pile.key,
             operations=pile.operations,
-            explanation=f"{where} {pile.operations:,} operations to check together: pass --memory "
-            f"{needed}.",
+            explanation=f"{where} {pile.operations:,} operations to check together: pass --memory {needed}.",
         )
         finding = Finding((pile.operations, 0), -1, verdict, verdict)
         self._tally.add(Tally(keys=Counter([Status.UNKNOWN]), unknown=[finding]))

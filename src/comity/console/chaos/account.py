@@ -125,7 +125,7 @@ def _counter(key: str, writes: Sequence[Operation], found: str | None) -> Iterat
     answers = Counter(write.result for write in writes if write.outcome is Outcome.OK)
     for answer, times in answers.items():
         if times > 1:
-            yield f"{key}: INCR returned {answer} {times} times"
+            yield f"{key}: INCR returned the value {answer} to {times} requests"
 
 
 def _who(write: Operation) -> str:

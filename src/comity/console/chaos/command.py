@@ -1,5 +1,7 @@
 """`comity chaos`: real processes, real faults, stock clients, and a verdict."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json
