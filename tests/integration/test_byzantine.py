@@ -76,7 +76,7 @@ def test_a_client_is_let_in_by_an_amendment(cluster: Cluster) -> None:
 
     with pytest.raises(redis.RedisError, match="nothing was done"):
         asyncio.run(count(0.3))
-    assert "version 2 is in force" in run("charter", "apply", charter)
+    assert "version 2 is active" in run("charter", "apply", charter)
     assert sorted(asyncio.run(count(20))) == list(range(1, 21))
 
 

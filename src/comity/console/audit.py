@@ -1,5 +1,7 @@
 """`comity audit`: read an audit log, and see whether it is as it was written."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json
@@ -18,17 +20,15 @@ if TYPE_CHECKING:
     from comity.security.chain import Kept
     from comity.security.ciphers import Cipher
 
-app = typer.Typer(
-    add_completion=False, help="Read audit logs, and see whether they are as they were written."
-)
-Logs = Annotated[list[Path], typer.Argument(help="The directory of a node's log, such as DATA/audit.")]
+app = typer.Typer(add_completion=False, help="Print audit logs, or check them for tampering.")
+Logs = Annotated[list[Path], typer.Argument(help="Audit log directories, such as DATA/audit.")]
 Key = Annotated[
     str,
     typer.Option(
         "--encryption-key",
         metavar="SOURCE",
-        help="What opens the logs of nodes that have it too; the node's keys.json must be beside the log, or "
-        "in it.",
+        help="The master key of encrypted logs: file:PATH, env:NAME or command:COMMAND. The node's keys.json "
+        "must be in the log directory or its parent.",
     ),
 ]
 
@@ -42,7 +42,7 @@ def _cipher(directory: Path, source: str) -> Cipher | None:
         return None
     place = next((each for each in (directory, directory.parent) if is_sealed(str(each))), None)
     if place is None:
-        fail("audit", f"there is no keys.json in {directory}, nor beside it: copy that of the node there", 2)
+        fail("audit", f"no keys.json in {directory} or its parent; copy it from the node's data directory", 2)
     try:
         return DataKeys(str(place), source, created=False).cipher()
     except StartError as error:
@@ -55,7 +55,7 @@ def _lines(directory: Path, source: str = "") -> Iterator[Kept]:
     try:
         names = files_in(str(directory))
         if not names:
-            inner = " (is it in its folder audit?)" if (directory / "audit").is_dir() else ""
+            inner = f"; try {directory / 'audit'}" if (directory / "audit").is_dir() else ""
             fail("audit", f"there is no audit log in {directory}{inner}", 2)
         cipher = _cipher(directory, source)
         for name in names:
@@ -77,10 +77,14 @@ def _beheaded(directory: Path, source: str) -> Iterator[str]:
 
 @app.command()
 def verify(logs: Logs, encryption_key: Key = "") -> None:
-    """See whether lines were changed or removed. Name the logs of several nodes: each has written down how
-    far the others were, so that even the end of a log cannot go unseen.
+    """Check audit logs for modified or deleted records.
 
-    Exit status 1 where something is not as it was written.
+    Pass the logs of several nodes to detect truncation too: each node records the latest hash of the other
+    nodes' logs. Exits with status 1 if a log was altered.
+
+    \b
+    Example:
+      comity audit verify node1/audit node2/audit node3/audit
     """
     from comity.security.chain import check
 
@@ -92,7 +96,7 @@ def verify(logs: Logs, encryption_key: Key = "") -> None:
         lines = list(_lines(log, encryption_key))
         for name in _beheaded(log, encryption_key):
             wrong += 1
-            typer.echo(f"{log}: the first lines of {name} are gone")
+            typer.echo(f"{log}: the first lines of {name} are missing")
         digests[log] = {line.number: line.digest for line in lines}
         for problem in check(lines):
             wrong += 1
@@ -107,7 +111,7 @@ def verify(logs: Logs, encryption_key: Key = "") -> None:
         found = digests[nodes[node]] if node in nodes else {}
         if found and number >= min(found) and found.get(number) != digest:
             wrong += 1
-            typer.echo(f"{nodes[node]}: line {number} is not what node {node} has told others: see {log}")
+            typer.echo(f"{nodes[node]}: line {number} does not match node {node}'s hash recorded in {log}")
     for log in logs:
         count = len(digests[log])
         typer.echo(f"{log}: {count} lines, {min(digests[log], default=0)} to {max(digests[log], default=0)}")
@@ -116,7 +120,12 @@ def verify(logs: Logs, encryption_key: Key = "") -> None:
 
 @app.command()
 def show(logs: Logs, encryption_key: Key = "", as_json: AsJson = False) -> None:
-    """Print the lines of logs for people, in the order of time."""
+    """Print audit log records in chronological order.
+
+    \b
+    Example:
+      comity audit show /var/lib/comity/audit
+    """
     lines = sorted(
         (line for log in logs for line in _lines(log, encryption_key)), key=lambda line: line.at_ms
     )

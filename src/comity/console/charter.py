@@ -1,5 +1,7 @@
 """`comity charter`: the operator's word on a Byzantine keyspace."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import os
@@ -34,33 +36,47 @@ from comity.server.errors import SettingsError
 from comity.server.keeping import write
 from comity.server.settings import Settings
 
-app = typer.Typer(add_completion=False)
+app = typer.Typer(
+    add_completion=False, help="Manage the charter (signed membership) of a Byzantine keyspace."
+)
 
 PATIENCE_S = 20.0
-File = Annotated[Path, typer.Argument(help="NAME.charter")]
+File = Annotated[Path, typer.Argument(help="The charter file, NAME.charter.")]
 MEMBERS = "1=PEER/REDIS,2=PEER/REDIS,... as for comity serve"
 
 
 @app.command()
 def create(
-    name: Annotated[str, typer.Argument(help="Keys that begin with 'NAME:' belong to it.")],
-    members: Annotated[str, typer.Option(help=f"Its replicas, four at least: {MEMBERS}.")],
-    out: Annotated[Path, typer.Option(help="Where the charter and the keys go.")] = Path("charters"),
-    client: Annotated[list[str] | None, typer.Option(help="Who may write; 'app' if none is named.")] = None,
+    name: Annotated[
+        str, typer.Argument(help="The keyspace name. It holds the keys that start with 'NAME:'.")
+    ],
+    members: Annotated[str, typer.Option(help=f"The replicas, at least four: {MEMBERS}.")],
+    out: Annotated[Path, typer.Option(help="Output directory for the charter and keys.")] = Path("charters"),
+    client: Annotated[
+        list[str] | None, typer.Option(help="A client that may write. Repeatable. Default: app.")
+    ] = None,
     open_: Annotated[
-        bool, typer.Option("--open", help="Stock clients may write at replicas; so may a replica that lies.")
+        bool,
+        typer.Option("--open", help="Accept unsigned writes. A Byzantine replica can then forge writes."),
     ] = False,
-    option: Annotated[list[str] | None, typer.Option(help="NAME=VALUE, of the protocol.")] = None,
+    option: Annotated[
+        list[str] | None, typer.Option(help="A protocol option, NAME=VALUE. Repeatable.")
+    ] = None,
 ) -> None:
-    """Sign the charter of a new keyspace, and make the keys that are not there yet."""
+    """Create and sign the charter of a new Byzantine keyspace, and generate any missing keys.
+
+    \b
+    Example:
+      comity charter create vault --members 1=a:6479/a:6379,2=b:6479/b:6379,3=c:6479/c:6379,4=d:6479/d:6379
+    """
     with _reported():
         words = dict(each.partition("=")[::2] for each in option or ())
         options = ByzantineOptions(**checked_options(PROTOCOL, words))
         path = founded(out, name, members, client or ["app"], open_, options)
     typer.echo(
-        f"{path}: give it to every node, with its own node-N.key and no other (comity serve "
-        "--charters DIRECTORY),"
-        "\nand to each client, with its client-NAME.key. Keep operator.key away from all of them."
+        f"created {path}\n"
+        "Copy it to every node, with only that node's node-N.key (comity serve --charters DIRECTORY).\n"
+        "Copy it to each client, with its client-NAME.key. Keep operator.key off all nodes and clients."
     )
 
 
@@ -76,7 +92,7 @@ def founded(
     check_name(name)
     path = directory / f"{_plain(name)}.charter"
     if name == DEFAULT or path.exists():
-        raise CharterError(f"there is a keyspace {name!r} already: choose another name, or amend its charter")
+        raise CharterError(f"keyspace {name!r} already exists; choose another name, or amend its charter")
     directory.mkdir(parents=True, exist_ok=True)
     charter = Charter(
         name=name,
@@ -93,15 +109,22 @@ def founded(
 @app.command()
 def amend(
     file: File,
-    add: Annotated[str, typer.Option(help=f"New replicas, or new addresses: {MEMBERS}.")] = "",
-    remove: Annotated[list[int] | None, typer.Option(help="A replica that leaves.")] = None,
-    add_client: Annotated[list[str] | None, typer.Option(help="Who may write from now on.")] = None,
-    remove_client: Annotated[list[str] | None, typer.Option(help="Who may not any more.")] = None,
+    add: Annotated[str, typer.Option(help=f"Replicas to add, or new addresses: {MEMBERS}.")] = "",
+    remove: Annotated[list[int] | None, typer.Option(help="The node ID of a replica to remove.")] = None,
+    add_client: Annotated[list[str] | None, typer.Option(help="A client to authorize.")] = None,
+    remove_client: Annotated[list[str] | None, typer.Option(help="A client to remove.")] = None,
     open_: Annotated[
-        bool | None, typer.Option("--open/--closed", help="Whether stock clients may write at replicas.")
+        bool | None, typer.Option("--open/--closed", help="Accept or reject unsigned writes.")
     ] = None,
 ) -> None:
-    """Sign the next version, with operator.key beside the file. `apply` then puts it in force."""
+    """Sign a new version of a charter, with changed replicas or clients.
+
+    operator.key must be in the same directory as the charter. Activate the version with `charter apply`.
+
+    \b
+    Example:
+      comity charter amend charters/vault.charter --remove 4 --add 5=e:6479/e:6379
+    """
     with _reported():
         versions, directory = charter_at(file), file.parent
         last = versions[-1]
@@ -114,12 +137,12 @@ def amend(
             clients=_without(last.clients, remove_client or ()) | clients,
         )
         if following == last:
-            raise CharterError("that changes nothing: see comity charter amend --help")
+            raise CharterError("the amendment changes nothing; see comity charter amend --help")
         staying = {each.key for each in last.replicas.values()} & {
             each.key for each in following.replicas.values()
         }
         if len(staying) <= 2 * following.liars:
-            raise CharterError("too few replicas would stay to vouch for the state: change fewer at a time")
+            raise CharterError("too few replicas would remain to verify the state; replace fewer at a time")
         _sign(file, versions, replace(following, version=last.version + 1))
     typer.echo(
         f"version {last.version + 1} is signed. Start any new replicas with it, then: comity "
@@ -129,20 +152,26 @@ def amend(
 
 @app.command()
 def apply(file: File) -> None:
-    """Have the keyspace's own log order the versions that are not in force yet."""
+    """Activate the signed versions of a charter by committing them to the keyspace's log.
+
+    \b
+    Example:
+      comity charter apply charters/vault.charter
+    """
     with _reported():
         versions = charter_at(file)
     last, until_s = versions[-1], time.monotonic() + PATIENCE_S
     while True:
         told = {node: each if isinstance(each, str) else each.term for node, each in standings(last).items()}
         if list(told.values()).count(last.version) >= last.quorum:
-            typer.echo(f"version {last.version} is in force: give the file to all nodes and clients")
+            typer.echo(f"version {last.version} is active; copy the file to all nodes and clients")
             return
         if time.monotonic() > until_s:
             said = "; ".join(f"node {node}: {each}" for node, each in told.items())
             fail(
                 "charter",
-                f"version {last.version} is not in force yet, and may still be; {said}",
+                f"version {last.version} is not active yet, but may still be committed; "
+                f"run the command again ({said})",
                 exits.UNDECIDED,
             )
         for node, version in told.items():
@@ -153,9 +182,13 @@ def apply(file: File) -> None:
 
 @app.command()
 def show(file: File, as_json: AsJson = False) -> None:
-    """Show a charter, what each replica says, and proofs of lies, which are checked here.
+    """Show a charter, the status of each replica, and verified evidence of double voting.
 
-    Exit status 1: there is such a proof; 3: too few replicas answer to decide anything.
+    Exits with status 1 if a replica voted twice, and 3 if fewer than a quorum of replicas respond.
+
+    \b
+    Example:
+      comity charter show charters/vault.charter
     """
     with _reported():
         last = charter_at(file)[-1]
@@ -170,13 +203,13 @@ def show(file: File, as_json: AsJson = False) -> None:
 
 
 def _lines(last: Charter, said: dict[int, Standing | str], proofs: dict[int, DoubleVote]) -> Iterator[str]:
-    yield f"{last.name}, version {last.version}: {last.liars} of {len(last.replicas)} replicas may lie"
+    yield f"{last.name}, version {last.version}: {len(last.replicas)} replicas, tolerates {last.liars} faulty"
     yield f"clients: {', '.join(last.clients) or 'none'}"
     for node, each in said.items():
         stands = each if isinstance(each, str) else f"version {each.term}, height {each.commit:,}"
         yield f"node {node} at {last.replicas[node].redis}{', open' * last.replicas[node].open}: {stands}"
     for node, proof in proofs.items():
-        yield f"node {node} LIES: it has signed two votes at height {proof.first.height} (--json has them)"
+        yield f"node {node} is BYZANTINE: two signed votes at height {proof.first.height} (see --json)"
         yield f"  replace it: comity charter amend --remove {node} --add ..."
 
 
@@ -218,7 +251,7 @@ def _standing(charter: Charter, replica: Replica, *amendment: bytes) -> Standing
 def _replicas(directory: Path, members: str, open_: bool) -> dict[int, Replica]:
     given = Settings(members=members, joining=True).membership()
     if not all(each.node and each.peer and each.redis for each in given):
-        raise CharterError(f"each replica needs a number and both addresses: {MEMBERS}")
+        raise CharterError(f"each replica needs a node ID and both addresses: {MEMBERS}")
     return {
         each.node: Replica(_key(directory, f"node-{each.node}"), each.peer, each.redis, open_)
         for each in given
@@ -234,7 +267,7 @@ def _without(known: dict[Any, Any], leaving: Collection[Any]) -> dict[Any, Any]:
 
 def _plain(name: str) -> str:
     if not re.fullmatch(r"\w[\w.-]{0,63}", name):
-        raise CharterError(f"{name!r} is to name a file: use letters, digits, '.', '-' and '_'")
+        raise CharterError(f"{name!r} is not a valid file name; use letters, digits, '.', '-' and '_'")
     return name
 
 
@@ -249,7 +282,7 @@ def _key(directory: Path, who: str) -> bytes:
 def _sign(path: Path, before: list[Charter], charter: Charter) -> None:
     signed = charter.signed(secret_at(path.parent / "operator.key"))
     if flaw := signed.flaw(before[-1] if before else None):
-        raise CharterError(f"this charter cannot be: {flaw}")
+        raise CharterError(f"invalid charter: {flaw}")
     write(path, write_charters([*before, signed]))
 
 

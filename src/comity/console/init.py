@@ -1,5 +1,7 @@
 """`comity init`: what a cluster that is open to other machines needs to begin with."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 from pathlib import Path
@@ -11,23 +13,27 @@ from comity.console.port import fail
 
 
 def init(
-    directory: Annotated[Path, typer.Argument(help="Where the secrets will be; it must be new.")] = Path(
-        "comity-secrets"
-    ),
+    directory: Annotated[
+        Path, typer.Argument(help="The directory to create. It must not contain a CA.")
+    ] = Path("comity-secrets"),
     at: Annotated[
         list[str] | None,
         typer.Option(
             "--at",
             metavar="N=HOST[,HOST]",
-            help="A node, with the names and addresses where clients reach it; once for each. Three on this "
-            "machine if not given.",
+            help="A node ID and the host names or IP addresses in its certificate. Repeat for each node. "
+            "Default: three nodes on localhost.",
         ),
     ] = None,
-    cluster: Annotated[str, typer.Option(help="The cluster's name.")] = "comity",
+    cluster: Annotated[str, typer.Option(help="The cluster name.")] = "comity",
 ) -> None:
-    """Make a certificate authority, certificates for nodes, the cluster's key and a first user.
+    """Create a certificate authority (CA), node certificates, a cluster key and an admin user.
 
-    Then each node is started with its own directory: comity serve --secrets DIRECTORY/node-N.
+    Start each node with its own subdirectory: comity serve --secrets DIRECTORY/node-N.
+
+    \b
+    Example:
+      comity init --at 1=db1.example.com --at 2=db2.example.com --at 3=db3.example.com
     """
     from comity.server.errors import SettingsError
     from comity.server.keeping import ADMIN, begin
@@ -39,12 +45,12 @@ def init(
         fail("init", str(error), 2)
     first, hosts = next(iter(nodes.items()))
     typer.echo(
-        f"""made {directory}: an authority, and what nodes {", ".join(map(str, nodes))} start with
+        f"""created {directory}: a CA and certificates for nodes {", ".join(map(str, nodes))}
 
-the first user is {ADMIN}, and this is shown only once: {password}
+password of the user {ADMIN} (shown only once): {password}
 
-next:
-  copy {directory}/node-N to node N, and nothing else; keep {directory}/ca.key where no node is
+next steps:
+  copy only {directory}/node-N to node N; keep {directory}/ca.key off the nodes
   comity serve --node {first} --secrets {directory}/node-{first} --redis {hosts[0]}:6379 ...
   export COMITY_CA={directory}/ca.crt COMITY_URL='rediss://{ADMIN}:{password}@{hosts[0]}:6379'
   comity status

@@ -1,5 +1,7 @@
 """`comity keys`: the keys with which a node's data are sealed."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 from pathlib import Path
@@ -9,28 +11,35 @@ import typer
 
 from comity.console.port import fail
 
-app = typer.Typer(add_completion=False, help="Change the keys with which a node's data are sealed.")
+app = typer.Typer(add_completion=False, help="Rotate the keys for encryption at rest.")
 
 
 @app.command()
 def change(
     data: Annotated[Path, typer.Option(help="The node's data directory.")],
     encryption_key: Annotated[
-        str, typer.Option(help="What opens it now: file:PATH, env:NAME or command:WORDS.")
+        str, typer.Option(help="The current master key: file:PATH, env:NAME or command:COMMAND.")
     ],
-    to: Annotated[str, typer.Option(help="What is to open it from now on; the same if not given.")] = "",
+    to: Annotated[str, typer.Option(help="The new master key. Default: keep the current one.")] = "",
 ) -> None:
-    """Seal what is written from now on with a new key. What was written stays readable.
+    """Rotate a node's data key and, with --to, its master key.
 
-    A running node takes it up within seconds; with --to only once it is started with that.
+    New writes use the new data key, and existing data stays readable. A running node loads the new data
+    key within seconds. After --to, restart the node with the new master key.
+
+    \b
+    Example:
+      comity encryption-keys change --data /var/lib/comity --encryption-key file:old.key --to file:new.key
     """
     from comity.server.atrest import DataKeys, is_sealed
     from comity.server.errors import StartError
 
     if not is_sealed(str(data)):
-        fail("keys", f"{data} is not sealed: see --encryption-key of comity serve", 2)
+        fail("encryption-keys", f"{data} is not encrypted; see --encryption-key of comity serve", 2)
     try:
         number = DataKeys(str(data), encryption_key, created=False).change(to)
     except StartError as error:
-        fail("keys", str(error), 2)
-    typer.echo(f"data key {number} is in use from now on" + (f"; start the node with {to}" if to else ""))
+        fail("encryption-keys", str(error), 2)
+    typer.echo(
+        f"rotated to data key {number}" + (f"; restart the node with --encryption-key {to}" if to else "")
+    )

@@ -71,14 +71,14 @@ def login_in(url: str) -> tuple[Login, str]:
     """(how to log in, HOST:PORT,...) of an address. Raises `ValueError`."""
     scheme, _, rest = url.strip().rpartition("://")
     if scheme.lower() not in ("", "redis", "rediss"):
-        engine = "; an engine is named by --option url=..." * scheme.startswith(("etcd", "postgres"))
+        engine = "; pass an external backend as --option url=..." * scheme.startswith(("etcd", "postgres"))
         raise ValueError(
             f"--url is {redact_url(url)!r}; it must be redis://HOST:PORT, or rediss:// with TLS{engine}"
         )
     said, at, hosts = rest.rpartition("@")
     user, colon, password = said.partition(":")
     if at and not colon:
-        raise ValueError("--url has a user without a password: rediss://USER:PASSWORD@HOST:PORT")
+        raise ValueError("--url has a user without a password; use rediss://USER:PASSWORD@HOST:PORT")
     ca = os.environ.get("COMITY_CA", "")
     if ca and not os.path.exists(ca):
         raise ValueError(f"COMITY_CA names the file {ca}, which does not exist")

@@ -1,5 +1,7 @@
 """`comity user`: users for people, whose passwords are kept as Argon2."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json
@@ -11,8 +13,8 @@ from comity.console.options import AsJson, Url
 from comity.console.port import ask, fail
 from comity.observe.tables import aligned
 
-app = typer.Typer(add_completion=False, help="Add, list or remove users; set their passwords.")
-Name = Annotated[str, typer.Argument(help="The user's name.")]
+app = typer.Typer(add_completion=False, help="Manage users and their passwords.")
+Name = Annotated[str, typer.Argument(help="The user name.")]
 
 
 @app.command()
@@ -20,11 +22,18 @@ def add(
     name: Name,
     rules: Annotated[
         list[str] | None,
-        typer.Argument(help="What the user may do, in the words of ACL SETUSER, such as '~orders:*' +@read."),
+        typer.Argument(help="ACL SETUSER rules, such as '~orders:*' +@read. Default: all permissions."),
     ] = None,
     url: Url = "",
 ) -> None:
-    """Make a user, and ask for a password."""
+    """Create a user, or replace one of the same name.
+
+    Prompts for a password and stores it as an Argon2 hash.
+
+    \b
+    Example:
+      comity user add analyst '~orders:*' +@read +@connection
+    """
     from comity.security.users import RuleError, User, changed
 
     wanted = rules or ["~*", "&*", "+@all"]
@@ -33,12 +42,17 @@ def add(
     except RuleError as error:
         fail("user", str(error), 2)  # Before anybody is asked for a password.
     _set_password(name, url, ["reset", "on", *wanted])
-    typer.echo(f"made: {name}")
+    typer.echo(f"created: {name}")
 
 
 @app.command()
 def password(name: Name, url: Url = "") -> None:
-    """Give a user another password."""
+    """Change a user's password.
+
+    \b
+    Example:
+      comity user password analyst
+    """
     if ask("user", url, "ACL", "GETUSER", name) is None:
         fail("user", f"there is no user {name!r}; see comity user list", 2)
     _set_password(name, url, ["resetpass"])
@@ -54,7 +68,12 @@ def _set_password(name: str, url: str, rules: list[str]) -> None:
 
 @app.command("list")
 def list_(url: Url = "", as_json: AsJson = False) -> None:
-    """List the users with their rules; passwords are left out."""
+    """List the users and their ACL rules, without password hashes.
+
+    \b
+    Example:
+      comity user list
+    """
     rows = [("user", "rules")]
     for line in ask("user", url, "ACL", "LIST"):
         _, name, rules = line.split(" ", 2)
@@ -68,7 +87,12 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
 
 @app.command()
 def remove(name: Name, url: Url = "") -> None:
-    """Remove a user on all nodes, and close the connections."""
+    """Delete a user and close that user's connections on all nodes.
+
+    \b
+    Example:
+      comity user remove analyst
+    """
     if not ask("user", url, "ACL", "DELUSER", name):
         fail("user", f"there is no user {name!r}; see comity user list", 2)
     typer.echo(f"removed: {name}")

@@ -68,9 +68,9 @@ def check(lines: Iterable[Kept]) -> Iterable[Problem]:
     before: Kept | None = None
     for line in lines:
         if before is not None and line.number != before.number + 1:
-            yield Problem(line.number, f"it follows line {before.number}: what was between them is gone")
+            yield Problem(line.number, f"the lines between line {before.number} and this line are missing")
         elif (before is not None or line.number == 1) and line.digest != _digest(
             before.digest if before is not None else FIRST, line, line.number
         ):
-            yield Problem(line.number, "it was changed, or the one before it")
+            yield Problem(line.number, "hash mismatch: this line or the previous line was changed")
         before = line

@@ -55,11 +55,11 @@ class Cipher:
         """The inverse. Raises `WrongKeyError`."""
         key = self._keys.get(data[1]) if len(data) > _HEAD and data[0] == SEALED else None
         if key is None:
-            raise WrongKeyError("this was not sealed with any key that is known")
+            raise WrongKeyError("the data was encrypted with an unknown key")
         try:
             return key.decrypt(data[2:_HEAD], data[_HEAD:], place)
         except InvalidTag:
-            raise WrongKeyError("this was changed, or sealed with another key") from None
+            raise WrongKeyError("the data was modified, or encrypted with a different key") from None
 
     def hide(self, name: bytes) -> bytes:
         """A name of which only its length can be told, and whether it is the same as another."""
@@ -70,4 +70,4 @@ class Cipher:
         try:
             return self._names.decrypt(hidden, None) if hidden else b""
         except InvalidTag:
-            raise WrongKeyError("this name was hidden with another key") from None
+            raise WrongKeyError("the key name was encrypted with a different key") from None

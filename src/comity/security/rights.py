@@ -89,7 +89,7 @@ class _Scope:
             return Denial(
                 KEY,
                 _pattern_of(args),
-                "NOPERM this would list keys that you may not know of: give a pattern that lies within yours",
+                "NOPERM this command could list keys outside your ACL key patterns; use a narrower pattern",
             )
         if name in (b"SORT", b"SORT_RO") and not self._reaches_all(READS):
             for word, value in pairwise(args[2:]):

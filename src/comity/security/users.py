@@ -99,7 +99,7 @@ def hashed(password: bytes) -> str:
 def changed(user: User, rules: list[bytes]) -> User:
     """The user with these rules, one after the other. Raises `RuleError`."""
     if sum([1 + rule.count(b" ") for rule in rules]) > MOST_RULES:
-        raise RuleError(f"A user has at most {MOST_RULES} rules")
+        raise RuleError(f"A user can have at most {MOST_RULES} rules")
     for rule in _merged(rules):
         try:
             user = _changed(user, rule)
@@ -169,11 +169,9 @@ def _password(rule: bytes) -> str:
     if rule[:1] == b"$":
         found = _ARGON2.fullmatch(rule)
         if found is None:
-            raise RuleError("this is no Argon2 hash, such as $argon2id$v=19$m=...")
+            raise RuleError("Invalid Argon2 hash; expected $argon2id$v=19$m=...")
         if any(int(asked) > most for asked, most in zip(found.groups(), _MOST_COSTS, strict=True)):
-            raise RuleError(
-                "to check this password would take too much: at most m={},t={},p={}".format(*_MOST_COSTS)
-            )
+            raise RuleError("The Argon2 cost is too high; the maximum is m={},t={},p={}".format(*_MOST_COSTS))
         return rule.decode()
     if not _HASH.fullmatch(rule[1:]):
         raise RuleError(NO_HASH)
@@ -295,7 +293,7 @@ def written(user: User) -> bytes:
     """`described`, of which it is certain that it can be read again. Raises `RuleError`."""
     text = described(user)
     if read(text) != user:
-        raise RuleError("This cannot be written down: no rule may have spaces or parentheses within it")
+        raise RuleError("A rule cannot contain spaces or parentheses")
     return text
 
 

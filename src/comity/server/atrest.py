@@ -26,7 +26,7 @@ NAMES_KEY_BYTES = 64
 COMMAND_S = 30.0
 LOOK_S = 1.0
 NAMES = "names"
-SOURCES = "file:PATH, env:NAME or command:WORDS"
+SOURCES = "file:PATH, env:NAME or command:COMMAND"
 
 
 def outer_key(source: str) -> bytes:
@@ -48,12 +48,12 @@ def outer_key(source: str) -> bytes:
             raise SettingsError(f"encryption_key is {source!r}; it must be {SOURCES}")
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise SettingsError(f"encryption_key: {kind}:{rest} gives no key: {reason}") from error
+        raise SettingsError(f"encryption_key: cannot read a key from {kind}:{rest}: {reason}") from error
     found = _decoded(text.strip())
     if len(found) != KEY_BYTES:
         raise SettingsError(
-            f"encryption_key: what {kind}:{rest} gives is no key of {KEY_BYTES} bytes",
-            "make one with: openssl rand -hex 32",
+            f"encryption_key: {kind}:{rest} is not a {KEY_BYTES}-byte key in hex or base64",
+            "generate one with: openssl rand -hex 32",
         )
     return found
 
@@ -75,9 +75,8 @@ class DataKeys:
         if not os.path.exists(self.path):
             if not created:
                 raise DataDirectoryError(
-                    f"{directory} was begun without encryption, and what is there stays as it is",
-                    "start it without the key, or have it get everything anew from the others: comity "
-                    "rebuild",
+                    f"{directory} was created without encryption and cannot be encrypted in place",
+                    "start the node without the key, or rebuild it from the other nodes with comity rebuild",
                 )
             self._keys = {1: secrets.token_bytes(KEY_BYTES)}
             self._names = secrets.token_bytes(NAMES_KEY_BYTES)
@@ -97,9 +96,9 @@ class DataKeys:
             self._keys = {int(number): key for number, key in opened.items()}
         except WrongKeyError as error:
             raise DataDirectoryError(
-                f"the key of {self._source} does not open {self.path}",
-                "give the key with which this directory was begun, or that it was changed to; without it "
-                "nothing here can be read, and the node has to begin anew with an empty directory",
+                f"the key from {self._source} does not decrypt {self.path}",
+                "pass this directory's current master key; if that key is lost, the data is unreadable and "
+                "you must rebuild the node with comity rebuild",
             ) from error
         except (OSError, ValueError, KeyError, AttributeError) as error:
             raise DataDirectoryError(
@@ -133,8 +132,8 @@ class DataKeys:
         number = max(self._keys) + 1
         if number > MOST_KEYS:
             raise DataDirectoryError(
-                f"{self.path} has had {MOST_KEYS} data keys, and cannot have more",
-                "begin anew with an empty directory: the node gets everything from the others",
+                f"{self.path} has reached the limit of {MOST_KEYS} data keys",
+                "rebuild the node from the other nodes with comity rebuild",
             )
         self._keys[number] = secrets.token_bytes(KEY_BYTES)
         self._write(outer_key(to or self._source))

@@ -109,7 +109,7 @@ def _signed(
 def _key(pem: bytes) -> ec.EllipticCurvePrivateKey:
     key = serialization.load_pem_private_key(pem, None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise ValueError("the key of the authority is none that comity has made")
+        raise ValueError("the CA key is not of the type that comity init generates")
     return key
 
 
@@ -181,5 +181,5 @@ def revoked_in(crl: bytes, authority_certificate: bytes) -> frozenset[str]:
     except InvalidSignature:
         valid = False
     if not valid:
-        raise ValueError("the list of revoked certificates is not signed by this cluster's authority")
+        raise ValueError("the certificate revocation list is not signed by this cluster's CA")
     return frozenset(f"{entry.serial_number:x}" for entry in found)

@@ -53,20 +53,20 @@ class Introductions:
         if hello.cluster != self._hello.cluster:
             raise FrameError(f"this is cluster {self._hello.cluster!r}, not {hello.cluster!r}")
         if hello.node == self.node:
-            raise FrameError(f"this is node {self.node} itself; two nodes must not share a number")
+            raise FrameError(f"this is node {self.node} itself; two nodes must not share a node ID")
         if hello.node < 1:
-            raise FrameError("node numbers start at 1")
+            raise FrameError("node IDs start at 1")
 
     def needs_key(self, node: int, hello: Hello | None = None) -> str:
         """Why a node that shows no key is not believed whatever else it can do, "" where that may be."""
         if self.secret.given:
-            return f"node {node} shows no key, and this cluster has one: start it with --key-file"
+            return f"node {node} presented no cluster key; start it with --key-file or --secrets"
         if not self.shown.get(node):
             return ""
         peers = self.shell.host.peers
         forgotten = peers.objection(node, hello.incarnation, hello.directory) if hello is not None else ""
         return forgotten or (
-            f"node {node} has shown the cluster's key before and shows none now: copy the file cluster.key "
+            f"node {node} no longer presents the cluster key; copy the file cluster.key "
             "from the data directory of another member into its own"
         )
 

@@ -57,7 +57,7 @@ class Keeping:
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise SettingsError(
                 f"{path} has no certificate authority: {getattr(error, 'strerror', None) or error}",
-                "comity init makes one",
+                "create one with comity init, or pass its directory as --secrets",
             ) from error
 
     def _sign(self, who: Identity, days: int, hosts: Sequence[str]) -> Signed:
@@ -130,12 +130,13 @@ def begin(path: Path, cluster: str, nodes: Mapping[int, Sequence[str]]) -> tuple
     """Make such a directory, with a first user; his password. Raises `SettingsError` where there is one."""
     if (path / tls.AUTHORITY).exists():
         raise SettingsError(
-            f"{path} has a certificate authority already", "see comity certs for what it can do"
+            f"{path} already has a certificate authority",
+            "manage it with comity certs, or use another directory",
         )
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
-        raise SettingsError(f"{path} cannot be made: {error.strerror}") from error
+        raise SettingsError(f"cannot create {path}: {error.strerror}") from error
     authority = certificates.authority(cluster, datetime.fromtimestamp(time.time(), UTC))
     password = secrets.token_urlsafe(18)
     users = f"user default off resetpass -@all\nuser {ADMIN} on {slow_hash(password)} ~* &* +@all\n"

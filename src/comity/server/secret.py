@@ -60,9 +60,8 @@ def _from_settings(file: str) -> str:
         raise SettingsError(f"key_file: {file} cannot be read: {reason}") from error
     if len(text) < LEAST_CHARACTERS:
         raise SettingsError(
-            f"key_file: {file} has {len(text)} characters, which can be guessed; it must have "
-            f"{LEAST_CHARACTERS} or more",
-            f"make one with: openssl rand -hex 32 > {file}",
+            f"key_file: {file} has {len(text)} characters; the minimum is {LEAST_CHARACTERS}",
+            f"generate one with: openssl rand -hex 32 > {file}",
         )
     return text
 

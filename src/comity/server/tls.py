@@ -81,10 +81,10 @@ class Tls:
                 reason = f"there is no {os.path.basename(error.filename or '') or CERTIFICATE}"
             raise SettingsError(
                 f"secrets: {self.directory} cannot be used: {reason}",
-                "comity init makes a directory with one for each node, node-N: say that of this node",
+                "pass this node's node-N subdirectory of the directory that comity init created",
             ) from error
         if found.identity is None or found.identity.kind != NODE:
-            raise SettingsError(f"secrets: {self.path(CERTIFICATE)} is the certificate of no node")
+            raise SettingsError(f"secrets: {self.path(CERTIFICATE)} is not a node certificate")
         self.identity, self.ends_s, self.revoked = found.identity, found.ends.timestamp(), revoked
         self.clients, self.peers, self.admin = made
         self.dials = dials
@@ -127,10 +127,10 @@ class Tls:
         """Why somebody at the other end of a transport cannot be that node, "" where he can."""
         who = self.peer(connection)
         if who is None:
-            return "" if self.optional else f"node {node} shows no certificate of this cluster"
+            return "" if self.optional else f"node {node} presented no certificate of this cluster"
         wanted = Identity(self.identity.cluster, NODE, str(node))
         if who != wanted:
-            return f"that is {who.kind} {who.name} of cluster {who.cluster!r}, not node {node}"
+            return f"the certificate is for {who.kind} {who.name} of cluster {who.cluster!r}, not node {node}"
         return ""
 
     def user(self, connection: Any) -> bytes:

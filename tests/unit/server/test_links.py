@@ -291,8 +291,8 @@ def test_who_has_shown_the_key_from_its_data_directory_is_not_believed_without()
         impostor.knows(one)
         one.knows(impostor)
         await until(lambda: 1 in impostor.peers.refusals and 2 in one.peers.refusals)
-        assert "has shown the cluster's key before" in impostor.peers.refusals[1]
-        assert "has shown the cluster's key before" in one.peers.refusals[2]
+        assert "no longer presents the cluster key" in impostor.peers.refusals[1]
+        assert "no longer presents the cluster key" in one.peers.refusals[2]
         one.peers.unwanted = "it has lost its directory"
         await until(lambda: impostor.peers.refusals[1] == "it has lost its directory")
 
@@ -342,8 +342,8 @@ def test_a_proof_for_one_challenge_does_for_no_other() -> None:
     [
         (encode_hello(hello_of(2, cluster="other")), "this is cluster 'test', not 'other'"),
         (encode_hello(hello_of(1)), "this is node 1 itself"),
-        (encode_hello(hello_of(0)), "node numbers start at 1"),
         (encode_hello(hello_of(2)) * 2, "did not authenticate"),
+        (encode_hello(hello_of(0)), "node IDs start at 1"),
         (encode_hello(hello_of(2)) + encode_proof(b""), "knows no address of it"),
         (encode_hello(hello_of(2)) + encode_proof(b"") * 2, "speaks out of turn"),
         (encode_frame([(0, 0, b"")]), "did not start with a handshake"),

@@ -41,7 +41,7 @@ def test_a_given_key_wins_over_that_of_the_directory_and_is_not_written_there(tm
 
 @pytest.mark.parametrize(
     ("content", "reason"),
-    [(None, "No such file"), (b"hunter2", "7 characters, which can be guessed.*openssl"), (b"\xff", "ASCII")],
+    [(None, "No such file"), (b"hunter2", "7 characters; the minimum is 32.*openssl"), (b"\xff", "ASCII")],
 )
 def test_a_given_file_that_will_not_do_is_an_error_that_says_why(
     tmp_path: Path, content: bytes | None, reason: str
