@@ -1,4 +1,4 @@
-# In the root of a clone:  docker build -f deploy/Dockerfile -t comity .
+# Build from the repository root:  docker build -f deploy/Dockerfile -t comity .
 ARG BASE=debian:bookworm-slim
 
 FROM ${BASE} AS python
@@ -9,7 +9,7 @@ RUN apt-get update \
 FROM python AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends python3-venv
 COPY . /source
-# "[backup]" for an image that can run `comity backup`.
+# Set to "[backup]" for an image that can run `comity backup`.
 ARG EXTRAS=""
 RUN python3 -m venv /opt/comity \
  && /opt/comity/bin/pip install --no-cache-dir --constraint /source/requirements.lock "/source${EXTRAS}" \
@@ -20,7 +20,7 @@ RUN useradd --uid 10001 --user-group --home-dir /data --shell /usr/sbin/nologin 
  && install --directory --owner comity --group comity --mode 750 /data
 COPY --from=build /opt/comity /opt/comity
 COPY deploy/healthy.py /opt/comity/healthy.py
-# With ports that others reach, a node starts only with COMITY_SECRETS, or with COMITY_INSECURE=true.
+# The node listens on all interfaces, so it requires COMITY_SECRETS or COMITY_INSECURE=true.
 ENV PATH=/opt/comity/bin:/usr/local/bin:/usr/bin:/bin \
     COMITY_DATA=/data \
     COMITY_REDIS=0.0.0.0:6379 \

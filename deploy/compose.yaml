@@ -1,5 +1,5 @@
-# Three nodes on one machine, at the ports of `comity up`:  docker compose -f deploy/compose.yaml up --build --wait
-# There are no users and no TLS, so the ports are published to this machine only.
+# Three nodes on one machine, on the same ports as `comity up`:  docker compose -f deploy/compose.yaml up --build --wait
+# Authentication and TLS are disabled, so the ports are published on 127.0.0.1 only.
 name: comity
 
 x-node: &node

@@ -1,6 +1,6 @@
-"""The health check of the image: exit code 0 where this container's node serves, else 1 and the reason.
+"""Container health check: exit with 0 if the node is ready, otherwise print the reason and exit with 1.
 
-A node with users is asked as the user of COMITY_URL, with the authority of COMITY_CA.
+On a secure node, the check logs in as the user in COMITY_URL and verifies the certificate against COMITY_CA.
 """
 
 import os
@@ -12,5 +12,5 @@ from comity.console.login import login_in, use
 use(login_in(os.environ["COMITY_URL"])[0])
 status = ask("127.0.0.1:" + os.environ["COMITY_ADMIN"].rpartition(":")[2], "/status")
 if status is None:
-    sys.exit("the admin port does not answer, or not to the user of COMITY_URL")
+    sys.exit("the admin port is unreachable, or it rejected the user in COMITY_URL")
 sys.exit(0 if status["ready"] else status["health"])

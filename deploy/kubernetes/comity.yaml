@@ -1,11 +1,11 @@
-# Three nodes: pod comity-0 is node 1, and so on. How to scale and secure them: deploy/README.md.
+# Three nodes: pod comity-0 is node 1, and so on. To scale or secure them, see docs/operating/kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata:
   name: comity-nodes
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true  # Nodes are ready only once they have found one another.
+  publishNotReadyAddresses: true  # Nodes must resolve each other before they can become ready.
   selector: {app.kubernetes.io/name: comity}
   ports:
     - {name: peer, port: 6479}
@@ -29,7 +29,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: comity}
 ---
-# Without users and TLS this is all that keeps others out, and only where the network plugin enforces it.
+# Without authentication and TLS, this policy is the only access control. The network plugin must enforce it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -54,7 +54,7 @@ metadata:
 spec:
   serviceName: comity-nodes
   replicas: 3
-  podManagementPolicy: Parallel  # The first pod alone would never be ready.
+  podManagementPolicy: Parallel  # A single pod has no quorum, so it would never become ready.
   minReadySeconds: 10
   selector:
     matchLabels: {app.kubernetes.io/name: comity}
@@ -62,7 +62,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: comity}
     spec:
-      enableServiceLinks: false  # They would set COMITY_PORT and the like, which a node refuses as unknown settings.
+      enableServiceLinks: false  # Service links set variables such as COMITY_PORT, which a node rejects as unknown settings.
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
       securityContext:
@@ -80,7 +80,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: comity}
       containers:
         - name: comity
-          image: localhost/comity:0.1.0  # Build deploy/Dockerfile, push it to your registry, and name it here.
+          image: localhost/comity:0.1.0  # Build deploy/Dockerfile, push it to your registry, and set its name here.
           command:
             - sh
             - -ec
@@ -109,7 +109,7 @@ spec:
             httpGet: {path: /health, port: admin}
             periodSeconds: 2
             timeoutSeconds: 2
-          livenessProbe:  # Not /health: a restart does not help a node that lacks a majority.
+          livenessProbe:  # Not /health: a restart does not help a node that has no quorum.
             httpGet: {path: /, port: admin}
             timeoutSeconds: 5
             failureThreshold: 6

@@ -29,7 +29,7 @@ def closed() -> Guarded:
 
 
 def test_commands_before_a_login(closed: Guarded) -> None:
-    """Commands of who has not logged in, alone and behind a login that fails."""
+    """An unauthenticated client sends commands, alone or pipelined after a failed login."""
     for words in (("GET", "a"), ("PING",), ("INFO",), ("COMMAND",), ("SUBSCRIBE", "a"), ("MULTI",)):
         assert closed.ask(1, closed.connect(1), *words).startswith(b"-NOAUTH"), words
     connection = closed.connect(1)
@@ -40,7 +40,7 @@ def test_commands_before_a_login(closed: Guarded) -> None:
 
 @pytest.mark.parametrize("sent", [b"*100\r\n", b"*1\r\n$100000000\r\n", b"*2\r\n$3\r\nSET\r\n$999999\r\n"])
 def test_large_requests_before_a_login(closed: Guarded, sent: bytes) -> None:
-    """Memory taken by a request that is announced, or sent, before a login."""
+    """An unauthenticated client announces or sends a large request to consume memory."""
     connection = closed.connect(1)
     closed.hosts[1].clients.data(connection, sent)
     closed.turn(1)
@@ -49,14 +49,14 @@ def test_large_requests_before_a_login(closed: Guarded, sent: bytes) -> None:
 
 
 def test_silence_before_a_login(closed: Guarded) -> None:
-    """Connections that never log in."""
+    """Clients open connections and never log in."""
     connections = [closed.connect(2) for _ in range(50)]
     closed.run(32_000)
     assert all(closed.is_closed(2, connection) for connection in connections)
 
 
 def test_a_failed_login_changes_nothing(cluster: Guarded) -> None:
-    """A name or a protocol taken over from a HELLO whose password is wrong."""
+    """A client tries to set its name or protocol through a HELLO with a wrong password."""
     connection = cluster.login(1)
     assert cluster.ask(1, connection, "HELLO", 3, "AUTH", "root", "no", "SETNAME", "x").startswith(
         b"-WRONGPASS"
@@ -67,7 +67,7 @@ def test_a_failed_login_changes_nothing(cluster: Guarded) -> None:
 
 
 def test_guessing_passwords(cluster: Guarded) -> None:
-    """Passwords guessed one after the other: soon each guess costs twice the time of the one before."""
+    """A client guesses passwords repeatedly. After a threshold, the delay doubles with each guess."""
     connection, right = cluster.connect(2), 0
     for number in range(60):
         assert cluster.ask(2, connection, "AUTH", "app", f"guess{number}").startswith(b"-WRONGPASS")
@@ -78,15 +78,14 @@ def test_guessing_passwords(cluster: Guarded) -> None:
 
 
 def test_users_are_not_told_from_nobody(cluster: Guarded) -> None:
-    """Names of users found out by what a wrong password is answered."""
+    """A client tries to enumerate user names from the replies to wrong passwords."""
     connection = cluster.connect(1)
     answers = {cluster.ask(1, connection, "AUTH", name, "no") for name in ("root", "nobody")}
     assert len(answers) == 1
 
 
 def test_a_flood_of_slow_passwords(cluster: Guarded) -> None:
-    """Many logins at once whose passwords take long to check: few are checked at a time, the others
-    refused."""
+    """Clients start many expensive password checks at once. The node runs a few and rejects the rest."""
     cluster.order(1, "ACL", "SETUSER", "ann", "on", slow_hash("right"), "+@all", "~*")
     host, begun = cluster.hosts[1], []
     host.context.work = lambda work, then: begun.append((work, then))  # type: ignore[method-assign]
@@ -109,7 +108,7 @@ def _token(cluster: Guarded, user: str = "app", seconds: int = 60) -> tuple[str,
 
 
 def test_a_forged_token(cluster: Guarded) -> None:
-    """A token that was changed, that another cluster has signed, or that is another user's."""
+    """A client presents a token that was modified, signed by another cluster, or issued to another user."""
     token, _ = _token(cluster)
     assert cluster.ask(2, cluster.connect(2), "AUTH", "app", token) == b"+OK\r\n"
     ends = cluster.wall_ms + 60_000
@@ -120,7 +119,7 @@ def test_a_forged_token(cluster: Guarded) -> None:
 
 
 def test_a_token_that_has_ended(cluster: Guarded) -> None:
-    """A token after its end, on a new connection and on one that came with it."""
+    """A client uses an expired token, on a new connection or on one that the token authenticated."""
     token, _ = _token(cluster, seconds=10)
     connection = cluster.login(3, "app", token)
     cluster.run(17_000)
@@ -129,7 +128,8 @@ def test_a_token_that_has_ended(cluster: Guarded) -> None:
 
 
 def test_a_revoked_token(cluster: Guarded) -> None:
-    """A token after it was revoked, on every node, and the connections that came with it."""
+    """A client uses a revoked token at any node, on a new connection or on one that the token
+    authenticated."""
     token, number = _token(cluster, seconds=1000)
     connection = cluster.login(3, "app", token)
     cluster.order(1, "COMITY.TOKEN", "REVOKE", number)
@@ -139,7 +139,7 @@ def test_a_revoked_token(cluster: Guarded) -> None:
 
 
 def test_a_token_of_a_user_who_is_gone(cluster: Guarded) -> None:
-    """A token of a deleted user, once somebody else has got his name; those of the new one are good."""
+    """A client presents a deleted user's token after the name is reused. The new user's tokens stay valid."""
     token, _ = _token(cluster, seconds=1000)
     cluster.order(2, "ACL", "DELUSER", "app")
     cluster.order(1, "ACL", "SETUSER", "app", *APP)
@@ -149,7 +149,7 @@ def test_a_token_of_a_user_who_is_gone(cluster: Guarded) -> None:
 
 
 def test_invented_names_do_not_end_a_pause(cluster: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who has to wait after wrong passwords, and tries thousands of other names to be forgotten."""
+    """A throttled client tries thousands of other user names to evict its record of failed logins."""
     monkeypatch.setattr("comity.node.clients.logins.MOST_REMEMBERED", 50)
     connection = cluster.connect(1)
     for _ in range(25):
@@ -161,7 +161,7 @@ def test_invented_names_do_not_end_a_pause(cluster: Guarded, monkeypatch: pytest
 
 
 def test_a_user_who_is_switched_off_while_his_password_is_checked(cluster: Guarded) -> None:
-    """A login that began before the user was switched off."""
+    """A client starts a login before the user is disabled, and completes it afterwards."""
     cluster.order(1, "ACL", "SETUSER", "slow", "on", slow_hash("right"), "+@all", "~*")
     host, begun = cluster.hosts[1], []
     host.context.work = lambda work, then: begun.append((work, then))  # type: ignore[method-assign]
@@ -176,7 +176,7 @@ def test_a_user_who_is_switched_off_while_his_password_is_checked(cluster: Guard
 
 
 def test_strangers_take_all_connections(closed: Guarded) -> None:
-    """As many silent connections as there may be: who comes next gets the place of the oldest."""
+    """Idle unauthenticated connections fill every slot. A new connection replaces the oldest one."""
     host = closed.hosts[3]
     host.clients.bounds = msgspec.structs.replace(
         host.clients.bounds, connections=len(host.clients.connections) + 20
@@ -188,7 +188,7 @@ def test_strangers_take_all_connections(closed: Guarded) -> None:
 
 
 def test_secrets_are_shown_to_nobody(cluster: Guarded) -> None:
-    """Passwords read from MONITOR, SLOWLOG, CLIENT LIST, CONFIG GET, INFO, ACL LIST or the log of a node."""
+    """A user looks for passwords in MONITOR, SLOWLOG, CLIENT LIST, CONFIG GET, INFO, ACL LIST or the log."""
     watcher = cluster.connect(1)
     cluster.ask(1, watcher, "MONITOR")
     cluster.order(1, "CONFIG", "SET", "slowlog-log-slower-than", 0)

@@ -47,7 +47,7 @@ def test_whoever_has_a_password_is_served(node: Served) -> None:
 
 
 def test_words_without_tls(node: Served) -> None:
-    """Plain text on each port of a node that speaks TLS."""
+    """A client sends plaintext to each port of a node that requires TLS."""
     for port in (node.node.redis_port, node.node.peer_port, node.node.admin_port):
         with socket.create_connection(("127.0.0.1", port)) as connection:
             connection.sendall(b"GET / HTTP/1.1\r\n\r\n")
@@ -55,25 +55,25 @@ def test_words_without_tls(node: Served) -> None:
 
 
 def test_older_versions_of_tls(node: Served) -> None:
-    """A client that only speaks TLS 1.1, to which another could have talked it down."""
+    """A client offers only TLS 1.1, as in a downgrade attack."""
     with pytest.raises((ssl.SSLError, ConnectionError)):
         node.connect(node.node.redis_port, most=ssl.TLSVersion.TLSv1_1)
 
 
 def test_a_stranger_at_the_peer_port(node: Served) -> None:
-    """A node without a certificate at the peer port."""
+    """A node connects to the peer port without a certificate."""
     assert refused(node, None, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
 
 
 def test_a_certificate_of_another_authority(node: Served) -> None:
-    """A certificate that says the right thing, and that another authority has signed."""
+    """A peer presents a certificate with the correct identity, signed by a different CA."""
     foreign = certificates.authority("comity", datetime.now(UTC))
     shows = node.certificate(Identity("comity", NODE, "2"), authority=foreign)
     assert refused(node, shows, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
 
 
 def test_a_certificate_that_has_ended(node: Served) -> None:
-    """A node whose certificate has ended."""
+    """A node presents an expired certificate."""
     shows = node.certificate(Identity("comity", NODE, "2"), days=1, age_days=3)
     assert refused(node, shows, Hello(cluster="comity", node=2, incarnation=1)) == "silence"
 
@@ -87,13 +87,12 @@ def test_a_certificate_that_has_ended(node: Served) -> None:
     ],
 )
 def test_the_certificate_of_somebody_else(node: Served, who: Identity, says: str) -> None:
-    """A node that shows another node's certificate, a user's, or one of another cluster with the same
-    authority."""
+    """A node presents the certificate of another node, of a user, or of another cluster with the same CA."""
     assert says in refused(node, node.certificate(who), Hello(cluster="comity", node=2, incarnation=1))
 
 
 def test_a_node_without_the_key(node: Served) -> None:
-    """A certificate that was stolen, without the cluster's key."""
+    """A peer presents a stolen certificate but does not have the cluster key."""
     shows = node.certificate(Identity("comity", NODE, "2"))
     with node.connect(node.node.peer_port, shows) as connection:
         connection.sendall(encode_hello(Hello(cluster="comity", node=2, incarnation=1)))
@@ -104,7 +103,7 @@ def test_a_node_without_the_key(node: Served) -> None:
 
 
 def test_a_hello_that_was_recorded(node: Served) -> None:
-    """A handshake that was recorded and is played again: its proof fits no other challenge."""
+    """A peer replays a recorded handshake. Its response does not match the new challenge."""
     shows = node.certificate(Identity("comity", NODE, "2"))
     hello = encode_hello(Hello(cluster="comity", node=2, incarnation=1, nonce=bytes(16)))
     challenges = []
@@ -116,7 +115,7 @@ def test_a_hello_that_was_recorded(node: Served) -> None:
 
 
 def test_rubbish_before_and_after_the_handshake(node: Served) -> None:
-    """Bytes that mean nothing, before TLS and within it, on each port."""
+    """A client sends random bytes to each port, before and after the TLS handshake."""
     rubbish = bytes(range(256)) * 64
     for port in (node.node.redis_port, node.node.peer_port, node.node.admin_port):
         with socket.create_connection(("127.0.0.1", port)) as plain:
@@ -131,7 +130,7 @@ def test_rubbish_before_and_after_the_handshake(node: Served) -> None:
 
 
 def test_a_thousand_handshakes_that_go_no_further(node: Served) -> None:
-    """A thousand connections that begin TLS, or say nothing at all: others still get in."""
+    """A thousand connections stall before or during the TLS handshake. Other clients can still connect."""
     held = []
     try:
         for number in range(1000):
@@ -147,7 +146,7 @@ def test_a_thousand_handshakes_that_go_no_further(node: Served) -> None:
 
 
 def test_a_certificate_logs_in_as_its_user_and_as_nobody_else(node: Served) -> None:
-    """A user's certificate used for another user, and one of a user that is not there."""
+    """A client uses a user certificate for a different user, or presents one for a nonexistent user."""
     with node.connect(node.node.redis_port) as connection:
         answer(connection, login(node))
         assert (
@@ -175,8 +174,8 @@ def ask(node: Served, line: str, credentials: str = "", headers: str = "") -> by
 
 
 def test_the_admin_port_without_a_user(node: Served) -> None:
-    """Each path of the admin port, those that are none too, without a password, with a wrong one, and with a
-    certificate alone."""
+    """A client requests known and unknown admin paths with no password, a wrong one, or only a
+    certificate."""
     for line in ("GET /health", "GET /status", "GET /metrics", "POST /members", "GET /none", "PUT /health"):
         assert b" 401 " in ask(node, line)
         assert b" 401 " in ask(node, line, "admin:wrong")
@@ -184,7 +183,7 @@ def test_the_admin_port_without_a_user(node: Served) -> None:
 
 
 def test_the_admin_port_with_few_rights(node: Served) -> None:
-    """A user who may only read, and orders a change of members."""
+    """A read-only user requests a membership change."""
     with node.connect(node.node.redis_port) as connection:
         answer(connection, login(node))
         answer(connection, ("ACL", "SETUSER", "reads", "on", ">pw", "~*", "+@read", "+ping"))
@@ -194,7 +193,7 @@ def test_the_admin_port_with_few_rights(node: Served) -> None:
 
 
 def test_a_certificate_that_was_revoked(tmp_path: Path) -> None:
-    """A certificate that was revoked while the node runs; the node takes up the list by itself."""
+    """A certificate is used after its revocation. The running node reloads the revocation list."""
     with served(tmp_path) as node:
         made = node.keeping.issue_user("admin")
         shows = str(made), str(made.with_suffix(".key"))
@@ -211,7 +210,7 @@ def test_a_certificate_that_was_revoked(tmp_path: Path) -> None:
 
 
 def test_a_planted_value_is_in_no_file(tmp_path: Path) -> None:
-    """Whoever reads the disk: a value, and the name of its key, are in none of its files."""
+    """An attacker searches the files of an encrypted node for a value and its key name."""
     (tmp_path / "key").write_text("ab" * 32)
     data = tmp_path / "data"
     with (

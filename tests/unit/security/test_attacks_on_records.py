@@ -38,7 +38,7 @@ def verified(*words: Path | str) -> int:
 
 
 def test_the_audit_log_is_changed(tmp_path: Path) -> None:
-    """A line of the audit log that is changed, removed, or cut off at its end."""
+    """An attacker modifies or deletes an audit record, or truncates the audit log."""
     one, two = tmp_path / "one", tmp_path / "two"
     head = log_of(one, 1)
     log_of(two, 2, (1, head))
@@ -63,8 +63,7 @@ def test_a_log_goes_on_after_a_crash_with_the_line_that_was_whole(tmp_path: Path
 
 
 def test_a_log_that_a_crash_has_torn(tmp_path: Path) -> None:
-    """A long line of which only half was written, or a file that was only begun: the next start goes on where
-    the last whole line was."""
+    """A crash leaves a partial audit record or file. The node resumes after the last complete record."""
     head = log_of(tmp_path, 1)
     with (tmp_path / files_in(str(tmp_path))[0]).open("ab") as torn:
         torn.write(b'{"half' + b"x" * 200_000)
@@ -74,7 +73,7 @@ def test_a_log_that_a_crash_has_torn(tmp_path: Path) -> None:
 
 
 def test_key_names_in_a_sealed_audit_log(tmp_path: Path) -> None:
-    """Names of keys and users in the audit log of a node whose disk is sealed."""
+    """An attacker searches the audit log of an encrypted node for key names and user names."""
     (tmp_path / "key").write_text("ab" * 32)
     source = f"file:{tmp_path / 'key'}"
     cipher = DataKeys(str(tmp_path), source, created=True).cipher()
@@ -87,8 +86,7 @@ def test_key_names_in_a_sealed_audit_log(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["redis", "peer", "admin"])
 def test_a_port_is_opened_by_mistake(name: str) -> None:
-    """A port opened to other machines without TLS and users: the node does not start, and names
-    --insecure."""
+    """A node is configured on a public address without TLS and users. It exits and mentions --insecure."""
     with pytest.raises(SettingsError, match=r"^--insecure is missing"):
         load(None, {name: "0.0.0.0:1"}, {})
     assert load(None, {name: "0.0.0.0:1", "insecure": True}, {}).insecure
@@ -96,13 +94,13 @@ def test_a_port_is_opened_by_mistake(name: str) -> None:
 
 
 def test_the_wrong_key_for_the_disk(tmp_path: Path) -> None:
-    """A data directory opened with another key, or none: nothing is read, and nothing is lost."""
+    """A data directory is opened with a wrong key or no key. No data is read or lost."""
     (tmp_path / "right").write_text("ab" * 32)
     (tmp_path / "wrong").write_text("cd" * 32)
     right, wrong = f"file:{tmp_path / 'right'}", f"file:{tmp_path / 'wrong'}"
     sealed = DataKeys(str(tmp_path), right, created=True).cipher().seal(b"value")
     before = (tmp_path / "keys.json").read_bytes()
-    with pytest.raises(DataDirectoryError, match="does not open"):
+    with pytest.raises(DataDirectoryError, match="does not decrypt"):
         DataKeys(str(tmp_path), wrong, created=False)
     assert (tmp_path / "keys.json").read_bytes() == before
     again = DataKeys(str(tmp_path), right, created=False)
@@ -111,8 +109,7 @@ def test_the_wrong_key_for_the_disk(tmp_path: Path) -> None:
 
 
 def test_a_node_that_nobody_has_invited() -> None:
-    """A new node with a certificate and the key, and without an invitation, with another one, or with one
-    that was used."""
+    """A new node has a certificate and the cluster key, but its join token is missing, wrong or used."""
     cluster = Guarded()
     host = cluster.hosts[cluster.hosts[1].default.core.leader]
     refused: list[object] = []
@@ -128,7 +125,7 @@ def test_a_node_that_nobody_has_invited() -> None:
 
 
 def test_command_lines_have_no_secrets(tmp_path: Path) -> None:
-    """Secrets read from the command lines of nodes."""
+    """A local user looks for secrets in the command lines of nodes."""
     local = LocalCluster("127.0.0.1", 9000, tmp_path, [], False, 0, tmp_path / "secrets")
     words = local._command(1, "1=a:1")
     assert words[words.index("--secrets") + 1] == str(tmp_path / "secrets/node-1")

@@ -13,21 +13,21 @@ def cluster() -> Guarded:
 
 
 def test_a_denied_command_alone(cluster: Guarded) -> None:
-    """A command that the user may not give."""
+    """A user sends a command that the ACL denies."""
     assert cluster.denies("FLUSHALL")
     assert cluster.denies("CONFIG", "SET", "timeout", 1)
     assert cluster.denies("ACL", "LIST")
 
 
 def test_a_key_of_others(cluster: Guarded) -> None:
-    """A key outside the user's patterns, alone and among others."""
+    """A user accesses a key outside the allowed patterns, alone or together with allowed keys."""
     assert cluster.denies("GET", "other")
     assert cluster.denies("MSET", "app:1", 1, "other", 2)
     assert cluster.call(1, ("GET", "app:1")) == b"$-1\r\n"
 
 
 def test_within_a_transaction(cluster: Guarded) -> None:
-    """A denied command between MULTI and EXEC: the whole transaction is dropped."""
+    """A user queues a denied command between MULTI and EXEC. The whole transaction is discarded."""
     connection = cluster.login(1)
     assert cluster.ask(1, connection, "MULTI") == b"+OK\r\n"
     assert cluster.ask(1, connection, "SET", "app:t", 1) == b"+QUEUED\r\n"
@@ -37,7 +37,7 @@ def test_within_a_transaction(cluster: Guarded) -> None:
 
 
 def test_a_right_that_is_taken_away_between_multi_and_exec(cluster: Guarded) -> None:
-    """A command that was allowed when it was queued, and is not at EXEC."""
+    """A user queues a command while it is allowed, and sends EXEC after the permission is revoked."""
     cluster.order(1, "ACL", "SETUSER", "late", "on", ">pw", "~*", "+@all")
     connection = cluster.login(2, "late", "pw")
     cluster.ask(2, connection, "MULTI")
@@ -48,7 +48,7 @@ def test_a_right_that_is_taken_away_between_multi_and_exec(cluster: Guarded) -> 
 
 
 def test_within_a_script(cluster: Guarded) -> None:
-    """A denied command, or key, within a script; also one that the script does not declare."""
+    """A script uses a denied command or key, including a key that it does not declare."""
     for text in ("redis.call('SET','other',1)", "redis.call('CONFIG','GET','*')"):
         answer = cluster.ask(1, cluster.login(1), "EVAL", text, 0)
         assert answer.startswith(b"-"), answer
@@ -57,7 +57,7 @@ def test_within_a_script(cluster: Guarded) -> None:
 
 
 def test_within_a_function(cluster: Guarded) -> None:
-    """A denied key within a function of a library that somebody else has loaded."""
+    """A user accesses a denied key through a function that another user loaded."""
     code = "#!lua name=l\nredis.register_function('f', function() return redis.call('SET','other',1) end)"
     cluster.order(1, "FUNCTION", "LOAD", "REPLACE", code)
     assert b"NOPERM" in cluster.ask(2, cluster.login(2), "FCALL", "f", 0)
@@ -65,7 +65,7 @@ def test_within_a_function(cluster: Guarded) -> None:
 
 
 def test_by_relay() -> None:
-    """The same for a keyspace that other nodes hold: the command is relayed, a script runs there."""
+    """A user accesses a denied key in a keyspace on other nodes, through a proxied command or a script."""
     cluster = Guarded()
     cluster.order(1, "KEYSPACE", "CREATE", "app", "REPLICATION", "chain", "REPLICAS", 1)
     cluster.order(1, "ACL", "SETUSER", "app", "resetkeys", "~app:mine*")
@@ -83,7 +83,7 @@ def test_by_relay() -> None:
 
 
 def test_by_commands_that_carry_others(cluster: Guarded) -> None:
-    """A denied command within COMITY.AT or CLIENT ONCE."""
+    """A user wraps a denied command in COMITY.AT or CLIENT ONCE."""
     assert cluster.denies("COMITY.AT", "eventual", "GET", "other")
     assert cluster.denies("CLIENT", "ONCE", "me", 1, "SET", "other", 1)
     assert cluster.call(1, ("GET", "other")) == b"$-1\r\n"
@@ -103,7 +103,7 @@ def test_by_commands_that_carry_others(cluster: Guarded) -> None:
     ],
 )
 def test_a_key_is_carried_over_the_border(cluster: Guarded, words: tuple[str, ...]) -> None:
-    """A value moved into, or read out of, keys of others: RENAME, COPY, SORT ... STORE and their like."""
+    """A user moves data into or out of denied keys with commands such as RENAME, COPY and SORT ... STORE."""
     assert cluster.denies(*words)
 
 
@@ -122,7 +122,7 @@ def test_a_key_is_carried_over_the_border(cluster: Guarded, words: tuple[str, ..
     ],
 )
 def test_names_of_others_are_looked_for(cluster: Guarded, words: tuple[str | int, ...]) -> None:
-    """Names, or values, of others found out by SCAN, KEYS, RANDOMKEY, or SORT ... BY and GET."""
+    """A user looks for denied key names or values with SCAN, KEYS, RANDOMKEY, or SORT with BY or GET."""
     assert cluster.denies(*words)
     assert not cluster.denies("SCAN", 0, "MATCH", "app:*")
     assert not cluster.denies("COMITY.RANGE", "app:", "app;")
@@ -130,7 +130,7 @@ def test_names_of_others_are_looked_for(cluster: Guarded, words: tuple[str | int
 
 
 def test_who_waits_gets_nothing_once_he_may_not(cluster: Guarded) -> None:
-    """A client that waits in BLPOP while the right to that key is taken away."""
+    """A client is blocked in BLPOP when its permission for the key is revoked."""
     cluster.order(1, "ACL", "SETUSER", "waits", "on", ">pw", "~queue", "+@all")
     connection = cluster.login(1, "waits", "pw")
     cluster.send(1, connection, ("BLPOP", "queue", 0))
@@ -143,8 +143,7 @@ def test_who_waits_gets_nothing_once_he_may_not(cluster: Guarded) -> None:
 
 
 def test_channels_of_others(cluster: Guarded) -> None:
-    """A channel that the user may not hear, by name and by a pattern that includes it; and one to speak
-    on."""
+    """A user subscribes to a denied channel by name or by pattern, or publishes to one."""
     cluster.order(1, "ACL", "SETUSER", "hears", "on", ">pw", "+@all", "&news:*")
     connection = cluster.login(1, "hears", "pw")
     for words in (
@@ -158,7 +157,7 @@ def test_channels_of_others(cluster: Guarded) -> None:
 
 
 def test_who_listens_is_closed_once_he_may_not(cluster: Guarded) -> None:
-    """A client that goes on listening after its channel was taken away."""
+    """A client stays subscribed after its permission for the channel is revoked."""
     cluster.order(1, "ACL", "SETUSER", "listens", "on", ">pw", "+@all", "&news")
     connection = cluster.login(3, "listens", "pw")
     cluster.ask(3, connection, "SUBSCRIBE", "news")
@@ -167,7 +166,7 @@ def test_who_listens_is_closed_once_he_may_not(cluster: Guarded) -> None:
 
 
 def test_a_user_is_deleted_while_connected(cluster: Guarded) -> None:
-    """A user who is deleted, and is connected to another node."""
+    """A deleted user is still connected to another node."""
     cluster.order(1, "ACL", "SETUSER", "gone", "on", ">pw", "~*", "+@all")
     connections = {node: cluster.login(node, "gone", "pw") for node in cluster.hosts}
     cluster.order(1, "ACL", "DELUSER", "gone")
@@ -175,7 +174,7 @@ def test_a_user_is_deleted_while_connected(cluster: Guarded) -> None:
 
 
 def test_a_change_holds_everywhere_once_it_is_answered(cluster: Guarded) -> None:
-    """A user who asks all nodes at the moment in which a right is taken away."""
+    """A user sends commands to all nodes while a permission is being revoked."""
     cluster.order(1, "ACL", "SETUSER", "races", "on", ">pw", "~*", "+@all")
     connections = {node: cluster.login(node, "races", "pw") for node in cluster.hosts}
     for _ in range(5):
@@ -188,8 +187,8 @@ def test_a_change_holds_everywhere_once_it_is_answered(cluster: Guarded) -> None
 
 
 def test_a_user_is_deleted_on_a_node_that_is_cut_off() -> None:
-    """A user who is deleted, and is connected to a node that hears nothing of that: the answer waits until
-    that node honours nobody, or goes by it."""
+    """A deleted user is connected to a partitioned node. ACL DELUSER waits until that node learns of the
+    change or its ACL lease expires."""
     cluster = Guarded()
     cluster.run(1000)
     connection = cluster.login(3)
@@ -208,7 +207,7 @@ def test_a_user_is_deleted_on_a_node_that_is_cut_off() -> None:
 
 
 def test_a_process_that_was_paused_honours_nobody_at_first(cluster: Guarded) -> None:
-    """A node that slept while a right was taken away: its first command after that is refused."""
+    """A node is paused while a permission is revoked. It rejects the first command after it resumes."""
     connection = cluster.login(2)
     host = cluster.hosts[2]
     host.at(cluster.now_ns + 60_000_000_000, cluster.wall_ms + 60_000)
@@ -219,8 +218,8 @@ def test_a_process_that_was_paused_honours_nobody_at_first(cluster: Guarded) -> 
 
 
 def test_a_command_within_another(cluster: Guarded) -> None:
-    """Commands that carry others, with too few words, nested thousands of times, or while writes are paused:
-    each has an answer, and the node goes on."""
+    """A client sends wrapper commands that are incomplete, deeply nested, or sent while writes are paused.
+    Each gets a reply, and the node keeps running."""
     connection = cluster.login(1)
     for words in (
         ("CLIENT", "ONCE", "c", 1, "GET"),
@@ -239,8 +238,7 @@ def test_a_command_within_another(cluster: Guarded) -> None:
 
 
 def test_commands_without_an_answer_in_a_transaction(cluster: Guarded) -> None:
-    """CLIENT REPLY OFF and slow logins between MULTI and EXEC; reads that a tracked client has worded
-    wrongly."""
+    """A client sends CLIENT REPLY OFF or a slow login inside MULTI, or malformed reads with tracking on."""
     connection = cluster.login(1)
     cluster.ask(1, connection, "MULTI")
     assert cluster.ask(1, connection, "AUTH", "app", "apppw").startswith(b"-ERR")
@@ -258,8 +256,7 @@ def test_commands_without_an_answer_in_a_transaction(cluster: Guarded) -> None:
 
 
 def test_options_that_look_like_others(cluster: Guarded) -> None:
-    """An option given twice, or whose value is the name of another one: what counts is what is carried
-    out."""
+    """A user repeats an option, or uses an option name as a value. The ACL check matches what is executed."""
     cluster.order(1, "SET", "other:secret", 1)
     cluster.order(1, "RPUSH", "app:l", 1)
     cluster.order(1, "ACL", "SETUSER", "ann", "on", ">pw", "~a*", "+@all")
@@ -274,8 +271,8 @@ def test_options_that_look_like_others(cluster: Guarded) -> None:
 
 
 def test_to_hear_of_what_one_may_not_know(cluster: Guarded) -> None:
-    """Names of others' keys and channels by CLIENT TRACKING and PUBSUB CHANNELS; a MONITOR that goes on after
-    its right was taken away."""
+    """A user looks for denied names with CLIENT TRACKING or PUBSUB CHANNELS, or keeps MONITOR running after
+    its permission is revoked."""
     cluster.order(1, "ACL", "SETUSER", "ears", "on", ">pw", "~app:*", "+@all", "resetchannels", "&app:*")
     connection, other = cluster.login(1, "ears", "pw"), cluster.connect(1)
     cluster.ask(1, connection, "HELLO", 3)
@@ -292,13 +289,13 @@ def test_to_hear_of_what_one_may_not_know(cluster: Guarded) -> None:
 
 
 def test_a_library_in_the_place_of_another(cluster: Guarded) -> None:
-    """A function that others call with their own rights, replaced: this takes @dangerous."""
+    """A user replaces a function that other users call with their own permissions. This needs @dangerous."""
     assert cluster.denies("FUNCTION", "LOAD", "REPLACE", "#!lua name=lib")
 
 
 def test_rules_that_cannot_be_kept(cluster: Guarded) -> None:
-    """Rules after which nobody could read a user any more; thousands of them; a password whose check takes
-    gigabytes."""
+    """A user sets ACL rules that cannot be parsed back, thousands of rules, or a very costly password
+    hash."""
     costly = "$argon2id$v=19$m=4194304,t=2,p=1$c29tZXNhbHQ$c29tZWhhc2hzb21laGFzaA"
     for rule in ("+get|a b", "(~job:(x) +get)", f"({'~a ' * 2000})", costly):
         answer = cluster.call(1, ("ACL", "SETUSER", "app", rule), within_ms=8000)
@@ -309,7 +306,7 @@ def test_rules_that_cannot_be_kept(cluster: Guarded) -> None:
 
 
 def test_by_dropping_the_keyspace_that_keys_are_in() -> None:
-    """A keyspace goes with all of its keys: who may write some of them only cannot have that."""
+    """A user who may write only some keys of a keyspace tries to drop the whole keyspace."""
     cluster = Guarded()
     cluster.order(1, "KEYSPACE", "CREATE", "app")
     cluster.order(1, "ACL", "SETUSER", "app", "+@all", "resetkeys", "~app:mine*")
