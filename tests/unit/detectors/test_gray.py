@@ -40,7 +40,7 @@ def test_a_disk_far_slower_than_the_others_is_routed_around_once_it_lasts() -> N
     assert watch(gray, range(5), SLOW) == ()
     (finding,) = watch(gray, range(5, 7), SLOW)
     assert (finding.node, finding.reason, finding.since_ns) == (3, Reason.SLOW_DISK, 0)
-    assert "60.0 ms; the median on other nodes is 2.0 ms" in finding.detail
+    assert "60.0 ms; the median of the other nodes is 2.0 ms" in finding.detail
     assert gray.avoid(6 * SECOND) == (3,)
 
 

@@ -88,7 +88,7 @@ def test_every_sentence_is_documented_is_told_as_it_was_read_and_runs(tmp_path: 
     ("text", "said"),
     [
         ("# nothing", "has no events"),
-        ("\nat 5 ms node 1 crash for 2 s", "line 2.*like 'at 100 ms node 1 crashes for 2 s'"),
+        ("\nat 5 ms node 1 crash for 2 s", "line 2.*form is 'at 100 ms node 1 crashes for 2 s'"),
         ("at 5 ms node 4 restarts", "node IDs must be 1 to 3"),
         ("at 5 ms node 1 cannot reach node 1 for 1 s", "must not repeat"),
         ("at 5 ms node 3 restarts\nthere are 2 nodes", "before all events"),
