@@ -143,7 +143,7 @@ def test_a_transaction_over_two_shards_relayed_by_a_third_node_is_one_tree_in_a_
         names = until("all steps of three transactions", whole)
     found = {span: above for span, (of, above, _) in spans_of(told).items() if of == trace}
     assert names.count("MSET") == 3
-    assert "relay" in names
+    assert "proxy" in names
     assert {above for above in found.values() if above not in found} == {parent}
 
 
