@@ -58,7 +58,12 @@ def kind_table(each: Measured, promise: Promise | None) -> Table:
     )
     table.add_row(
         "after healing",
-        *("", f"converged after {each.converged_ms:,.0f} ms", f"alike after {each.converged_ms:,.0f} ms", ""),
+        *(
+            "",
+            f"{each.lost} of {each.acknowledged:,} lost",
+            f"converged after {each.converged_ms:,.0f} ms",
+            "",
+        ),
         ""
         if promise is None
         else ("writes may be lost" if promise.loses else "no acknowledged write is lost"),

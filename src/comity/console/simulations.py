@@ -447,8 +447,8 @@ class Simulations:
             ("entries applied", f"{summary.entries:,}"),
             ("frames", f"{summary.messages:,}"),
             ("restarts", f"{summary.restarts:,}"),
-            ("damaged logs refused", "corrupt logs rejected"),
-            ("keys left unknown", "keys undecided"),
+            ("corrupt logs rejected", f"{summary.refused_logs:,}"),
+            ("keys undecided", f"{summary.unknown_keys:,}"),
             *how_sure(summary.confidence),
         ]
         self.console.print("")

@@ -63,7 +63,7 @@ def draw(recording: Recording, window: Window | None = None, title: str = "") ->
 
 def client_name(client: int) -> str:
     """As pictures call it."""
-    return "last reader" if client == LAST_READER else "final reader"
+    return "final reader" if client == LAST_READER else f"client {client}"
 
 
 class Drawing:

@@ -62,6 +62,7 @@ def test_results_are_shown_though_a_worker_died(
     code, said = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
     assert code == exits.CRASHED
     assert "seeds passed          1 of 1" in said
+    assert "corrupt logs rejected 0\nkeys undecided        0\n" in said
     assert said.endswith(f"no result for seed 1, 2: {LOST[8]}\nsome seeds have no result\n")
 
 
