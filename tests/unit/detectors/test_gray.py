@@ -149,7 +149,7 @@ def test_the_median_of_the_others() -> None:
 
 
 def test_options_without_hysteresis_are_refused() -> None:
-    with pytest.raises(ValueError, match="a disk between them flaps"):
+    with pytest.raises(ValueError, match="a disk's status would flap"):
         GrayOptions(well_factor=8)
     with pytest.raises(ValueError, match="silent_ns"):
         GrayOptions(silent_ns=SECOND)

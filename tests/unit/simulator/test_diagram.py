@@ -63,7 +63,7 @@ def test_a_diagram_is_well_formed_and_shows_it(recording: Recording) -> None:
         "restart",
         "paused",
         "partitioned",
-        "client 1",
+        "client 0",
         "lost",
     ):
         assert expected in words
