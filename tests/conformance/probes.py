@@ -205,7 +205,7 @@ def backup(db):
     db("SET @saved-late b")
     image = taker.image(taker.moment())
     if NAME in image.foreign:
-        assert "neither nodes nor `comity backup`" in " ".join(map(str.strip, db(f"KEYSPACE EXPLAIN {NAME}")))
+        assert "`comity backup` hold no copy" in " ".join(map(str.strip, db(f"KEYSPACE EXPLAIN {NAME}")))
         raise IneffectiveError("EXPLAIN says that backups leave the keyspace out")
     for commands in renamed(image, NAME, "restored"):
         for command in commands:

@@ -153,9 +153,9 @@ def test_keyspaces_are_created_listed_explained_and_dropped(tmp_path: Path) -> N
 def test_a_keyspace_that_cannot_be_is_refused_with_the_reason(tmp_path: Path) -> None:
     with comity.open(str(tmp_path), engine="memory") as store:
         for arguments, named, reason in (
-            (("x", "nothing"), {}, "there is no replication 'nothing'; there are: byzantine, chain"),
+            (("x", "nothing"), {}, "unknown replication mode 'nothing'; choose one of: byzantine, chain"),
             (("x", "gossip"), {"consistency": "linearizable"}, "gossip is not linearizable: "),
-            (("x", "gossip"), {"replicas": 2}, "2 replicas were asked for and the cluster has 1 members"),
+            (("x", "gossip"), {"replicas": 2}, "cannot place 2 replicas in a cluster of 1 members"),
             (("x", "gossip"), {"replicas": 0}, "REPLICAS must be at least 1"),
             (("x", "quorum"), {"options": {"q": 1}}, "quorum has no option 'q'"),
             (("x:y",), {}, "without ':'"),
@@ -180,7 +180,7 @@ def test_keyspaces_of_the_settings_are_there_when_the_store_is_open(tmp_path: Pa
         assert store.get("carts:1") == b"x"
     with pytest.raises(SettingsError, match="keyspace 'carts' of the settings: it is gossip, not chain"):
         comity.open(path, keyspace="carts=chain")
-    with pytest.raises(SettingsError, match="2 replicas were asked for and the cluster has 1 members"):
+    with pytest.raises(SettingsError, match="cannot place 2 replicas in a cluster of 1 members"):
         comity.open(path, keyspace={"more": {"replicas": 2}})
     with comity.open(path) as store:
         assert store.get("carts:1") == b"x"

@@ -68,7 +68,7 @@ def test_a_node_whose_files_are_broken_says_so_serves_the_rest_and_keeps_their_d
         assert "lacks the protocol viewstamped" in node.call("SET", "viewstamped:key", "lost")
         assert len(until("status", node.status)["lacking"]) == 3
         for words in ("ALTER abd REPLICATION raft", "LEAD abd 1", "DROP abd KEEP", "EXPLAIN abd"):
-            assert "no replication 'abd'" in node.call("KEYSPACE", *words.split())
+            assert "unknown replication mode 'abd'" in node.call("KEYSPACE", *words.split())
         assert node.call("KEYSPACE", "DROP", "spare", "DELETE") == b"OK"
         for _ in range(20):
             assert node.call("SET", "other", "x" * 30_000) == b"OK"

@@ -377,7 +377,7 @@ def test_keyspaces_are_created_at_the_start_and_said_with_ready(tmp_path: Path) 
         assert "keyspace 'carts' of the settings: it is gossip, not chain; nothing was changed" in table
         _, _, err = second.end(signal.SIGINT)
         assert "comity up: keyspace 'carts': it is gossip, not chain; nothing was changed" in err
-        assert "comity up: keyspace 'many': 4 replicas were asked for and the cluster has 3 members" in err
+        assert "comity up: keyspace 'many': cannot place 4 replicas in a cluster of 3 members" in err
         assert "keyspace of the settings failed" in (tmp_path / "data" / "node-2.log").read_text()
     finally:
         second.process.kill()
@@ -388,9 +388,9 @@ def test_keyspaces_are_created_at_the_start_and_said_with_ready(tmp_path: Path) 
     ("flags", "error"),
     [
         (("--keyspace", "carts"), "keyspace 'carts' is not NAME=REPLICATION"),
-        (("--keyspace", "carts=nothing"), "there is no replication 'nothing'"),
+        (("--keyspace", "carts=nothing"), "unknown replication mode 'nothing'"),
         (("--keyspace", "carts=gossip:linearizable"), "gossip is not linearizable: "),
-        (("--keyspace", "default=chain"), "the keyspace 'default' is there always"),
+        (("--keyspace", "default=chain"), "the keyspace 'default' always exists"),
         (("--keyspace", "carts=gossip", "--keyspace", "carts=chain"), "names the keyspace 'carts' twice"),
     ],
 )

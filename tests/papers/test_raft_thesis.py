@@ -326,7 +326,7 @@ def test_4_3_the_steps_of_a_joint_change() -> None:
     ("change", "words"),
     [
         (AddMember(Member(0)), "1 or more"),
-        (AddMember(Member(1, "host1:7101", "host1:7001")), "member already"),
+        (AddMember(Member(1, "host1:7101", "host1:7001")), "already a member"),
         (PromoteMember(1), "not a learner"),
         (PromoteMember(9), "not a learner"),
         (RemoveMember(9), "not a member"),

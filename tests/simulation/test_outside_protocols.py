@@ -50,7 +50,7 @@ def test_an_example_fails_by_its_planted_bug_and_not_without(name: str) -> None:
 @pytest.mark.parametrize("name", ["abd", "viewstamped"])
 def test_its_promise_is_spelled_out(name: str, capsys: Captured) -> None:
     assert comity(f"explain --protocol {EXAMPLES / name}.py --replication {name}") == 0
-    assert "wait for a majority" in " ".join(capsys.readouterr().out.split())
+    assert "waits for a majority" in " ".join(capsys.readouterr().out.split())
 
 
 @pytest.mark.soak
@@ -108,7 +108,7 @@ MISTAKES = {
     "must set PROTOCOL": "",
     "'raft' already": ABD.replace('name="abd"', 'name="raft"'),
     "'quorum-eventual' already": ABD.replace('name="abd"', 'name="quorum-eventual"'),
-    "yet to define wake": ABD.replace("def wake", "def woke"),
+    "does not define wake": ABD.replace("def wake", "def woke"),
     "TRIALS must be a tuple of Trial": ABD + "TRIALS = Trial()",
     "two mutants": ABD + "MUTANTS *= 2",
     "writeback, which Abd lacks": ABD.replace('"write_back"', '"writeback"'),

@@ -28,30 +28,36 @@ def explain(
     consistency: Consistency = "",
     replicas: Annotated[
         int,
-        typer.Option(min=0, help="How many nodes hold it. By default 3; byzantine 4.", show_default=False),
+        typer.Option(min=0, help="Number of replicas. Default: 3, or 4 for byzantine.", show_default=False),
     ] = 0,
     option: ProtocolOption = None,
     voters: Annotated[
         int,
         typer.Option(
-            min=0, help="Of its cluster's control group. By default as many as replicas.", show_default=False
+            min=0,
+            help="Number of voters in the metadata group. Default: the number of replicas.",
+            show_default=False,
         ),
     ] = 0,
     as_json: AsJson = False,
 ) -> None:
-    """Spell out what a keyspace promises.
+    """Show the guarantees of a keyspace.
 
-    That is its CAP and PACELC class and why, quorums, faults tolerated, round trips, what may be lost or
-    stale, what happens on each side of a partition, and which commands are possible. KEYSPACE is one of a
-    running cluster. With --replication and what follows it describes one that need not exist, and asks no
-    cluster.
+    Prints a summary, then the details: CAP and PACELC class, quorums, fault tolerance, round trips, possible
+    data loss and stale reads, behaviour during a partition, and supported commands. Pass KEYSPACE to query a
+    running cluster, or --replication to describe a configuration without a cluster.
+
+    \b
+    Example:
+      comity explain carts
+      comity explain --replication quorum --replicas 5 --option r=2 --option w=4
     """
     described = bool(replicas or voters or option or consistency or protocol)
     if keyspace and (replication or described):
         fail(
             "explain",
-            f"keyspace {keyspace!r} is asked of the cluster, which knows its protocol; leave out either the "
-            "name or --replication, --protocol, --consistency, --replicas, --option and --voters",
+            f"keyspace {keyspace!r} already has its settings in the cluster; omit either the name or "
+            "--replication, --protocol, --consistency, --replicas, --option and --voters",
             2,
         )
     if not keyspace and not replication:

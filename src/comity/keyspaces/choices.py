@@ -90,7 +90,9 @@ def find_protocol(protocols: Mapping[str, AnyProtocol], name: str) -> AnyProtoco
     """The protocol of that name. Raises `KeyspaceError` where there is none."""
     protocol = protocols.get(name)
     if protocol is None:
-        raise KeyspaceError(f"there is no replication {name!r}; there are: {', '.join(sorted(protocols))}")
+        raise KeyspaceError(
+            f"unknown replication mode {name!r}; choose one of: {', '.join(sorted(protocols))}"
+        )
     return protocol
 
 
@@ -99,8 +101,9 @@ def catalogued(protocols: Mapping[str, AnyProtocol], name: str) -> AnyProtocol:
     protocol = find_protocol(protocols, name)
     if is_chartered(protocol):
         raise KeyspaceError(
-            f"a {name} keyspace would be no stronger than the control group that made it: an operator signs "
-            "its charter, see `comity charter create --help`, or try `comity up --nodes 4 --byzantine NAME`"
+            f"a {name} keyspace must be created from a signed charter, because the metadata group does not "
+            "tolerate Byzantine nodes; see `comity charter create --help`, or try `comity up --nodes 4 "
+            "--byzantine NAME`"
         )
     return protocol
 
@@ -111,21 +114,21 @@ def checked_options(protocol: AnyProtocol, options: Mapping[str, str]) -> dict[s
     for name in options:
         if name not in known:
             raise KeyspaceError(
-                f"{protocol.name} has no option {name!r}; it has: {', '.join(known) or 'none'}"
+                f"{protocol.name} has no option {name!r}; valid options: {', '.join(known) or 'none'}"
             )
     if is_foreign(protocol) and not options.get("url"):
-        raise KeyspaceError(f"say where the engine is: URL, or the option url, such as {EXAMPLES}")
+        raise KeyspaceError(
+            f"the external backend needs a URL: pass URL or the option url, such as {EXAMPLES}"
+        )
     try:
         built = msgspec.convert(dict(options), protocol.options, strict=False)
     except (msgspec.ValidationError, ValueError) as error:
-        raise KeyspaceError(f"the options of {protocol.name}: {error}") from None
+        raise KeyspaceError(f"invalid {protocol.name} options: {error}") from None
     values = msgspec.to_builtins(built)
     chosen = {name: values[name] for name in options}
     for name, value in chosen.items():
         if isinstance(value, int) and abs(value) > MOST:
-            raise KeyspaceError(
-                f"the options of {protocol.name}: {name} is {value}; {MOST} is the most, and too much"
-            )
+            raise KeyspaceError(f"invalid {protocol.name} options: {name} is {value}; the maximum is {MOST}")
     return chosen
 
 
@@ -133,9 +136,9 @@ def promise_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int)
     """What the protocol promises with these options; None where it states nothing. Raises `KeyspaceError` for
     no replicas."""
     if replicas < 1:
-        raise KeyspaceError(f"{replicas} replicas hold nothing; choose 1 or more")
+        raise KeyspaceError(f"the number of replicas must be 1 or more, not {replicas}")
     if is_chartered(protocol) and replicas < usual_replicas(protocol):
-        raise KeyspaceError(f"to outvote a liar takes 4 replicas, not {replicas}")
+        raise KeyspaceError(f"a Byzantine keyspace needs at least 4 replicas, not {replicas}")
     if protocol.promise is None:
         return None
     return protocol.promise(msgspec.convert(dict(options), protocol.options), replicas)
@@ -154,7 +157,13 @@ def chosen_level(protocol: AnyProtocol, options: Mapping[str, Any], replicas: in
     if wanted is None:
         return levels[0]
     if wanted not in levels:
-        unknown = "there is no such level" if wanted not in LEVELS else "it cannot give it"
+        unknown = (
+            "unknown consistency level"
+            if wanted not in LEVELS
+            else "the replication mode does not support this level"
+        )
         reason = unknown if promise is None else promise.refusals.get(wanted, unknown)
-        raise KeyspaceError(f"{protocol.name} is not {wanted}: {reason}; it gives {', '.join(levels)}")
+        raise KeyspaceError(
+            f"{protocol.name} is not {wanted}: {reason}. Supported levels: {', '.join(levels)}"
+        )
     return wanted

@@ -60,17 +60,23 @@ def checked_partition(protocol: AnyProtocol, partition: str, shards: int, ranges
     """How keys are parted into so many shards. ranges: into how many they can be by range. Raises
     `KeyspaceError` where they cannot be."""
     if partition not in ("", *PARTITIONS):
-        raise KeyspaceError(f"there is no partition {partition!r}; there are: {', '.join(PARTITIONS)}")
+        raise KeyspaceError(f"unknown partitioning {partition!r}; choose one of: {', '.join(PARTITIONS)}")
     partition = partition or (HASH if shards > 1 else WHOLE)
     if partition == RANGE and not is_log(protocol):
         raise KeyspaceError(
-            f"{protocol.name} replicates each key by itself, and keeps no order of them: choose PARTITION "
-            "hash, or another replication, such as raft or chain"
+            f"{protocol.name} does not support range partitioning, because it replicates each key "
+            "independently; use PARTITION hash, or a log-replicated mode such as raft or chain"
         )
     most = {WHOLE: 1, RANGE: min(ranges, MOST_SHARDS)}.get(partition, MOST_SHARDS)
     if shards > most:
-        more = "; it begins as one, and is divided once it has keys" if partition == RANGE else ""
-        raise KeyspaceError(f"{shards} shards are too many: {partition} has at most {most}{more}")
+        more = (
+            "; a range-partitioned keyspace starts with one shard and can be split once it has keys"
+            if partition == RANGE
+            else ""
+        )
+        raise KeyspaceError(
+            f"too many shards ({shards}): the maximum for {partition} partitioning is {most}{more}"
+        )
     return partition
 
 
@@ -90,7 +96,7 @@ def creation(
         name = wish.name
         if name == DEFAULT or catalogue.has(name) or name in catalogue.wishes or name in catalogue.moves:
             raise KeyspaceError(
-                f"there is a keyspace {name!r} already; choose another name, or drop that one first"
+                f"there is a keyspace {name!r} already; choose another name, or drop it first"
             )
         return begun(moves.wish(catalogue, name, wanted), name, nodes, leader)
 
@@ -108,13 +114,13 @@ def check(protocols: Mapping[str, AnyProtocol], wish: Wish) -> None:
     """Raise `KeyspaceError` for a keyspace that no cluster could have."""
     definition.check_name(wish.name)
     if wish.name == definition.DEFAULT:
-        raise KeyspaceError("the keyspace 'default' is there always, and replicated by raft")
+        raise KeyspaceError("the keyspace 'default' always exists and always uses raft")
     protocol = catalogued(protocols, wish.replication)
     options = checked_options(protocol, wish.options)
     if wish.level and wish.level not in LEVELS:
-        raise KeyspaceError(f"there is no level {wish.level!r}; there are: {', '.join(LEVELS)}")
+        raise KeyspaceError(f"unknown consistency level {wish.level!r}; choose one of: {', '.join(LEVELS)}")
     if wish.replicas < 0:
-        raise KeyspaceError(f"{wish.replicas} replicas hold nothing; choose 1 or more")
+        raise KeyspaceError(f"the number of replicas must be 1 or more, not {wish.replicas}")
     trouble: KeyspaceError | None = None
     # What speaks for three replicas, the usual number, is what is said.
     for replicas in (wish.replicas,) if wish.replicas else (3, *REPLICAS_TRIED):

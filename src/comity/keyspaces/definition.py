@@ -271,8 +271,8 @@ def with_groups(
     keyspaces, first = dict(catalogue.keyspaces), catalogue.numbers
     if len(keyspaces) + len(places) > MOST_GROUPS:
         raise KeyspaceError(
-            f"{len(places)} more shards are too many: all keyspaces together have {len(keyspaces)}, and may "
-            f"have {MOST_GROUPS} while keys are on their way; ask for fewer, or drop a keyspace first"
+            f"cannot add {len(places)} shards: the cluster has {len(keyspaces)}, and the limit is "
+            f"{MOST_GROUPS}, including migration targets; request fewer shards, or drop a keyspace first"
         )
     for number, nodes in enumerate(places, first):
         group = Keyspace(
@@ -302,14 +302,14 @@ def find(catalogue: Catalogue, name: str) -> Keyspace:
     if not catalogue.has(name):
         others = [other for other in catalogue.placed() if catalogue.has(other) and other != DEFAULT]
         known = ", ".join([DEFAULT, *others])
-        raise KeyspaceError(f"there is no keyspace {name!r}; there are: {known}")
+        raise KeyspaceError(f"there is no keyspace {name!r}; existing keyspaces: {known}")
     return catalogue.groups_of(name)[0]
 
 
 def named(catalogue: Catalogue, name: str) -> Keyspace:
     """The group of that name. Raises `KeyspaceError` where there is none."""
     if name not in catalogue.keyspaces:
-        raise KeyspaceError(f"there is no group {name!r}")
+        raise KeyspaceError(f"there is no shard {name!r}")
     return catalogue.keyspaces[name]
 
 
@@ -437,8 +437,8 @@ def check_replicas(members: int, replicas: int) -> None:
     """Raise `KeyspaceError` where there are not as many members."""
     if not 1 <= replicas <= members:
         raise KeyspaceError(
-            f"{replicas} replicas were asked for and the cluster has {members} members; "
-            f"choose 1 to {members}, or add members first"
+            f"cannot place {replicas} replicas in a cluster of {members} members; choose 1 to {members}, or "
+            "add members first"
         )
 
 

@@ -22,8 +22,11 @@ WIDTH = 76
 """redis-cli numbers the lines that it prints: they have to fit 80 columns with that."""
 LABEL = 14
 USERS = {
-    "C": "a node cut off from the control group honours nobody's rights: one taken away is gone everywhere",
-    "A": "a node cut off from the control group goes on with the rights that it knew last",
+    "C": (
+        "a node that cannot reach the metadata group rejects clients once its ACL lease expires, so a "
+        "revoked permission stops working on every node"
+    ),
+    "A": "a node that cannot reach the metadata group keeps using its last known ACLs",
 }
 """What a partition does to rights, by what the keyspace does in one."""
 
@@ -45,10 +48,14 @@ def explain(
     promise = promise_of(protocol, options, replicas)
     if promise is None:
         raise KeyspaceError(
-            f"{protocol.name} states no promise: give its PROTOCOL a function promise(options, replicas)"
+            f"{protocol.name} declares no guarantees: add a function promise(options, replicas) to its "
+            "PROTOCOL"
         )
     if level not in promise.levels:
-        raise KeyspaceError(f"{protocol.name} is not {level} here; it gives {', '.join(promise.levels)}")
+        raise KeyspaceError(
+            f"{protocol.name} is not {level} with these options. Supported levels: "
+            f"{', '.join(promise.levels)}"
+        )
     voters = voters or replicas
     crashes = promise.crash_faults
     if promise.control_group:
@@ -103,7 +110,7 @@ def looked_into(explained: dict[str, Any], engine: Engine) -> dict[str, Any]:
 
 def unseen(explained: dict[str, Any], error: Exception) -> dict[str, Any]:
     """The same where its engine does not answer."""
-    text = f"unknown, for the engine could not be looked into: {error}"
+    text = f"unknown, because the external backend could not be inspected: {error}"
     return {**explained, "loss": {**explained["loss"], "possible": True, "text": text}}
 
 
@@ -145,7 +152,7 @@ def classes(promise: Promise, level: str) -> tuple[str, str]:
 
 
 def as_text(explained: Mapping[str, Any]) -> str:
-    """The same as plain text of `WIDTH` columns."""
+    """The same as plain text of `WIDTH` columns: a summary of at most ten lines, then the details."""
     level, replicas = explained["level"], explained["replicas"]
     here = explained["at"][level]
     title = f"keyspace {explained['name']}" if explained["name"] else "a keyspace"
@@ -153,8 +160,10 @@ def as_text(explained: Mapping[str, Any]) -> str:
     holders = f"through {counted(replicas, 'node')}" if foreign else counted(replicas, "replica")
     lines = [
         f"{title}: {explained['replication']}, {level}, {holders}",
-        *_wrapped(explained["summary"], "  "),
+        *_summary(explained, here),
         "",
+        "details",
+        *_row("mode", explained["summary"]),
     ]
     if explained["options"]:
         words = ", ".join(f"{name} = {_shown(value)}" for name, value in explained["options"].items())
@@ -162,48 +171,87 @@ def as_text(explained: Mapping[str, Any]) -> str:
     lines += _row("PACELC", _classes(explained, here))
     if foreign:
         lines += _engine(explained["engine"]) if "engine" in explained else []
-        lines += _row("round trips", "to the engine: a read 1, a plain SET 1, any other write 2")
-        lines += _row("copies", "the engine's own: neither nodes nor `comity backup` have one")
+        lines += _row("round trips", "to the backend: 1 per read, 1 per plain SET, 2 per other write")
+        lines += _row("copies", "only in the external backend; the nodes and `comity backup` hold no copy")
     else:
         lines += _row("quorums", _quorums(explained, here))
         lines += _row("round trips", _costs(here))
         lines += _row("tolerates", _faults(explained))
-    lines += _row("may be lost", _loss(explained))
-    lines += _row("may be stale", explained["staleness"])
-    lines += _row("in a partition", "")
+    lines += _row("data loss", _loss(explained))
+    lines += _row("stale reads", explained["staleness"])
+    lines += _row("during a network partition", "")
     for side in ("minority", "majority"):
         text = explained[side]
         lines += _row("  " + side, f"{_served(here[side])}. {text[0].upper()}{text[1:]}")
     if explained["failover_ns"]:
-        lines += _row("gap", _gap(explained))
+        lines += _row("failover time", _gap(explained))
     if explained["clocks"]:
-        lines += _row("clocks", f"rests on this: {explained['clocks']}")
+        lines += _row("clocks", f"{explained['clocks']}")
     if explained.get("trust"):
         lines += _row("trust", explained["trust"])
-    lines += _row("users", USERS[explained["cap"]])
+    lines += _row("ACLs", USERS[explained["cap"]])
     for sentence in explained.get("ineffective_settings", ()):
         lines += _row("warning", sentence)
-    lines += ["", *_row("levels", f"{level} unless asked for less; numbers are round trips")]
+    lines += [
+        "",
+        *_row("levels", f"the default is {level}; a connection can select another with COMITY.CONSISTENCY"),
+    ]
     for each in LEVELS:
         if each in explained["at"]:
             lines += _row("  " + each, _level(explained["at"][each]))
         else:
             lines += _row(
-                "  " + each, f"refused: {explained['refusals'].get(each, 'its protocol does not offer it')}"
+                "  " + each, f"not supported: {explained['refusals'].get(each, 'the mode lacks this level')}"
             )
     lines += ["", "commands", *_commands(explained)]
     return "\n".join(lines) + "\n"
 
 
+def _summary(explained: Mapping[str, Any], here: Mapping[str, Any]) -> list[str]:
+    """The main guarantees, one line each."""
+    foreign = explained["replication"] == ENGINE
+    stale = here["stale"] and explained["replicas"] > 1
+    lines = _row("reads", "may be stale" if stale else "always see the latest acknowledged write")
+    if foreign:
+        lines += _row("durability", "depends on the external backend")
+        lines += _row("availability", "any node that can reach the backend serves requests")
+    else:
+        faults = counted(explained["crash_faults"], "crashed replica")
+        if explained["byzantine_faults"]:
+            faults += f" or {counted(explained['byzantine_faults'], 'Byzantine replica')}"
+        lines += _row(
+            "durability",
+            "acknowledged writes can be lost or overwritten"
+            if explained["loss"]["possible"]
+            else "acknowledged writes survive crashes and partitions",
+        )
+        lines += _row("availability", f"tolerates {faults}")
+        if explained["replicas"] > 1:
+            lines += _row("partition", f"minority side: {_served(here['minority'])}")
+    lines += _row("commands", _command_counts(explained["commands"]))
+    if warnings := explained.get("ineffective_settings"):
+        lines += _row("warnings", f"{len(warnings)} about settings that have no effect; see below")
+    return lines
+
+
+def _command_counts(commands: Mapping[str, Any]) -> str:
+    limited, refused = (
+        sum(len(group["names"]) for group in commands[what]) for what in ("limited", "refused")
+    )
+    if not limited and not refused:
+        return "all data commands are supported"
+    return f"{len(commands['possible'])} supported, {limited} limited, {refused} not supported"
+
+
 def _engine(found: Mapping[str, Any]) -> list[str]:
     can = found["abilities"]
     settings = ", ".join(f"{name} = {value or 'none'}" for name, value in found["settings"].items())
-    caches = "are told of changes" if can["watch"] else "keep nothing: it has no watch"
+    caches = "receive invalidations" if can["watch"] else "cache nothing: the backend cannot report changes"
     return [
-        *_row("engine", f"{found['version']}: {settings}"),
-        *_row("  takes", f"keys of {can['key_bytes']:,} bytes, values of {can['value_bytes']:,}"),
+        *_row("backend", f"{found['version']}: {settings}"),
+        *_row("  limits", f"{can['key_bytes']:,} bytes per key, {can['value_bytes']:,} bytes per value"),
         *_row("  caches", f"clients with CLIENT TRACKING {caches}"),
-        *(line for remark in found["remarks"] for line in _row("  mind", remark)),
+        *(line for remark in found["remarks"] for line in _row("  note", remark)),
     ]
 
 
@@ -229,19 +277,19 @@ def _shown(value: Any) -> str:
 
 def _classes(explained: Mapping[str, Any], here: Mapping[str, Any]) -> str:
     words = {
-        "PC": "consistent in a partition",
-        "PA": "available in a partition",
+        "PC": "consistent during a partition",
+        "PA": "available during a partition",
         "EC": "consistent otherwise",
-        "EL": "fast otherwise",
+        "EL": "low latency otherwise",
     }
     partition, otherwise = explained["pacelc"].split("/")
     text = f"{explained['pacelc']}, {words[partition]}, {words[otherwise]}: {explained['reason']}"
     weaker = [
-        f"{what} at {explained['level']} are {here[what]}"
+        f"{explained['level']} {what} are {here[what]}"
         for what in ("reads", "writes")
         if here[what] != explained["pacelc"]
     ]
-    return f"{text}. But {' and '.join(weaker)}" if weaker else text
+    return f"{text}. However, {' and '.join(weaker)}" if weaker else text
 
 
 def _quorums(explained: Mapping[str, Any], here: Mapping[str, Any]) -> str:
@@ -249,14 +297,14 @@ def _quorums(explained: Mapping[str, Any], here: Mapping[str, Any]) -> str:
     of = counted(held, "replica")
     text = f"a read waits for {here['read_quorum']}, a write for {here['write_quorum']} of {of}"
     if held != explained["replicas"]:
-        text += f" of its key, on {explained['replicas']} nodes"
+        text += f" of its key, out of {explained['replicas']} nodes"
     return text
 
 
 def _costs(here: Mapping[str, Any]) -> str:
     return (
-        f"a read {span(here['read_round_trips'])}, a write {span(here['write_round_trips'])} between "
-        "replicas, while nothing fails"
+        f"{span(here['read_round_trips'])} per read and {span(here['write_round_trips'])} per write, "
+        "between replicas, when no node has failed"
     )
 
 
@@ -268,11 +316,14 @@ def span(round_trips: RoundTrips | list[float]) -> str:
 
 def _faults(explained: Mapping[str, Any]) -> str:
     crashes = explained["crash_faults"]
-    text = f"{counted(crashes, 'crashed replica')}, {explained['byzantine_faults']} Byzantine ones"
+    text = (
+        f"{counted(crashes, 'crashed replica')}, "
+        f"{counted(explained['byzantine_faults'], 'Byzantine replica')}"
+    )
     if explained["control_group"] and explained["replicas"] > 1:
         voters = explained["voters"]
         text += (
-            f"; a node that is away is left out by the control group, which needs {voters // 2 + 1} of its "
+            f"; failover relies on the metadata group, which needs {voters // 2 + 1} of its "
             f"{counted(voters, 'voter')}"
         )
     return text
@@ -284,33 +335,33 @@ def _loss(explained: Mapping[str, Any]) -> str:
 
 
 def _served(side: Mapping[str, str]) -> str:
-    words = {"yes": "{} served", "no": "{} refused", "some": "{} served on some such sides"}
+    words = {"yes": "{} served", "no": "{} rejected", "some": "{} sometimes served"}
     if side["reads"] == side["writes"]:
         return words[side["reads"]].format("reads and writes")
     return ", ".join(words[side[what]].format(what) for what in ("reads", "writes"))
 
 
 def _gap(explained: Mapping[str, Any]) -> str:
-    text = f"after a failure about {spelled(explained['failover_ns'])} at most"
+    text = f"up to about {spelled(explained['failover_ns'])}"
     if explained["control_group"]:
-        text += ", once the control group has noticed"
+        text += ", after the metadata group has detected the failure"
     return text
 
 
 def _level(here: Mapping[str, Any]) -> str:
     reads, writes = (span(here[f"{what}_round_trips"]) for what in ("read", "write"))
     stale = ", may be stale" if here["stale"] else ""
-    return f"reads {here['reads']} in {reads}{stale}; writes {here['writes']} in {writes}"
+    return f"reads {here['reads']}, round trips {reads}{stale}; writes {here['writes']}, round trips {writes}"
 
 
 def _commands(explained: Mapping[str, Any]) -> list[str]:
     commands = explained["commands"]
-    lines = _wrapped("possible: " + " ".join(commands["possible"]), "  ")
-    for what in ("limited", "refused"):
+    lines = _wrapped("supported: " + " ".join(commands["possible"]), "  ")
+    for what, label in (("limited", "limited"), ("refused", "not supported")):
         for group in commands[what]:
-            lines += _wrapped(f"{what}: {' '.join(group['names'])}: {group['reason']}", "  ")
+            lines += _wrapped(f"{label}: {' '.join(group['names'])}: {group['reason']}", "  ")
     note = (
-        "With keys of several shards or keyspaces MGET, EXISTS, TOUCH, DEL and UNLINK are not atomic: each "
-        "key is as its keyspace promises. FLUSHALL empties 'default' alone."
+        "MGET, EXISTS, TOUCH, DEL and UNLINK are not atomic across shards or keyspaces: each key has the "
+        "guarantees of its own keyspace. FLUSHALL empties only the 'default' keyspace."
     )
     return [*lines, *_wrapped(note, "  ")]

@@ -67,11 +67,13 @@ def wish(catalogue: Catalogue, name: str, wanted: Wanted) -> Catalogue:
     if name != DEFAULT:
         check_name(name)
     if wanted.replication == ENGINE and catalogue.format < WITH_ENGINES:
-        raise KeyspaceError(f"a keyspace in another engine {ONCE_FINAL}")
+        raise KeyspaceError(f"a keyspace with an external backend {ONCE_FINAL}")
     # Whose keys were kept counts: its groups are there still. It can be created again, and dropped with them.
     known = catalogue.placed().keys() | catalogue.wishes.keys()
     if not wanted.gone and name not in known and len(known) >= MOST_KEYSPACES:
-        raise KeyspaceError(f"there are {MOST_KEYSPACES} keyspaces, which is the limit; drop one first")
+        raise KeyspaceError(
+            f"the cluster has reached the limit of {MOST_KEYSPACES} keyspaces; drop one first"
+        )
     wishes = {**catalogue.wishes, name: wanted}
     return replace(catalogue, wishes=wishes, troubles=_without(catalogue.troubles, name))
 
@@ -161,7 +163,7 @@ def begin(
     targets: tuple[int, ...] = ()
     if not wanted.gone:
         if not set(sources) <= set(before.groups):
-            raise KeyspaceError(f"keyspace {name!r} has other shards now")
+            raise KeyspaceError(f"the shards of keyspace {name!r} have changed; try again")
         catalogue, targets = _with_groups(catalogue, name, wanted, members)
         if part is None:
             after = divided(wanted.partition, targets, wanted.starts)

@@ -12,16 +12,11 @@ from comity.store.table import TABLE
 KEY_BY_KEY = frozenset({"DEL", "UNLINK", "EXISTS", "TOUCH", "MGET", "MSET"})
 """Commands on several keys that mean something key by key."""
 
-_ONE_KEY = "one key at a time: on several it would not be atomic"
-_EACH_KEY = "on several keys they are as many commands, one a key"
-_SEVERAL = "it takes several keys, and here each key is replicated on its own"
-_SCRIPTS = (
-    "keys are replicated one by one; use a keyspace replicated by raft, chain or primary-backup for scripts"
-)
-_TRANSACTIONS = (
-    "keys are replicated one by one; use a keyspace replicated by raft, chain or primary-backup for "
-    "transactions"
-)
+_ONE_KEY = "only one key at a time, because a multi-key command would not be atomic"
+_EACH_KEY = "with several keys, the command runs separately for each key and is not atomic"
+_SEVERAL = "the command needs several keys, and this mode replicates each key independently"
+_SCRIPTS = "scripts need a log-replicated keyspace (raft, chain or primary-backup)"
+_TRANSACTIONS = "transactions need a log-replicated keyspace (raft, chain or primary-backup)"
 _SET_LOOKS = "SET with NX, XX, GET or KEEPTTL"
 _CONDITIONS = "SET with NX or XX"
 

@@ -39,8 +39,8 @@ def revised(catalogue: Catalogue, wanted: Revision, unrecorded: Collection[str])
         return catalogue
     if wanted.undoes and (since := differing(catalogue, node, numbered(catalogue, wanted.undoes).after)):
         raise KeyspaceError(
-            f"{since[0]} was changed again after change {wanted.undoes}, so nothing was undone: undo the "
-            "later change first, or set it"
+            f"{since[0]} was changed again after change {wanted.undoes}, so nothing was undone; undo the "
+            "later change first, or set the value directly"
         )
     given = {name: value for name, value in {**before, **wanted.after}.items() if value is not None}
     if node == ALL_NODES:
@@ -49,7 +49,7 @@ def revised(catalogue: Catalogue, wanted: Revision, unrecorded: Collection[str])
         others = {other: own for other, own in catalogue.exceptions.items() if other != node}
         after = replace(catalogue, exceptions={**others, node: given} if given else others)
     if len(after.settings) + sum(map(len, after.exceptions.values())) > MOST_SETTINGS:
-        raise KeyspaceError(f"there are at most {MOST_SETTINGS} settings; reset some first")
+        raise KeyspaceError(f"the limit of {MOST_SETTINGS} changed settings is reached; reset some first")
     recorded = [name for name in changed if name not in unrecorded]
     if not recorded or catalogue.format < WITH_REVISIONS:
         return after

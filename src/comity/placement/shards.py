@@ -63,7 +63,7 @@ class Shards(msgspec.Struct, frozen=True, array_like=True):
         first = self.groups.index(old[0])
         last = first + len(old)
         if self.groups[first:last] != tuple(old):
-            raise ValueError(f"groups {old} are no neighbours")
+            raise ValueError(f"shards {old} are not adjacent")
         return Shards(
             self.partition,
             (*self.starts[: first + 1], *starts, *self.starts[last:]),

@@ -36,7 +36,7 @@ def load() -> dict[str, Protocol | KeyedProtocol]:
     found: dict[str, Protocol | KeyedProtocol] = {}
     for _, protocol in _folders():
         if protocol.name in found:
-            raise ValueError(f"two protocols are called {protocol.name!r}")
+            raise ValueError(f"two protocols have the name {protocol.name!r}")
         found[protocol.name] = protocol
     return found
 

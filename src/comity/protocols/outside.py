@@ -57,9 +57,12 @@ def is_path(source: str) -> bool:
 def check_name(name: str) -> None:
     """Raise `UnusableProtocol` unless a new protocol may be called so."""
     if not re.fullmatch(r"[a-z][a-z0-9-]{0,31}", name):
-        raise UnusableProtocol(f"{name!r} is no name: use up to 32 of a-z, 0-9 and '-', a letter first")
+        raise UnusableProtocol(
+            f"{name!r} is not a valid name: use up to 32 characters from a-z, 0-9 and '-', starting with a "
+            "letter"
+        )
     if name in load():
-        raise UnusableProtocol(f"comity has a protocol called {name!r} already: choose another name")
+        raise UnusableProtocol(f"comity already has a protocol named {name!r}: choose another name")
 
 
 def read(source: str) -> Outside:
@@ -71,7 +74,7 @@ def read(source: str) -> Outside:
             raise UnusableProtocol("it must set PROTOCOL to a Protocol or a KeyedProtocol of comity.replica")
         check_name(protocol.name)
         if missing := sorted(getattr(protocol.build, "__abstractmethods__", ())):
-            raise UnusableProtocol(f"its core has yet to define {', '.join(missing)}")
+            raise UnusableProtocol(f"its core does not define {', '.join(missing)}")
         options = protocol.options()
         if protocol.promise is not None:
             protocol.promise(options, 3)
@@ -88,7 +91,9 @@ def with_outside(sources: Iterable[str]) -> tuple[dict[str, Protocol | KeyedProt
             troubles.append(str(error))
             continue
         if protocols.setdefault(protocol.name, protocol) is not protocol:
-            troubles.append(f"{source}: an earlier one is called {protocol.name!r}, and is used instead")
+            troubles.append(
+                f"{source}: ignored, because a protocol named {protocol.name!r} is already loaded"
+            )
     return protocols, troubles
 
 
@@ -151,7 +156,8 @@ def _installed(name: str) -> ModuleType:
     points = entry_points(group=GROUP)
     if name not in points.names:
         raise UnusableProtocol(
-            f"no installed package has this entry point in {GROUP} (there are: "
-            f"{', '.join(sorted(points.names)) or 'none'}); a file or a folder is ./{name}.py or ./{name}"
+            f"no installed package has this entry point in {GROUP} (available: "
+            f"{', '.join(sorted(points.names)) or 'none'}); to load a file or directory, pass ./{name}.py "
+            f"or ./{name}"
         )
     return importlib.import_module(points[name].module)

@@ -172,7 +172,9 @@ class Core(abc.ABC):
     def administer(self, now_ns: int, request: RequestId, operation: Any) -> None:
         """Membership change or leader transfer (see `replica.members`). Replies `Done` or `Refused`."""
         self.effects.reply.append(
-            Reply(request, Refused(REASON_INVALID, f"this protocol has no {type(operation).__name__}"))
+            Reply(
+                request, Refused(REASON_INVALID, f"this protocol does not support {type(operation).__name__}")
+            )
         )
 
     def answered(self, now_ns: int, request: RequestId, payload: bytes) -> None:

@@ -173,17 +173,19 @@ def of_majorities(
         weaker=weaker,
         partition="C",
         otherwise="C",
-        pacelc_reason="reads and writes wait for a majority, even when nothing fails",
+        pacelc_reason="every read and write waits for a majority of the replicas",
         read_quorum=majority,
         write_quorum=majority,
         crash_faults=replicas - majority,
         read_round_trips=trips,
         write_round_trips=trips,
         failover_ns=failover_ns,
-        loss="nothing that was acknowledged, while a majority of the replicas keep their disks",
-        staleness="none at linearizable",
-        minority="writes and linearizable reads fail when their deadline has passed",
-        majority=f"goes on within about {spelled(failover_ns)}" if failover_ns else "goes on at once",
+        loss="no acknowledged write is lost as long as a majority of the replicas keep their disks",
+        staleness="linearizable reads are never stale",
+        minority="writes and linearizable reads fail at the request deadline",
+        majority=f"service resumes within about {spelled(failover_ns)}"
+        if failover_ns
+        else "service continues without interruption",
     )
 
 

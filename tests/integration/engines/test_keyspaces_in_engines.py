@@ -120,19 +120,19 @@ def test_what_an_engine_cannot_honour_is_refused_by_name(cluster: Cluster, name:
         cluster.node(1), f"RENAME {name}:a {name}:b", f"SETRANGE {name}:a 9000000 x", f"EXISTS {name}:a"
     )
     assert "RENAME is not supported" in renamed
-    assert "is too large: it takes keys of" in large
+    assert "is too large: the limits are" in large
     assert absent == "0"
 
 
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("", "say where the engine is"),
+        ("", "the external backend needs a URL"),
         ("URL tikv://host", "no driver for tikv://; there are: etcd, postgresql"),
         ("URL etcd://127.0.0.1:1", "nothing was done"),
         ("URL postgresql://127.0.0.1:1/x", "nothing was done"),
-        ("URL postgresql://me:secret@host/x", "has a password"),
-        ("URL postgresql://me%40there:secret@host/x", "has a password"),
+        ("URL postgresql://me:secret@host/x", "contains a password"),
+        ("URL postgresql://me%40there:secret@host/x", "contains a password"),
         ("URL postgresql://host/x?sslkeylogfile=/tmp/any", "sslkeylogfile"),
     ],
 )

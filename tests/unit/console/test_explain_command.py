@@ -51,6 +51,13 @@ def test_a_keyspace_that_could_be_is_explained_without_a_cluster(run: Run) -> No
     assert "reads = confirm" in done.output
 
 
+@pytest.mark.parametrize("mode", ["raft", "gossip", "byzantine"])
+def test_the_output_starts_with_a_short_summary(run: Run, mode: str) -> None:
+    summary = run("explain", "--replication", mode).output.partition("\n\n")[0].splitlines()
+    labels = [line.split()[0] for line in summary[1:]]
+    assert labels == ["reads", "durability", "availability", "partition", "commands"]
+
+
 def test_json_says_the_same(run: Run) -> None:
     done = run(
         "explain",
@@ -77,12 +84,12 @@ def test_the_control_group_may_be_larger_than_the_keyspace(run: Run) -> None:
     ("arguments", "says"),
     [
         ((), "name a keyspace of a running cluster, or describe one with --replication"),
-        (("carts", "--replication", "raft"), "leave out either the name or --replication"),
-        (("carts", "--consistency", "session"), "leave out either the name or --replication"),
-        (("--replication", "pax"), "there is no replication 'pax'; there are: byzantine, chain,"),
+        (("carts", "--replication", "raft"), "omit either the name or --replication"),
+        (("carts", "--consistency", "session"), "omit either the name or --replication"),
+        (("--replication", "pax"), "unknown replication mode 'pax'; choose one of: byzantine, chain,"),
         (("--replication", "raft", "--option", "reads"), "option 'reads' must be name=value"),
         (("--replication", "raft", "--option", "=1"), "option '=1' must be name=value"),
-        (("--replication", "raft", "--option", "speed=1"), "raft has no option 'speed'; it has:"),
+        (("--replication", "raft", "--option", "speed=1"), "raft has no option 'speed'; valid options:"),
         (("--replication", "gossip", "--consistency", "linearizable"), "gossip is not linearizable:"),
         (("carts", "--url", "a:b"), "--url is 'a:b'; it must be redis://HOST:PORT"),
         (("carts", "--url", "redis://a:0"), "'a:0' is no HOST:PORT"),

@@ -80,14 +80,17 @@ def test_what_was_decided_stands_below_with_when_and_why(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     decisions = [
-        {"at_ms": 1_700_000_060_000, "reason": "carts:1: node 3 is busier than node 1, which leads it now"},
-        {"at_ms": 1_700_000_000_000, "reason": "carts: node 3 has more to do than node 2, which has it now"},
+        {
+            "at_ms": 1_700_000_060_000,
+            "reason": "carts:1: leadership transferred from node 3 to less loaded node 1",
+        },
+        {"at_ms": 1_700_000_000_000, "reason": "carts: replica moved from node 3 to less loaded node 2"},
     ]
     says = {"b:2": carts(4, 5, decisions=decisions)}
     _, out, _ = run(capsys, monkeypatch, says, "shards")
     assert out.splitlines()[-2:] == [
-        "2023-11-14 22:13:20  carts: node 3 has more to do than node 2, which has it now",
-        "2023-11-14 22:14:20  carts:1: node 3 is busier than node 1, which leads it now",
+        "2023-11-14 22:13:20  carts: replica moved from node 3 to less loaded node 2",
+        "2023-11-14 22:14:20  carts:1: leadership transferred from node 3 to less loaded node 1",
     ]
     _, out, _ = run(capsys, monkeypatch, says, "shards", "--json")
     assert json.loads(out)[0]["decisions"] == decisions

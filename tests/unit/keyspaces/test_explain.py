@@ -60,6 +60,36 @@ def test_an_explanation_is_json_and_fits_a_terminal(kind: str, replicas: int) ->
 
 
 @kinds
+@pytest.mark.parametrize("replicas", [1, 3, 5])
+def test_the_text_starts_with_a_summary_of_at_most_ten_lines(kind: str, replicas: int) -> None:
+    for level in explained(kind, replicas)["levels"]:
+        found = {**explained(kind, replicas, level), "ineffective_settings": ["maxmemory has no effect"]}
+        summary, separator, _ = as_text(found).partition("\n\ndetails\n")
+        assert separator
+        assert len(summary.splitlines()) <= 10
+        assert "warnings 1 about settings that have no effect" in flat(summary)
+
+
+@pytest.mark.parametrize(
+    ("kind", "level", "says"),
+    [
+        ("raft", None, "reads always see the latest acknowledged write"),
+        ("raft", None, "durability acknowledged writes survive crashes and partitions"),
+        ("raft", None, "availability tolerates 1 crashed replica"),
+        ("raft", None, "minority side: reads and writes rejected"),
+        ("raft", None, "commands all data commands are supported"),
+        ("raft", "session", "reads may be stale"),
+        ("raft", "session", "minority side: reads served, writes rejected"),
+        ("primary-backup async", None, "minority side: reads served, writes sometimes served"),
+        ("gossip", None, "durability acknowledged writes can be lost or overwritten"),
+        ("gossip", None, "not supported"),
+    ],
+)
+def test_the_summary_states_the_main_guarantees(kind: str, level: str | None, says: str) -> None:
+    assert says in flat(as_text(explained(kind, 3, level)).partition("\n\n")[0])
+
+
+@kinds
 def test_the_text_says_what_the_json_does(kind: str) -> None:
     found = explained(kind)
     text = flat(as_text(found))
@@ -78,7 +108,7 @@ def test_the_text_says_what_the_json_does(kind: str) -> None:
         if level in found["levels"]:
             assert f"{level} reads {found['at'][level]['reads']}" in text
         else:
-            assert f"{level} refused: {found['refusals'][level]}" in text
+            assert f"{level} not supported: {found['refusals'][level]}" in text
     for name in (*found["commands"]["possible"], *found["options"]):
         assert name in text
 
@@ -167,7 +197,7 @@ def test_weaker_reads_of_a_log_are_available_though_its_writes_are_consistent() 
     assert found["at"]["session"]["reads"] == "PA/EL"
     assert found["at"]["session"]["writes"] == "PC/EC"
     assert found["at"]["session"]["minority"] == {"reads": "yes", "writes": "no"}
-    assert "But reads at session are PA/EL" in flat(as_text(found))
+    assert "However, session reads are PA/EL" in flat(as_text(found))
 
 
 def test_one_phase_writes_of_a_linearizable_quorum_are_faster() -> None:
@@ -191,21 +221,21 @@ def test_views_need_the_control_group() -> None:
 def test_a_protocol_without_a_promise_says_what_would_do() -> None:
     silent = msgspec.structs.replace(PROTOCOLS["raft"], promise=None)
     assert chosen_level(silent, {}, 3, "causal") == "causal"
-    with pytest.raises(KeyspaceError, match="raft states no promise: give its PROTOCOL"):
+    with pytest.raises(KeyspaceError, match="raft declares no guarantees: add a function promise"):
         explain("carts", silent, {}, "linearizable", 3)
 
 
 def test_a_level_that_is_not_given_is_not_explained() -> None:
-    with pytest.raises(KeyspaceError, match="gossip is not linearizable here; it gives causal"):
+    with pytest.raises(KeyspaceError, match="gossip is not linearizable with these options"):
         explain("carts", PROTOCOLS["gossip"], {}, "linearizable", 3)
 
 
 @pytest.mark.parametrize(
     ("kind", "level", "says"),
     [
-        ("gossip", "linearizable", r"gossip is not linearizable: .* keyspaces can.*; it gives causal"),
-        ("quorum", "causal", r"quorum is not causal: each key is replicated by itself"),
-        ("raft", "strict", r"raft is not strict: there is no such level"),
+        ("gossip", "linearizable", r"gossip is not linearizable: .* Use raft.*Supported levels: causal"),
+        ("quorum", "causal", r"quorum is not causal: each key is replicated independently"),
+        ("raft", "strict", r"raft is not strict: unknown consistency level"),
     ],
 )
 def test_a_level_that_cannot_be_is_refused_with_the_alternatives(kind: str, level: str, says: str) -> None:
@@ -214,11 +244,15 @@ def test_a_level_that_cannot_be_is_refused_with_the_alternatives(kind: str, leve
 
 
 def test_unknown_protocols_and_options_are_refused_with_what_there_is() -> None:
-    with pytest.raises(KeyspaceError, match="there is no replication 'pax'; there are: byzantine, chain, "):
+    with pytest.raises(
+        KeyspaceError, match="unknown replication mode 'pax'; choose one of: byzantine, chain, "
+    ):
         find_protocol(PROTOCOLS, "pax")
-    with pytest.raises(KeyspaceError, match="quorum has no option 'rr'; it has: n, r, w, "):
+    with pytest.raises(KeyspaceError, match="quorum has no option 'rr'; valid options: n, r, w, "):
         checked_options(PROTOCOLS["quorum"], {"rr": "1"})
-    with pytest.raises(KeyspaceError, match=r"the options of quorum: Expected `int`, got `str` - at `\$\.n`"):
+    with pytest.raises(
+        KeyspaceError, match=r"invalid quorum options: Expected `int`, got `str` - at `\$\.n`"
+    ):
         checked_options(PROTOCOLS["quorum"], {"n": "three"})
     with pytest.raises(KeyspaceError, match=r"r \(4\) is more than the n \(3\)"):
         checked_options(PROTOCOLS["quorum"], {"n": "3", "r": "4"})
@@ -226,5 +260,5 @@ def test_unknown_protocols_and_options_are_refused_with_what_there_is() -> None:
 
 @kinds
 def test_no_replicas_promise_nothing(kind: str) -> None:
-    with pytest.raises(KeyspaceError, match="0 replicas hold nothing; choose 1 or more"):
+    with pytest.raises(KeyspaceError, match="replicas must be 1 or more, not 0"):
         explained(kind, 0)

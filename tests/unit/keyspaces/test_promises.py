@@ -72,7 +72,7 @@ def test_a_level_is_given_or_refused_with_a_reason_and_never_both(made: Promise,
     assert {*made.levels, *made.refusals} == set(LEVELS)
     assert list(made.levels) == [level for level in LEVELS if level in made.levels], "the strongest first"
     for reason in made.refusals.values():
-        assert any(word in reason for word in ("keyspaces can", "would do")), "no alternative is named"
+        assert any(word in reason for word in ("Use ", "or use ")), "no alternative is named"
 
 
 @every_promise
@@ -224,7 +224,7 @@ def test_r_and_w_that_do_not_meet_are_allowed_at_eventual_only_and_say_what_that
     assert made.levels == ("eventual",)
     assert (made.partition, made.otherwise) == ("A", "L")
     assert "a read may miss a write" in made.pacelc_reason
-    assert "R+W of 4 would do" in made.refusals["linearizable"]
+    assert "raise R+W to 4" in made.refusals["linearizable"]
     assert [made.on_minority("eventual", 3, writes=writes) for writes in (False, True)] == ["yes", "yes"]
 
 
@@ -248,7 +248,7 @@ def test_async_states_its_loss_bound_and_sync_has_none() -> None:
     assert (bounded.loses, bounded.loss_entries, bounded.loss_bytes) == (True, 7, 4096)
     assert not sync.loses
     assert "at most 7 entries of the log and at most 4,096 bytes" in bounded.loss
-    assert "without a bound" in unbounded.loss
+    assert "unlimited" in unbounded.loss
     assert bounded.levels == ("eventual",)
     assert "sessions" in bounded.refusals["session"]
 

@@ -25,7 +25,7 @@ def full() -> Catalogue:
 
 
 def test_keyspaces_that_are_yet_to_be_count_as_those_that_are_there() -> None:
-    with pytest.raises(KeyspaceError, match="which is the limit"):
+    with pytest.raises(KeyspaceError, match="has reached the limit"):
         moves.wish(full(), "one-more", WANTED)
 
 

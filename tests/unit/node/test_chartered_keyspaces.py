@@ -49,7 +49,7 @@ def test_stock_clients_write_only_where_the_charter_says_so(open_: bool, reply: 
         ("KEYSPACE CREATE vault", b"is Byzantine"),
         ("KEYSPACE CREATE other REPLICATION byzantine", b"comity charter create"),
         ("MSET vault:a 1 b 2", b"does not support transactions with other keyspaces"),
-        ("KEYSPACE EXPLAIN vault", b"a stock client trusts the node it talks to"),
+        ("KEYSPACE EXPLAIN vault", b"a standard Redis client trusts the node that it"),
         ("COMITY.SIGNED vault rubbish", b"-NOPERM"),
         ("COMITY.CHARTER vault rubbish", b"signed by the operator"),
     ],

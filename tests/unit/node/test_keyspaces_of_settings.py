@@ -173,8 +173,7 @@ def test_more_replicas_than_members_is_said_once_and_tried_until_there_are_enoug
     assert failures(cluster) == [
         (
             leader,
-            "carts: 4 replicas were asked for and the cluster has 3 members; choose 1 to 3, or add "
-            "members first",
+            "carts: cannot place 4 replicas in a cluster of 3 members; choose 1 to 3, or add members first",
         )
     ]
     assert settled(cluster, leader)["carts"]["state"] == "missing"
@@ -226,18 +225,18 @@ def test_another_leader_goes_on_where_one_was_lost() -> None:
 @pytest.mark.parametrize(
     ("wish", "error"),
     [
-        (Wish(name="default", replication="chain"), "'default' is there always"),
+        (Wish(name="default", replication="chain"), "'default' always exists"),
         (Wish(name="a:b"), "without ':'"),
         (Wish(name=""), "1 to 64 printable"),
         (
             Wish(name="a", replication="nothing"),
-            "there is no replication 'nothing'; there are: byzantine, chain",
+            "unknown replication mode 'nothing'; there are: byzantine, chain",
         ),
-        (Wish(name="a", level="strong"), "there is no level 'strong'"),
+        (Wish(name="a", level="strong"), "unknown consistency level 'strong'"),
         (Wish(name="a", replication="gossip", level="linearizable"), "gossip is not linearizable: "),
-        (Wish(name="a", replication="quorum", options={"n": "x"}), "the options of quorum: "),
+        (Wish(name="a", replication="quorum", options={"n": "x"}), "invalid quorum options: "),
         (Wish(name="a", replication="quorum", options={"q": "2"}), "quorum has no option 'q'; it has: "),
-        (Wish(name="a", replicas=-1), "-1 replicas hold nothing"),
+        (Wish(name="a", replicas=-1), "must be 1 or more, not -1"),
     ],
 )
 def test_what_no_cluster_could_have_is_named(wish: Wish, error: str) -> None:

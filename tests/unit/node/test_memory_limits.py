@@ -101,7 +101,7 @@ def test_an_ineffective_limit_is_reported_by_explain_doctor_and_an_alert(monkeyp
     db.change(f"ALTER {NAME} REPLICATION gossip")
     text = " ".join(map(str.strip, db(f"KEYSPACE EXPLAIN {NAME}")))
     assert "maxmemory has no effect with volatile-lru" in text
-    assert "beyond 204,800 bytes" not in text
+    assert "Above maxmemory (204,800 bytes)" not in text
 
     client = SimpleNamespace(ping=lambda: None, execute_command=db)
     monkeypatch.setattr(doctor, "connect", lambda *_: nullcontext(client))

@@ -140,8 +140,8 @@ def test_a_move_is_given_up_by_the_name_of_a_key_that_the_engine_cannot_hold(far
 def test_an_engine_that_was_emptied_does_not_pass_for_an_empty_keyspace(far: Far) -> None:
     far.foreign.fences.clear()
     far.run(2100)
-    assert b"was it emptied" in far.ask("KEYSPACE INFO far"), "before any client has asked"
-    assert b"was it emptied" in far.ask("GET far:a")
+    assert b"backend was emptied" in far.ask("KEYSPACE INFO far"), "before any client has asked"
+    assert b"backend was emptied" in far.ask("GET far:a")
     told = far.change("ALTER far REPLICATION raft")
     assert (told["replication"], told["state"]) == ("engine", "active")
 

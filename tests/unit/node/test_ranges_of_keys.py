@@ -121,12 +121,14 @@ def test_who_has_no_order_says_so_and_gets_one(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_keys_replicated_one_by_one_have_no_order(cluster: Cluster, kind: str) -> None:
-    assert "keeps no order" in str(ask(cluster, *CREATE, "REPLICATION", kind))
+    assert "does not support range partitioning" in str(ask(cluster, *CREATE, "REPLICATION", kind))
     assert ask(cluster, "KEYSPACE", "CREATE", "o", "REPLICATION", kind) == b"OK"
     assert "order" in str(ask(cluster, "COMITY.RANGE", "o:", "o;"))
     assert ask(cluster, "KEYSPACE", "ALTER", "o", "SHARDS", 2) == b"OK"
     assert "order" in str(ask(cluster, "COMITY.RANGE", "o:", "o;"))
-    assert "keeps no order" in str(ask(cluster, "KEYSPACE", "ALTER", "o", "PARTITION", "range"))
+    assert "does not support range partitioning" in str(
+        ask(cluster, "KEYSPACE", "ALTER", "o", "PARTITION", "range")
+    )
 
 
 def test_default_may_be_in_order_too(cluster: Cluster) -> None:

@@ -64,7 +64,7 @@ def test_quorums_of_a_connection_and_of_a_request_are_checked_against_the_replic
         ("COMITY.QUORUM", "many", 1),
     )
     assert answers[:4] == ["OK", "OK", [2, 3], "OK"]
-    assert "can never be had" in str(answers[4])
+    assert "a quorum cannot exceed" in str(answers[4])
     assert answers[5] == "a"
     assert "a number of replicas" in str(answers[6])
 

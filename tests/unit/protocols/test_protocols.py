@@ -29,7 +29,7 @@ def test_every_folder_with_a_protocol_is_found_by_name() -> None:
 def test_two_folders_may_not_claim_one_name(monkeypatch: pytest.MonkeyPatch) -> None:
     twice = list(pkgutil.iter_modules(protocols.__path__)) * 2
     monkeypatch.setattr(pkgutil, "iter_modules", lambda path: twice)
-    with pytest.raises(ValueError, match="two protocols are called 'byzantine'"):
+    with pytest.raises(ValueError, match="two protocols have the name 'byzantine'"):
         protocols.load()
 
 

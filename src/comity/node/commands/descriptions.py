@@ -74,10 +74,12 @@ class Descriptions:
         served = self.directory.by_name.get(name.encode() if found is None else found.name.encode())
         if served is None:
             if name in catalogue.troubles:
-                raise KeyspaceError(f"keyspace {name!r} cannot be as asked for: {catalogue.troubles[name]}")
+                raise KeyspaceError(
+                    f"keyspace {name!r} could not be created as requested: {catalogue.troubles[name]}"
+                )
             if name not in catalogue.wishes:
                 definition.find(catalogue, name)
-            raise KeyspaceError(f"keyspace {name!r} is not known here yet; try again")
+            raise KeyspaceError(f"keyspace {name!r} is not known on this node yet; try again")
         words: dict[str, Any] = {
             "name": name,
             "replication": served.protocol.name,
@@ -156,7 +158,9 @@ class Descriptions:
         name = name_of(args)
         form = text_of(args[3]).upper() if len(args) > 3 else "TEXT"
         if len(args) > 4 or form not in ("TEXT", "JSON"):
-            raise KeyspaceError("EXPLAIN takes a name and TEXT or JSON; see KEYSPACE HELP")
+            raise KeyspaceError(
+                "EXPLAIN takes a keyspace name and optionally TEXT or JSON; see KEYSPACE HELP"
+            )
         catalogue, voters = self.control.catalogue, len(self.control.members.voters)
         options: dict[str, Any] = {}
         if catalogue.has(name):
@@ -171,7 +175,7 @@ class Descriptions:
             served = self.directory.by_name.get(name.encode())
             if served is None or served.core is None:
                 definition.find(catalogue, name)
-                raise KeyspaceError(f"keyspace {name!r} is not known here yet; try again")
+                raise KeyspaceError(f"keyspace {name!r} is not known on this node yet; try again")
             replication, level, replicas = served.protocol.name, served.level, len(served.core.members.voters)
             options = next((each.options for each in self.settings if each.name == name), {})
             if name.encode() in self.directory.chartered:
@@ -183,8 +187,12 @@ class Descriptions:
         ineffective = ineffective_settings(settings, catalogue, self.directory)
         explained["ineffective_settings"] = ineffective.get(name, [])
         if most and is_enforced(protocol, policy) and name.encode() not in self.directory.chartered:
-            gone = "new data is refused" if policy == "noeviction" else f"keys go ({policy})"
-            explained["loss"]["text"] += f"; beyond {most:,} bytes {gone}"
+            gone = (
+                "writes that add data are rejected"
+                if policy == "noeviction"
+                else f"keys are evicted ({policy})"
+            )
+            explained["loss"]["text"] += f". Above maxmemory ({most:,} bytes), {gone}"
 
         def reply(explained: dict[str, Any]) -> bytes:
             if form == "JSON":

@@ -12,7 +12,10 @@ __all__ = ["PROTOCOL", "ByzantineCore", "ByzantineOptions"]
 
 PROTOCOL = Protocol(
     name="byzantine",
-    summary="replicated log with signed votes: linearizable though fewer than a third of its replicas lie",
+    summary=(
+        "replicated log with signed votes: linearizable while fewer than a third of the replicas are "
+        "Byzantine"
+    ),
     options=ByzantineOptions,
     codec=CODEC,
     build=ByzantineCore,

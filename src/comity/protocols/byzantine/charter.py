@@ -85,21 +85,18 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         """Why it cannot follow that one, or be the first; empty where it can."""
         kept = before or self
         if self.version != (before.version + 1 if before else 1):
-            return "it does not follow the one before"
+            return "its version number does not follow the previous version"
         if (self.name, self.identity, self.options) != (kept.name, kept.identity, kept.options):
-            return "it has another name, identity or other options than the one before"
+            return "its name, identity or options differ from the previous version"
         if not 4 <= len(self.replicas) <= MOST_REPLICAS:
-            return (
-                f"it has {len(self.replicas)} replicas; to outvote a liar takes 4, {MOST_REPLICAS} is "
-                "the most"
-            )
+            return f"it has {len(self.replicas)} replicas; a Byzantine keyspace needs 4 to {MOST_REPLICAS}"
         if len(msgspec.json.encode(self)) > CHARTER_BYTES:
-            return f"it has more than {CHARTER_BYTES} bytes; let clients share keys"
+            return f"it is larger than {CHARTER_BYTES} bytes; reduce it by sharing keys between clients"
         keys = {replica.key for replica in self.replicas.values()}
         if len(keys) < len(self.replicas) or not keys.isdisjoint({self.operator, *self.clients.values()}):
-            return "the key of a replica is somebody else's too; each needs its own"
+            return "a replica's key is used more than once; give each replica its own key"
         if not signatures.is_signed(kept.operator, self.digest(), self.signature):
-            return "it is not signed by the operator, or was changed since"
+            return "it is not signed by the operator, or was modified after signing"
         return ""
 
 
@@ -123,9 +120,11 @@ def read_charters(data: bytes) -> list[Charter]:
     try:
         versions = msgspec.json.decode(data, type=list[Charter])
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise CharterError(f"this is no charter ({error}); `comity charter create` makes one") from None
+        raise CharterError(
+            f"not a valid charter ({error}); create one with `comity charter create`"
+        ) from None
     if not versions:
-        raise CharterError("this charter is empty; `comity charter create` makes one")
+        raise CharterError("the charter is empty; create one with `comity charter create`")
     for before, charter in [(None, versions[0]), *pairwise(versions)]:
         if flaw := charter.flaw(before):
             raise CharterError(f"version {charter.version} of the charter of {charter.name!r}: {flaw}")
@@ -144,5 +143,5 @@ def amended(charter: Charter, data: bytes) -> Charter:
 def read_secret(data: bytes) -> bytes:
     """A secret, as a file has it: hexadecimal. Raises `CharterError`."""
     if not re.fullmatch(rb"[0-9a-f]{64}", data.strip()):
-        raise CharterError("this is no key: that would be 64 hexadecimal digits")
+        raise CharterError("not a valid key: expected 64 hexadecimal digits")
     return bytes.fromhex(data.decode())

@@ -82,7 +82,7 @@ class Ledger:
         for record in records:
             match read(_record, record.data):
                 case Base() as base if base.charter.identity != self.charter.identity:
-                    raise UnusableRecord(f"keyspace {self.charter.name} was begun under another charter")
+                    raise UnusableRecord(f"keyspace {self.charter.name} was created with a different charter")
                 case Base() as base:
                     self.base = max(self.base, base, key=lambda each: each.height)
                 case Certificate() as found if found.step != PRECOMMIT:
@@ -95,7 +95,9 @@ class Ledger:
                 case DoubleVote() as proof:
                     self.double_votes[proof.first.node] = proof
                 case _:
-                    raise UnusableRecord(f"a record of keyspace {self.charter.name} is not of its protocol")
+                    raise UnusableRecord(
+                        f"keyspace {self.charter.name} has a log record from a different protocol"
+                    )
         self.last, self.charter = self.base.height, self.base.charter
         while decision := decided.get(self.last + 1):
             block = decision.block or locks[decision.height, decision.round].block

@@ -36,6 +36,4 @@ class ByzantineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
             if not least <= getattr(self, name) <= 1 << 48:
                 raise ValueError(f"{name} is {getattr(self, name)}; it must be {least} to {1 << 48}")
         if not 2 * MIB <= self.block_bytes <= 7 * MIB or self.chunk_bytes > self.block_bytes:
-            raise ValueError(
-                "block_bytes must be 2 to 7 MiB, to hold a batch and fit a frame; chunk_bytes less"
-            )
+            raise ValueError("block_bytes must be 2 to 7 MiB, and chunk_bytes must not exceed it")

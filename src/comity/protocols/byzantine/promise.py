@@ -22,7 +22,7 @@ def promise(options: ByzantineOptions, replicas: int) -> Promise:
         partition="C",
         otherwise="C",
         pacelc_reason=(
-            f"writes and linearizable reads wait until {counted(quorum, 'replica')} have voted twice"
+            f"writes and linearizable reads wait for two rounds of votes from {counted(quorum, 'replica')}"
         ),
         read_quorum=quorum,
         write_quorum=quorum,
@@ -36,26 +36,30 @@ def promise(options: ByzantineOptions, replicas: int) -> Promise:
         failover_ns=options.propose_ns,
         convergence_ns=options.idle_ns + options.propose_ns,
         clocks=(
-            f"none for the order; a liar can have keys expire {options.ahead_ms} ms early, or some "
-            "blocks late"
+            "ordering does not depend on clocks. A Byzantine node can make keys expire up to "
+            f"{options.ahead_ms} ms early, or a few blocks late"
         ),
         trust=(
-            'a stock client trusts the node it talks to; comity.Client(trust="quorum") and a gateway with a '
-            f"charter believe what {counted(liars + 1, 'replica')} have signed, and refuse scripts "
-            "and commands that wait. A replica that the charter "
-            "calls open may write, and so may whoever can log in there"
+            'a standard Redis client trusts the node that it connects to. comity.Client(trust="quorum") '
+            f"and a gateway with a charter accept only replies signed by {counted(liars + 1, 'replica')}, "
+            "and reject scripts and blocking commands. A replica that the charter marks as open can write, "
+            "and so can any user who can log in to it"
         ),
         loss=(
-            "nothing that was acknowledged, while those that lie or lose their disks are no more "
-            f"than {liars}; "
-            "a write that was answered with an error or not at all may or may not have happened"
+            "no acknowledged write is lost as long as Byzantine faults and disk loss together affect at "
+            f"most {counted(liars, 'replica')}. A write that returned an error or no reply may or may not "
+            "have taken effect"
         ),
         staleness=(
-            "none at linearizable. Below it a read shows a prefix of the one history, if the node is honest"
+            "linearizable reads are never stale. Weaker reads return what the local replica has applied, "
+            "provided that the node is honest"
         ),
-        minority="writes and linearizable reads fail at their deadline; weaker reads show what was applied",
+        minority=(
+            "writes and linearizable reads fail at the request deadline. Weaker reads return the data from "
+            "before the partition"
+        ),
         majority=(
-            f"goes on if it has {counted(quorum, 'replica')} that keep to the protocol, after "
-            f"{spelled(options.propose_ns)} where it was another's turn to propose"
+            f"service continues if this side has {counted(quorum, 'correct replica')}. Each unreachable "
+            f"proposer adds a delay of {spelled(options.propose_ns)}"
         ),
     )

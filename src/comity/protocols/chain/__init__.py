@@ -13,7 +13,7 @@ __all__ = ["PROTOCOL", "ChainCore", "ChainOptions"]
 
 PROTOCOL = Protocol(
     name="chain",
-    summary="head to tail, reads at every replica: linearizable, consistent in a partition",
+    summary="chain replication: writes pass from head to tail, and every replica serves reads",
     options=ChainOptions,
     codec=CODEC,
     build=ChainCore,

@@ -398,12 +398,14 @@ class ChainCore(LoggedCore):
         """Ask for an index at which a local read is linearizable."""
         waiting = len(self.questions.waiting)
         if self.chain.place.role is OUT:
-            self.reply(request, Refused(REASON_NO_LEADER, "this node is not in the chain's view"))
+            self.reply(request, Refused(REASON_NO_LEADER, "this node is not an active member of the chain"))
         elif (clean := self.serves_alone()) and self.in_force(now_ns):
             self.questions.clean += 1
             self.reply(request, ReadAt(self.log.commit))
         elif waiting >= self.options.max_waiting_reads:
-            self.reply(request, Refused(REASON_OVERLOADED, f"{waiting} reads wait for the tail"))
+            self.reply(
+                request, Refused(REASON_OVERLOADED, f"{waiting} reads are waiting for the tail of the chain")
+            )
         else:
             self.questions.wait(now_ns, request, clean)
             self.followers.pending = True

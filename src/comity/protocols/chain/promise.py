@@ -26,8 +26,8 @@ def promise(options: ChainOptions, replicas: int) -> Promise:
         partition="C",
         otherwise="C",
         pacelc_reason=(
-            "a write is acknowledged once it has gone through the whole chain, and a replica that was cut "
-            "out of it serves no linearizable read: it gives up answers, not consistency"
+            "a write is acknowledged once every replica in the chain has it. A replica that was removed "
+            "from the chain rejects linearizable reads"
         ),
         read_quorum=1 if lease else replicas,
         write_quorum=replicas,
@@ -39,37 +39,37 @@ def promise(options: ChainOptions, replicas: int) -> Promise:
         failover_ns=0 if alone else options.lease_wait_ns,
         convergence_ns=options.lease_wait_ns + options.silent_ns + options.heartbeat_ns,
         clocks=(
-            f"every clock's rate stays within {options.clock_drift_ppm:,} millionths of real time, or a read "
-            "under a lease may be stale"
+            f"clock drift must stay within {options.clock_drift_ppm:,} ppm; otherwise a lease read may be "
+            "stale"
             if lease and not alone
             else ""
         ),
         loss=(
-            "nothing that was acknowledged, while the disk of one replica of the view is left; a write that "
-            "was answered with an error or not at all may or may not have happened"
+            "no acknowledged write is lost as long as one active replica keeps its disk. A write that "
+            "returned an error or no reply may or may not have taken effect"
         ),
         staleness=(
-            "none at linearizable: a key with a version that may not be committed is asked of the tail. "
-            "Below it a read shows a prefix of the one history, as old as the acknowledgement is on its way "
-            "up the chain, and on a side that was cut off as old as the partition"
+            "linearizable reads are never stale: a replica checks with the tail if the key has an "
+            "uncommitted version. Weaker reads lag by the time that an acknowledgement takes to travel "
+            "back up the chain. On a partitioned replica, the lag grows until the partition heals"
         ),
         minority=(
-            "there are no others: where the replica is, it serves"
+            "not applicable: the keyspace has only one replica"
             if alone
-            else "writes are refused when their deadline has passed"
+            else "writes fail at the request deadline"
             + (
-                f", linearizable reads {spelled(options.lease_ns)} after the cut at the latest"
+                f". Linearizable reads start to fail within {spelled(options.lease_ns)} of the partition"
                 if lease
-                else " and linearizable reads too"
+                else ", and so do linearizable reads"
             )
-            + "; weaker reads are answered from what was applied before the cut"
+            + ". Weaker reads return the data from before the partition"
         ),
         majority=(
-            "the side with the majority of the control group goes on with those of the view that are there, "
-            f"one is enough: once that group has noticed and {spelled(options.lease_wait_ns)} of leases have "
-            "run out"
+            "the side with a majority of the metadata group continues with the active replicas that it can "
+            "reach; one is enough. Service resumes once that group has detected the failure and the leases "
+            f"have expired ({spelled(options.lease_wait_ns)})"
             if lease
-            else "the side with the majority of the control group goes on with those of the view that are "
-            "there, one is enough, once that group has noticed"
+            else "the side with a majority of the metadata group continues with the active replicas that it "
+            "can reach; one is enough. Service resumes once that group has detected the failure"
         ),
     )

@@ -107,7 +107,7 @@ class Questions:
         """No answer: refuse what waited too long, ask again about the same batch, so that an answer to
         either will do."""
         late = [read for read in (*self.asked, *self.waiting) if read.deadline_ns <= now_ns]
-        self.refuse(late, "the chain's view could not be confirmed")
+        self.refuse(late, "the chain's membership could not be confirmed")
         self.asked = [read for read in self.asked if read.deadline_ns > now_ns]
         self.waiting = [read for read in self.waiting if read.deadline_ns > now_ns]
         if self.asked:
@@ -120,7 +120,7 @@ class Questions:
         """Another view: reads that wait are asked about in that one, or refused."""
         self.waiting, self.asked, self.answers = [*self.asked, *self.waiting], [], {}
         if self.chain.place.role is OUT:
-            self.refuse(self.waiting, "this node was left out of the chain")
+            self.refuse(self.waiting, "this node was removed from the chain")
             self.waiting = []
         self.set_deadline(now_ns)
 

@@ -9,7 +9,7 @@ from comity.replica import Codec, KeyedProtocol
 
 PROTOCOL = KeyedProtocol(
     name="engine",
-    summary="the keys are in another system, such as etcd or PostgreSQL: as linearizable as that is",
+    summary="keys are stored in an external backend, such as etcd or PostgreSQL",
     options=EngineOptions,
     codec=Codec.of(None),
     semantics="register",

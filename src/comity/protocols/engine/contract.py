@@ -62,9 +62,12 @@ class Space(NamedTuple):
     def check(self, fence: int | None) -> None:
         """Raise unless that fence, None for none, lets it pass."""
         if fence is None:
-            raise Rejected(f"it has no space {self.name} any more: was it emptied, or is it another one?")
+            raise Rejected(
+                f"the data of {self.name} is missing; check whether the backend was emptied or the URL "
+                "points to a different one"
+            )
         if fence > self.epoch:
-            raise Fenced(f"space {self.name} was closed to epoch {self.epoch}")
+            raise Fenced(f"{self.name} is fenced and no longer accepts requests from epoch {self.epoch}")
 
 
 class Row(NamedTuple):
@@ -97,10 +100,12 @@ class Abilities(NamedTuple):
         needed = {
             "linearizable reads": self.linearizable_reads,
             "compare-and-set": self.compare_and_set,
-            "two keys at once": self.keys_at_once >= 2,
+            "two-key transactions": self.keys_at_once >= 2,
         }
         if lacking := [name for name, there in needed.items() if not there]:
-            raise Rejected(f"it lacks {' and '.join(lacking)}, without which no write can be fenced")
+            raise Rejected(
+                f"the backend does not support {' and '.join(lacking)}, which comity needs to fence writes"
+            )
 
 
 class Findings(NamedTuple):

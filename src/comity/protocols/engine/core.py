@@ -112,12 +112,10 @@ class EngineCore(KeyedCore):
         """Only what is in a write may happen."""
         sent = request in self._sent or request not in self._keys
         self._forget(request)
-        return (
-            Unknown("deadline") if sent else self._unanswered(self.trouble or "it has not answered in time")
-        )
+        return Unknown("deadline") if sent else self._unanswered(self.trouble or "the request timed out")
 
     def _unanswered(self, why: object, reason: str = REASON_BUSY) -> Refused:
-        return Refused(reason, f"the engine of '{self.context.group}': {why}")
+        return Refused(reason, f"external backend of '{self.context.group}': {why}")
 
     def _forget(self, request: RequestId) -> None:
         if (key := self._keys.pop(request, None)) is not None:
@@ -233,12 +231,16 @@ class EngineCore(KeyedCore):
             try:
                 after, reply = self.semantics.change(operation.payload, value, now_ms)
             except ValueError as error:
-                outcomes[request] = self._unanswered(f"its row is not comity's: {error}", REASON_INVALID)
+                outcomes[request] = self._unanswered(
+                    f"the stored row is not in comity's format: {error}", REASON_INVALID
+                )
                 continue
             work -= len(reply) + len(after or b"")
             if after is not None and (len(after) > most.value_bytes or len(key) > most.key_bytes):
-                limits = f"it takes keys of {most.key_bytes} bytes and values of {most.value_bytes} at most"
-                limits += "; divide it, or keep it in a keyspace of raft"
+                limits = (
+                    f"the limits are {most.key_bytes} bytes per key and {most.value_bytes} bytes per value"
+                )
+                limits += "; split the value, or store it in a raft keyspace"
                 outcomes[request] = self._unanswered(f"{key[:64]!r} is too large: {limits}", REASON_INVALID)
             else:
                 value, outcomes[request] = after, Answered(reply)

@@ -28,8 +28,8 @@ class EngineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     def __post_init__(self) -> None:
         if has_password(self.url):
             raise ValueError(
-                "the URL has a password, which whoever may list keyspaces would see: give it to the nodes in "
-                "~/.pgpass or ETCDCTL_PASSWORD"
+                "the URL contains a password, which any user who can list keyspaces would see; set it on "
+                "each node in ~/.pgpass or ETCDCTL_PASSWORD instead"
             )
         if self.url and not URL.fullmatch(self.url):
             raise ValueError(f"the URL must look like {EXAMPLES}")

@@ -13,7 +13,10 @@ def promise(options: EngineOptions, replicas: int) -> Promise:
         levels=(LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL),
         partition="C",
         otherwise="C",
-        pacelc_reason="every read and write asks the engine, at every level; who cannot reach it refuses",
+        pacelc_reason=(
+            "every read and write goes to the external backend, at every consistency level. A node that "
+            "cannot reach the backend returns an error"
+        ),
         read_quorum=1,
         write_quorum=1,
         crash_faults=replicas - 1,
@@ -21,8 +24,11 @@ def promise(options: EngineOptions, replicas: int) -> Promise:
         write_round_trips=(1, 2),
         reads=ANYWHERE,
         writes=ANYWHERE,
-        loss="whatever the engine loses: neither comity nor its back-up has a copy",
-        staleness="nothing, as long as the engine's own reads are linearizable",
-        minority="a node needs the engine, and no other node",
-        majority="a node needs the engine, and no other node",
+        loss=(
+            "durability depends on the external backend. Neither the comity nodes nor their backups hold a "
+            "copy"
+        ),
+        staleness="reads are never stale, provided that the backend's own reads are linearizable",
+        minority="a node needs to reach only the external backend, not the other nodes",
+        majority="a node needs to reach only the external backend, not the other nodes",
     )

@@ -13,7 +13,7 @@ __all__ = ["PROTOCOL", "GossipCore", "GossipOptions"]
 
 PROTOCOL = KeyedProtocol(
     name="gossip",
-    summary="delta-state CRDTs with causal delivery: causal+, available in a partition",
+    summary="asynchronous multi-primary replication with CRDTs and causal delivery",
     options=GossipOptions,
     codec=CODEC,
     semantics="lattice",

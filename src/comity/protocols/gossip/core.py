@@ -46,9 +46,9 @@ from comity.replica.registers import RegisterCore
 
 LEVELS = (CAUSAL, SESSION, EVENTUAL)
 TOO_STRONG = (
-    "gossip cannot be {level}: every replica answers alone, also where a partition keeps it from the others, "
-    "and no store can do that and be {level} (CAP). It offers causal, session and eventual; take a keyspace "
-    "of raft, paxos, chain or primary-backup where {level} is needed"
+    "gossip cannot be {level}: each replica serves requests on its own, even during a partition (CAP "
+    "theorem). Supported levels: causal, session, eventual. For {level}, use raft, paxos, chain or "
+    "primary-backup"
 )
 NODE_BITS = 24
 NODE_MASK = (1 << NODE_BITS) - 1
@@ -264,7 +264,9 @@ class GossipCore(RegisterCore):
         seen = max((peer.reported.get(book.origin, 0) for peer in peers), default=0)
         book.discarded += max(self.vector.get(book.origin, 0) - seen, 0)
         for request in self.turns.unanswered:
-            self.reply(request, Unknown("this node was removed from the keyspace and starts over"))
+            self.reply(
+                request, Unknown("this node was removed from the keyspace and is resetting its replica")
+            )
         self.turns.unanswered.clear()
         self.deltas, self.deltas_bytes = {}, 0
         self.logs.forget_all()
@@ -406,14 +408,16 @@ class GossipCore(RegisterCore):
         self.now_ns = now_ns
         seen = decode_token(operation.token)
         if seen is None:
-            detail = "the session token cannot be read: begin a new session"
+            detail = "the session token cannot be read: start a new session"
             self.reply(request, Refused(REASON_INVALID, detail))
         elif refused := self.refusal(operation):
             self.reply(request, refused)
         elif self.may_carry_out(operation, seen):
             self.carry_out(now_ns, request, operation, seen)
         elif len(self.waiting) >= self.options.max_waiting:
-            detail = f"{len(self.waiting)} operations wait for what their sessions have seen"
+            detail = (
+                f"{len(self.waiting)} requests are waiting for this replica to catch up with their sessions"
+            )
             self.reply(request, Refused(REASON_OVERLOADED, detail))
         else:
             self.waiting[request] = (operation, seen)
@@ -422,18 +426,21 @@ class GossipCore(RegisterCore):
         """Why an operation cannot be carried out here, now or later."""
         view = self.book.view
         if operation.level not in LEVELS:
-            known = f"gossip knows no level {operation.level!r}: {', '.join(LEVELS)}"
+            known = (
+                f"gossip does not support the consistency level {operation.level!r}; supported levels: "
+                f"{', '.join(LEVELS)}"
+            )
             strong = operation.level in (LINEARIZABLE, SEQUENTIAL)
             return Refused(REASON_INVALID, TOO_STRONG.format(level=operation.level) if strong else known)
         if operation.read_quorum > 1 or operation.write_quorum > 1:
-            return Refused(REASON_INVALID, "gossip answers from one replica: it has no quorums; use quorum")
+            return Refused(REASON_INVALID, "gossip does not use quorums; use a quorum keyspace to set them")
         if view.epoch and self.node not in view.nodes:
             other = view.nodes[0] if view.nodes else 0
             return Refused(REASON_STOPPED, f"node {self.node} does not serve this keyspace", other)
         if len(self.turns.unanswered) >= self.options.max_unanswered or (
             operation.writes and self.deltas_bytes >= self.options.max_batch_bytes
         ):
-            return Refused(REASON_OVERLOADED, "too much waits for the disk: try again")
+            return Refused(REASON_OVERLOADED, "too many writes are waiting for the disk")
         return None
 
     def may_carry_out(self, operation: KeyOperation, seen: Counts) -> bool:
@@ -509,15 +516,18 @@ class GossipCore(RegisterCore):
         self.now_ns = now_ns
         if self.waiting.pop(request, None) is not None:
             if self.membership.ready:
-                why = "what this session has seen is not here yet: ask the node it was at before"
+                why = (
+                    "this replica has not caught up with the session (the session's previous node has the "
+                    "data)"
+                )
                 return Refused(REASON_BUSY, why)
-            return Refused(REASON_BUSY, "this replica is being brought up to date")
+            return Refused(REASON_BUSY, "this replica is resynchronizing")
         writes = self.turns.unanswered.pop(request, None)
         if writes is None:
-            return Unknown("the answer is on its way")
+            return Unknown("the reply is still pending")
         if writes:
-            return Unknown("the write was made here and is not durable yet")
-        return Refused(REASON_BUSY, "what was to be read is not durable yet")
+            return Unknown("the write was applied locally but is not durable yet")
+        return Refused(REASON_BUSY, "the requested data is not durable yet")
 
     def publish(self, now_ns: int) -> Batch:
         """Make one batch of the writes of this turn: they are delivered together everywhere."""

@@ -52,8 +52,8 @@ class GossipOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             if getattr(self, name) < 1:
                 raise ValueError(f"gossip option {name} must be 1 or more, not {getattr(self, name)}")
         for larger, smaller, why in (
-            ("idle_ns", "round_ns", "an idle replica does not gossip more often than a busy one"),
-            ("round_ns", "retry_ns", "a retry comes before the next round"),
+            ("idle_ns", "round_ns", "an idle replica must not gossip more often than a busy one"),
+            ("round_ns", "retry_ns", "a retry must happen before the next round"),
             ("max_buffer_bytes", "max_message_bytes", "a message must fit into the buffer"),
             (
                 "max_log_bytes",

@@ -10,25 +10,24 @@ from comity.replica.promises import ANYWHERE, spelled
 def promise(options: GossipOptions, replicas: int) -> Promise:
     """Every replica answers alone, on any side of a partition."""
     alone = replicas == 1
-    answers_alone = "every replica answers alone, also where a partition keeps it from the others"
-    instead = "raft, paxos, chain and primary-backup keyspaces can"
+    answers_alone = "each replica serves requests on its own, even during a partition"
+    instead = "Use raft, paxos, chain or primary-backup"
     return Promise(
         levels=(CAUSAL, SESSION, EVENTUAL),
         refusals={
             LINEARIZABLE: (
-                f"{answers_alone}, and no store can do that and be linearizable (CAP); {instead}, and quorum "
-                "keyspaces with R+W > N"
+                f"{answers_alone}, which rules out linearizability (CAP theorem). {instead}, or quorum with "
+                "R+W > N"
             ),
             SEQUENTIAL: (
-                f"{answers_alone}, so clients on two sides see concurrent writes in different orders; "
-                f"{instead}"
+                f"{answers_alone}, so clients can see concurrent writes in different orders. {instead}"
             ),
         },
         partition="A",
         otherwise="L",
         pacelc_reason=(
-            "a replica answers from its own disk and tells the others afterwards, whether it can reach them "
-            "or not"
+            "a replica serves requests from its own disk and replicates writes asynchronously, even when "
+            "it cannot reach the other replicas"
         ),
         read_quorum=1,
         write_quorum=1,
@@ -41,34 +40,34 @@ def promise(options: GossipOptions, replicas: int) -> Promise:
         convergence_ns=0 if alone else options.idle_ns + options.round_ns,
         loses=not alone,
         clocks=(
-            "a replica does not follow a clock that is more than "
-            f"{spelled(options.max_drift_ns)} ahead; of concurrent SETs the one by the later clock shows, so "
-            "the further clocks are apart the less that means. Nothing else depends on clocks but times to "
-            "live"
+            f"a replica does not adopt timestamps more than {spelled(options.max_drift_ns)} ahead of its "
+            "clock. Among concurrent SETs the latest timestamp wins, so clock skew affects which one wins. "
+            "Otherwise only TTLs depend on clocks"
         ),
         loss=(
-            "what was acknowledged is lost only with the disk"
+            "acknowledged writes are lost only if the disk is lost"
             if alone
-            else "a write that no other replica has heard of goes with its replica's disk, and only with "
-            "that: a crash loses nothing. Of concurrent SETs of a key one shows and the others are "
-            "overwritten; concurrent INCRs all count"
+            else "a write is lost if its replica loses its disk before replicating it. A crash loses "
+            "nothing. Among concurrent SETs of a key, one wins and overwrites the others. Concurrent "
+            "INCRs are all counted"
         ),
         staleness=(
-            "none while there is one replica"
+            "reads are never stale with one replica"
             if alone
-            else "usually one message: the writes of a turn are sent to everybody at once, and where that "
-            f"message was lost are asked for within about {spelled(options.round_ns * 5 // 4)}; across a "
-            "partition as old as that. Causes come before their effects, and a session never goes back"
+            else "reads usually lag by one network message. A replica requests a lost message again within "
+            f"about {spelled(options.round_ns * 5 // 4)}. During a partition, the lag grows until the "
+            "partition heals. Writes become visible in causal order, and a session never reads older "
+            "data than it has already seen"
         ),
         minority=(
-            "there are no others: where the replica is, it serves"
+            "not applicable: the keyspace has only one replica"
             if alone
-            else "reads and writes are answered as ever, down to a single replica; a session that comes from "
-            "the other side with what was seen there is refused when its deadline has passed"
+            else "even a single replica stays available. A session that has seen newer data on the other "
+            "side fails at the request deadline"
         ),
         majority=(
-            "as the other side; when they meet again both come to hold the join of all writes. Who lacks "
-            f"more than {options.max_log_bytes >> 10:,} KiB of one origin's by then gets the full state, and "
-            "serves eventual reads alone until it has it"
+            "when the partition heals, the replicas merge the writes of both sides. A replica that is more "
+            f"than {options.max_log_bytes / (1 << 20):.4g} MiB behind another replica's writes does a full "
+            "resync, and serves only eventual reads until the resync ends"
         ),
     )

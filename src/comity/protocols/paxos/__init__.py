@@ -25,7 +25,7 @@ __all__ = [
 
 PROTOCOL = KeyedProtocol(
     name="paxos",
-    summary="leaderless register per key (CASPaxos): linearizable, consistent in a partition",
+    summary="leaderless consensus for each key (CASPaxos)",
     options=PaxosOptions,
     codec=CODEC,
     semantics="register",

@@ -205,7 +205,7 @@ class PaxosCore(RegisterCore):
             self.reply(request, answered)
         elif len(pendings) >= self.options.max_waiting:
             self.report.count("refused")
-            detail = f"{len(pendings)} operations wait here already; try again later"
+            detail = f"{len(pendings)} requests are already pending on this node"
             self.reply(request, Refused(REASON_OVERLOADED, detail))
         else:
             pending = pendings[request] = Pending(request, operation)
@@ -219,28 +219,32 @@ class PaxosCore(RegisterCore):
         if self.node not in self.electorate.voters:
             return self.not_here()
         if self.electorate.wiping:
-            return Refused(REASON_BUSY, "this replica is just coming in; ask another or try again later")
+            return Refused(REASON_BUSY, "this replica is still joining the keyspace")
         if operation.level not in LEVELS:
             known = ", ".join(LEVELS)
-            return Refused(REASON_INVALID, f"paxos has no level {operation.level!r}; it has {known}")
+            return Refused(
+                REASON_INVALID,
+                f"paxos does not support the consistency level {operation.level!r}; supported levels: "
+                f"{known}",
+            )
         return None
 
     def not_here(self) -> Refused:
         """Why this replica takes no requests, and who does."""
         nodes = self.electorate.view.nodes
-        others = ", ".join(map(str, nodes)) or "nobody yet"
-        detail = f"node {self.node} does not replicate this keyspace; ask one of: {others}"
+        others = ", ".join(map(str, nodes)) or "none yet"
+        detail = f"node {self.node} does not replicate this keyspace; nodes with a replica: {others}"
         return Refused(REASON_NOT_LEADER, detail, nodes[0] if nodes else 0)
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
         """The deadline has passed. Refused only where certainly nothing was accepted anywhere."""
         pending = self.proposers.pendings.pop(request, None)
         if pending is None:
-            return Unknown("this replica knows nothing of the request")
+            return Unknown("this replica has no record of the request")
         pending.gone = True
         if self.may_have_happened(pending):
-            return Unknown("the change was proposed, and no quorum of replicas has answered in time")
-        return Refused(REASON_BUSY, "no quorum of replicas has answered in time")
+            return Unknown("the write was proposed, but no quorum of replicas responded in time")
+        return Refused(REASON_BUSY, "no quorum of replicas responded in time")
 
     def may_have_happened(self, pending: Pending) -> bool:
         """Whether an abandoned operation may have taken effect, or may yet."""

@@ -42,9 +42,8 @@ def promise(options: PaxosOptions, replicas: int) -> Promise:
         partition="C",
         otherwise="C",
         pacelc_reason=(
-            "every change of a key, and every linearizable read, hears from a majority of its replicas even "
-            "when nothing fails; a side without a majority has neither. Sequential and causal requests are "
-            "served as linearizable, which is both"
+            "every write and every linearizable read waits for a majority of the replicas, so a minority "
+            "partition can do neither. Sequential and causal requests are served as linearizable"
         ),
         read_quorum=majority,
         write_quorum=majority,
@@ -56,22 +55,22 @@ def promise(options: PaxosOptions, replicas: int) -> Promise:
         weaker={SESSION: session, EVENTUAL: eventual},
         convergence_ns=options.learn_ns + options.retry_max_ns,
         loss=(
-            "nothing that was acknowledged, while the disks of no more than "
-            f"{counted(replicas - majority, 'replica')} are lost for good; a write that was answered with an "
-            "error or not at all may or may not have happened"
+            "no acknowledged write is lost as long as permanent disk loss affects at most "
+            f"{counted(replicas - majority, 'replica')}. A write that returned an error or no reply may or "
+            "may not have taken effect"
         ),
         staleness=(
-            "none at linearizable, sequential and causal. At session a replica answers alone where it knows "
-            "that what it accepted is chosen, and the session has seen nothing newer and no other key: "
-            f"usually within {spelled(options.learn_ns)} and a message of the latest. At eventual it shows "
-            "what it accepted last, which may be as old as the key's last write that reached it, or not "
-            "chosen and never be"
+            "linearizable, sequential and causal reads are never stale. A session read is served locally "
+            "if the replica knows that its value is committed and the session has seen no newer value and "
+            f"no other key. It usually lags by at most {spelled(options.learn_ns)} plus one network "
+            "message. An eventual read returns the last value that the replica accepted, which may be "
+            "outdated or may never be committed"
         ),
         minority=(
-            "there are no others: the replica is a majority by itself"
+            "not applicable: the keyspace has only one replica"
             if alone
-            else "writes and reads are refused when their deadline has passed, but eventual reads, and "
-            "session reads of what is known to be chosen and new enough for the session"
+            else "requests fail at the request deadline. The exceptions are eventual reads, and session "
+            "reads of a value that is known to be committed and is recent enough for the session"
         ),
-        majority="goes on without a gap: there is no leader to be replaced, and any replica there proposes",
+        majority="no failover is needed, because there is no leader and any replica can propose a write",
     )

@@ -225,7 +225,7 @@ class Proposers:
             if reply is None:
                 if self.undecidable(pending, slot):
                     pending.gone = True
-                    why = "a change proposed before the replicas changed is undecided"
+                    why = "a write proposed before the membership change is still undecided"
                     self.reply(pending, Unknown(why))
                     continue
                 value, reply = self.semantics.change(operation.payload, value, now_ms)

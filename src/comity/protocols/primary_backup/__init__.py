@@ -12,7 +12,7 @@ __all__ = ["PROTOCOL", "PrimaryBackupCore", "PrimaryBackupOptions"]
 
 PROTOCOL = Protocol(
     name="primary-backup",
-    summary="primary and backups, views from a control group: linearizable, or (async) of bounded loss",
+    summary="one primary with synchronous or asynchronous backups; the metadata group handles failover",
     options=PrimaryBackupOptions,
     codec=CODEC,
     build=PrimaryBackupCore,

@@ -66,7 +66,7 @@ from comity.replica.logged import (
     next_on_grid,
 )
 
-SUPERSEDED = "a later view is in force, and not known here yet"
+SUPERSEDED = "this replica has not received the latest membership yet"
 
 
 class PrimaryBackupCore(LoggedCore):
@@ -246,7 +246,7 @@ class PrimaryBackupCore(LoggedCore):
         role = self.adopted.role()
         if role is OUTSIDE or (role is PRIMARY and self.incoming.installing):
             self.role = OUTSIDE
-            self.asked.refuse("this replica is not part of the view")
+            self.asked.refuse("this replica is not an active member")
         elif role is not self.role:
             self.role = role
             if role is PRIMARY:
@@ -523,7 +523,11 @@ class PrimaryBackupCore(LoggedCore):
         if self.superseded:
             self.reply(request, Refused(REASON_NO_LEADER, SUPERSEDED))
         elif self.role is OUTSIDE:
-            detail = "this replica is not part of the view" if self.adopted.epoch else "no view is known"
+            detail = (
+                "this replica is not an active member"
+                if self.adopted.epoch
+                else "the membership is not known yet"
+            )
             self.reply(request, Refused(REASON_NO_LEADER, detail, self.leader))
         elif self.role is PRIMARY:
             self.rounds.read(request, self.serves_at_once(now_ns))

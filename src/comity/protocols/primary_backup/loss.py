@@ -55,16 +55,16 @@ class Losses:
         lacking = self.log.last - self.secured
         if options.loss_entries and lacking >= options.loss_entries:
             state = (
-                f"{lacking} entries are not on the backups, and the loss bound is "
-                f"{options.loss_entries} entries"
+                f"{lacking} entries are not on the backups, and the loss limit is {options.loss_entries} "
+                "entries"
             )
         elif options.loss_bytes and self.secured < self.log.base:
-            state = f"the backups lack more than the log still holds (up to {self.log.base})"
+            state = f"the backups are behind the start of the retained log (index {self.log.base})"
         elif options.loss_bytes and self.unreplicated_bytes + len(payload) > options.loss_bytes:
             state = (
-                f"{self.unreplicated_bytes} bytes are not on the backups, this proposal has "
-                f"{len(payload)} more, and the loss bound is {options.loss_bytes} bytes"
+                f"{self.unreplicated_bytes} bytes are not on the backups, this write adds {len(payload)}, "
+                f"and the loss limit is {options.loss_bytes} bytes"
             )
         else:
             return ""
-        return f"{state}: wait, take backups that cannot catch up out of the view, or raise the bound"
+        return f"{state}: wait for the backups to catch up, remove those that cannot, or raise the limit"

@@ -63,13 +63,13 @@ class PrimaryBackupOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown
             )
         if self.mode == SYNC and (self.loss_entries or self.loss_bytes):
             raise ValueError(
-                f"{name} options loss_entries and loss_bytes need mode 'async': with 'sync' nothing that was "
-                "acknowledged can be lost"
+                f"{name} options loss_entries and loss_bytes need mode 'async': mode 'sync' never loses "
+                "acknowledged writes"
             )
         if self.mode == ASYNC and self.reads == LEASE:
             raise ValueError(
-                f"{name} option reads 'lease' needs mode 'sync': an async primary answers reads at once, and "
-                "promises no more"
+                f"{name} option reads 'lease' needs mode 'sync': an async primary serves reads without a "
+                "lease"
             )
 
     @property

@@ -6,7 +6,7 @@ from comity.protocols.primary_backup.options import EVERY, LEASE, PrimaryBackupO
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Promise
 from comity.replica.promises import ANYWHERE, PRIMARY, RoundTrips, spelled, weaker_reads
 
-ALONE_ON_A_SIDE = "there are no others: where the replica is, it serves"
+ALONE_ON_A_SIDE = "not applicable: the keyspace has only one replica"
 
 
 def promise(options: PrimaryBackupOptions, replicas: int) -> Promise:
@@ -25,14 +25,14 @@ def _sync(options: PrimaryBackupOptions, replicas: int) -> Promise:
         partition="C",
         otherwise="C",
         pacelc_reason=(
-            "a write is acknowledged once the primary and every backup have it on disk, and a linearizable "
-            "read "
+            "a write is acknowledged once the primary and every backup have it on disk. A linearizable "
+            "read is served "
             + (
-                "while all of them have promised to let nothing be committed without this primary"
+                "while the primary holds a lease from every backup"
                 if lease
-                else "once all of them have confirmed that this primary's view is in force"
+                else "once every backup has confirmed the primary"
             )
-            + "; who is cut off is left out of the view, and serves neither"
+            + ". A partitioned replica is removed from the active set and serves neither"
         ),
         read_quorum=1 if lease else replicas,
         write_quorum=replicas,
@@ -44,30 +44,30 @@ def _sync(options: PrimaryBackupOptions, replicas: int) -> Promise:
         failover_ns=options.lease_ns if lease and not alone else 0,
         convergence_ns=options.lease_ns + options.silent_ns + options.heartbeat_ns,
         clocks=(
-            f"every clock's rate stays within {options.clock_drift_ppm:,} millionths of real time, or a read "
-            "under a lease may be stale"
+            f"clock drift must stay within {options.clock_drift_ppm:,} ppm; otherwise a lease read may be "
+            "stale"
             if lease and not alone
             else ""
         ),
         loss=(
-            "nothing that was acknowledged, while the disk of one replica of the view is left; a write that "
-            "was answered with an error or not at all may or may not have happened"
+            "no acknowledged write is lost as long as one active replica keeps its disk. A write that "
+            "returned an error or no reply may or may not have taken effect"
         ),
         staleness=(
-            "none at linearizable. Below it a read shows a prefix of the one history, as far as the replica "
-            f"has applied it: usually one message and {_notice(options)} behind, on a side that was cut off "
-            "as old as the partition"
+            "linearizable reads are never stale. Weaker reads return what the local replica has applied, "
+            f"which usually lags by one network message plus {_notice(options)}. On a partitioned replica, "
+            "the lag grows until the partition heals"
         ),
         minority=(
             ALONE_ON_A_SIDE
             if alone
-            else "writes and linearizable reads are refused when their deadline has passed; weaker reads are "
-            "answered from what was applied before the cut"
+            else "writes and linearizable reads fail at the request deadline. Weaker reads return the data "
+            "from before the partition"
         ),
         majority=(
-            "the side with the majority of the control group goes on with those of the view that are there, "
-            "one is enough, once that group has noticed"
-            + (f" and {spelled(options.lease_ns)} of leases have run out" if lease and not alone else "")
+            "the side with a majority of the metadata group continues with the active replicas that it can "
+            "reach; one is enough. Service resumes once that group has detected the failure"
+            + (f" and the leases have expired ({spelled(options.lease_ns)})" if lease and not alone else "")
         ),
     )
 
@@ -80,28 +80,27 @@ def _async(options: PrimaryBackupOptions, replicas: int) -> Promise:
     bound = (
         f"at most {' and at most '.join(bounds)}"
         if bounds
-        else "without a bound (options loss_entries and loss_bytes set one)"
+        else "unlimited (set the option loss_entries or loss_bytes to limit it)"
     )
-    instead = "primary-backup keyspaces in mode sync, raft, chain and paxos keyspaces can"
-    gone = "acknowledged writes that a backup does not have when it takes over are gone"
+    instead = "Use primary-backup with mode=sync, raft, chain or paxos"
+    gone = "a failover loses acknowledged writes that the new primary has not received"
     return Promise(
         levels=(EVENTUAL,),
         refusals={
-            LINEARIZABLE: f"{gone}, and a primary that was cut off answers for a while longer; {instead}",
-            SEQUENTIAL: f"{gone}, though clients have read them and built upon them; {instead}",
-            CAUSAL: f"{gone}, also those that others have built upon; {instead}, and gossip keyspaces",
+            LINEARIZABLE: f"{gone}, and a partitioned primary keeps serving for a while. {instead}",
+            SEQUENTIAL: f"{gone}, even if clients have already read them. {instead}",
+            CAUSAL: f"{gone}, even if later writes depend on them. {instead}, or gossip",
             SESSION: (
-                f"{gone}, and sessions then miss their own writes and what they have read; {instead}, and "
-                "gossip and strict quorum keyspaces"
+                f"{gone}, so a session can lose writes that it has made or read. {instead}, or gossip, or "
+                "quorum with sloppy=false"
             ),
         },
         partition="A",
         otherwise="L",
         pacelc_reason=(
-            "the primary acknowledges alone, without waiting for a backup; in a partition it goes on where "
-            "it is, while the control group's side may have another, so writes on both sides are "
-            "acknowledged and those of the old primary are lost. Only a side without any primary takes no "
-            "writes"
+            "the primary acknowledges writes without waiting for a backup. During a partition it keeps "
+            "accepting writes, while the metadata group may promote a backup on the other side. The old "
+            "primary's writes are then lost. Only a side without a primary rejects writes"
         ),
         read_quorum=1,
         write_quorum=1,
@@ -117,27 +116,28 @@ def _async(options: PrimaryBackupOptions, replicas: int) -> Promise:
         loss_entries=0 if alone else options.loss_entries,
         loss_bytes=0 if alone else options.loss_bytes,
         loss=(
-            "there is no backup: what was acknowledged is lost only with the disk"
+            "there is no backup replica, so acknowledged writes are lost only if the disk is lost"
             if alone
-            else "when the primary fails or is cut off: what it acknowledged and the backup that takes over "
-            f"lacks, {bound}{_whose(options) if bounds else ''}"
+            else "a failover loses the acknowledged writes that the new primary has not received. The loss "
+            f"is {bound}{_whose(options) if bounds else ''}"
         ),
         staleness=(
-            "none while there is one replica"
+            "reads are never stale with one replica"
             if alone
-            else "at a backup usually one message and a moment behind the primary; at a primary that was cut "
-            "off, and at the backups with it, as old as the partition"
+            else "a backup usually lags the primary by slightly more than one network message. On a "
+            "partitioned primary and the backups on its side, the lag grows until the partition heals"
         ),
         minority=(
             ALONE_ON_A_SIDE
             if alone
-            else "reads are answered. Where the primary is, writes are acknowledged too"
-            + (f", until {' or '.join(bounds)} are {_missing(options)}," if bounds else "")
-            + " and lost once another takes over; elsewhere they are refused when their deadline has passed"
+            else "if the primary is on this side, it keeps acknowledging writes"
+            + (f" until {' or '.join(bounds)} are {_missing(options)}" if bounds else "")
+            + ". Those writes are lost when a backup is promoted. Without the primary, writes fail at "
+            "the request deadline"
         ),
         majority=(
-            "the side with the majority of the control group goes on with the primary, or with the backup "
-            "there that has most, once that group has noticed"
+            "the side with a majority of the metadata group keeps the primary if it can reach it. "
+            "Otherwise that group detects the failure and promotes the most up-to-date backup"
         ),
     )
 
@@ -156,14 +156,16 @@ def _bounds(options: PrimaryBackupOptions) -> list[str]:
 def _whose(options: PrimaryBackupOptions) -> str:
     """Of which backup the bound holds."""
     if options.loss_counts == EVERY:
-        return ", whichever backup that is"
-    return " where that is the one that had most (with loss_counts every: whichever it is)"
+        return ", whichever backup is promoted"
+    return (
+        " if the most up-to-date backup is promoted (with loss_counts=every, the limit holds for any backup)"
+    )
 
 
 def _missing(options: PrimaryBackupOptions) -> str:
     """What stops a primary that was cut off: a backup on its side may keep up."""
-    return "missing at any backup" if options.loss_counts == EVERY else "on no backup of that side"
+    return "missing on any backup" if options.loss_counts == EVERY else "missing on every reachable backup"
 
 
 def _notice(options: PrimaryBackupOptions) -> str:
-    return "a turn of the primary" if options.eager_commit else spelled(options.commit_notify_ns)
+    return "one event-loop iteration" if options.eager_commit else spelled(options.commit_notify_ns)

@@ -23,7 +23,7 @@ __all__ = [
 
 PROTOCOL = KeyedProtocol(
     name="quorum",
-    summary="N, R, W and any coordinator: linearizable registers where R+W > N, else eventual",
+    summary="leaderless read and write quorums: linearizable if R+W > N, otherwise eventual",
     options=QuorumOptions,
     codec=CODEC,
     semantics="register",

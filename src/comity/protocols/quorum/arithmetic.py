@@ -59,7 +59,7 @@ def quorum_promise(n: int, r: int, w: int, sloppy: bool, conflicts: str) -> Prom
     Raises `ValueError` where the numbers make no sense.
     """
     if n < 1:
-        raise ValueError(f"n must be 1 or more to promise anything, not {n}: for 0 pass the number of nodes")
+        raise ValueError(f"n must be 1 or more, not {n}: in place of 0, pass the number of nodes")
     if not 0 <= r <= n or not 0 <= w <= n:
         raise ValueError(f"r ({r}) and w ({w}) must be 0 (a majority) to n ({n})")
     quorums = quorums_of(n, n, r, w)
@@ -67,41 +67,42 @@ def quorum_promise(n: int, r: int, w: int, sloppy: bool, conflicts: str) -> Prom
     reasons: list[str] = []
     level = LINEARIZABLE
     if quorums.meet:
-        reasons.append(f"R+W = {r + w} > N = {n}: a read hears of every write acknowledged before it")
+        reasons.append(f"R+W = {r + w} > N = {n}: a read sees every write acknowledged before it")
     else:
         level = EVENTUAL
         reasons.append(
-            f"R+W = {r + w} <= N = {n}: a read may miss a write acknowledged before it, until read repair or "
-            f"anti-entropy has spread it; R+W of {n + 1} would do (a request for {SESSION} reads "
-            f"{quorums.meeting_read})"
+            f"R+W = {r + w} <= N = {n}: a read may miss an acknowledged write until read repair or "
+            f"anti-entropy has replicated it; raise R+W to {n + 1} (a {SESSION} read contacts "
+            f"{quorums.meeting_read} replicas)"
         )
     if 2 * w <= n:
-        reasons.append(f"2W = {2 * w} <= N = {n}: two writes at a time may not see each other, both succeed")
+        reasons.append(
+            f"2W = {2 * w} <= N = {n}: two concurrent writes can both succeed without seeing each other"
+        )
     if sloppy:
         level = EVENTUAL
         reasons.append(
-            "sloppy: while nodes are away others hold their writes, and a read need not ask those: an "
-            "acknowledged write may be missed whatever R+W is; strict quorums would do"
+            "sloppy quorums store writes on fallback nodes, so a read may miss an acknowledged write for "
+            "any R+W; set sloppy=false"
         )
     if conflicts == SIBLINGS:
         if level == LINEARIZABLE:
             level = SESSION
         reasons.append(
-            f"siblings: concurrent writes are kept beside each other, a register has one value; "
-            f"conflicts = {LAST_WRITER_WINS} would do"
+            f"conflicts=siblings keeps concurrent writes as multiple values; set conflicts={LAST_WRITER_WINS}"
         )
     elif level == LINEARIZABLE:
         reasons.append(
-            "strict quorums, writes that ask for the highest tag first, and reads that write back what they "
-            "found: an atomic register per key (ABD), for blind writes, reads and removals"
+            "each key is an atomic register (ABD) for reads, unconditional writes and deletes: quorums are "
+            "strict, a write first fetches the highest version, and a read writes its result back"
         )
     if conflicts == LAST_WRITER_WINS and level != LINEARIZABLE:
         reasons.append(
-            "last-writer-wins: of concurrent writes the one with the higher hybrid clock survives, the other "
-            "is lost though it was acknowledged"
+            "last-writer-wins: the concurrent write with the latest timestamp overwrites the others, even "
+            "if they were acknowledged"
         )
     crashes = n - max(r, w)
-    reasons.append(f"reads and writes go on while {crashes} of a key's {n} replicas are down")
+    reasons.append(f"reads and writes stay available while {crashes} of a key's {n} replicas are down")
     return Promise(level, tuple(reasons))
 
 
@@ -112,19 +113,20 @@ def lowered(quorums: Quorums, level: str, read_quorum: int, write_quorum: int) -
     keyspace's W and not for fewer, and a read for no fewer than meet W.
     """
     if read_quorum < 0 or write_quorum < 0:
-        return "a quorum is 1 or more, or 0 for the keyspace's"
+        return "a quorum must be 1 or more, or 0 for the keyspace's default"
     if read_quorum > quorums.n or write_quorum > quorums.n:
-        return f"a quorum of more than the {quorums.n} replicas of a key can never be had"
+        return f"a quorum cannot exceed the {quorums.n} replicas of a key"
     if level not in {LINEARIZABLE, SESSION}:
         return ""
     if 0 < write_quorum < quorums.w:
         return (
-            f"{level} reads count on {quorums.w} acknowledgements of every write, not {write_quorum}: leave "
-            f"the write quorum to the keyspace, or ask for {EVENTUAL}"
+            f"{level} reads require {quorums.w} acknowledgements of every write, not {write_quorum}: use "
+            f"the keyspace's write quorum, or request {EVENTUAL}"
         )
     if 0 < read_quorum < quorums.meeting_read:
         return (
-            f"{read_quorum} answers and the keyspace's {quorums.w} acknowledgements need not meet among "
-            f"{quorums.n} replicas: a {level} read needs {quorums.meeting_read}, or ask for {EVENTUAL}"
+            f"a read quorum of {read_quorum} and the keyspace's write quorum of {quorums.w} may not overlap "
+            f"among {quorums.n} replicas: use a read quorum of {quorums.meeting_read} for {level}, or "
+            f"request {EVENTUAL}"
         )
     return ""

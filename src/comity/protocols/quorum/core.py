@@ -80,8 +80,8 @@ LEFT_IN_BYTES = 512
 """To take the value out of a smaller copy, where only its tags are wanted, costs more than to send it."""
 NOT_ATOMIC = Refused(
     REASON_INVALID,
-    "this command's outcome depends on the value before it, and read-modify-write is not atomic over "
-    "quorums: raft, paxos, chain and primary-backup keyspaces can",
+    "this is a read-modify-write command, which a quorum keyspace cannot run atomically; use raft, paxos, "
+    "chain or primary-backup",
 )
 
 
@@ -368,22 +368,24 @@ class QuorumCore(RegisterCore):
         """Why this operation cannot be carried out as asked; None if it can."""
         level, most = operation.level, self.options.max_pending
         if not self.placement.view.nodes:
-            return Refused(REASON_BUSY, "this keyspace has no view yet: try again")
+            return Refused(REASON_BUSY, "the membership of this keyspace is not known yet")
         if len(self.phases.pending) >= most:
-            return Refused(REASON_OVERLOADED, f"this node coordinates {most} operations already")
+            return Refused(REASON_OVERLOADED, f"{most} requests are already pending on this node")
         if operation.token:
             seen = int.from_bytes(operation.token, "big")
             if len(operation.token) != TOKEN_BYTES or seen > MAX_STAMP:
-                return Refused(REASON_INVALID, "not a token of a quorum keyspace: begin the session anew")
+                return Refused(REASON_INVALID, "the token is not from a quorum keyspace: start a new session")
             if not self.stamps.plausible(seen):
-                detail = "the session's token is from a clock far ahead of this node's: check clocks"
+                detail = (
+                    "the token's timestamp is far ahead of this node's clock: check the clocks of the nodes"
+                )
                 return Refused(REASON_INVALID, detail)
         if level not in {LINEARIZABLE, SESSION, EVENTUAL}:
             return Refused(
                 REASON_INVALID,
-                f"quorum replicates each key by itself and cannot order keys as {level} wants: "
-                f"{LINEARIZABLE} implies it and {SESSION} is the next weaker level here; raft keyspaces have "
-                "sequential, gossip keyspaces causal",
+                f"quorum replicates each key independently, so it does not support {level} consistency; "
+                f"request {LINEARIZABLE} (stronger) or {SESSION} (weaker), or use raft for sequential or "
+                "gossip for causal",
             )
         if not self.placement.everywhere:
             return self.beyond_promise(operation)
@@ -400,7 +402,9 @@ class QuorumCore(RegisterCore):
         options, level = self.options, operation.level
         for nodes, quorums in self.placement.lists(operation.key):
             if level != EVENTUAL and options.sloppy:
-                return Refused(REASON_INVALID, f"sloppy quorums keep {EVENTUAL} only: strict ones would do")
+                return Refused(
+                    REASON_INVALID, f"sloppy quorums support only {EVENTUAL} consistency; set sloppy=false"
+                )
             if level == LINEARIZABLE:
                 promise = quorum_promise(quorums.n, quorums.r, quorums.w, options.sloppy, options.conflicts)
                 if promise.level != LINEARIZABLE:
@@ -593,12 +597,14 @@ class QuorumCore(RegisterCore):
         """The deadline of a request has passed."""
         pending = self.phases.pending.get(request)
         if pending is None:
-            return Unknown("this node does not know the request")
+            return Unknown("this node has no record of the request")
         self.phases.end(pending)
         self.report.count("abandoned")
         progress = pending.phase.progress()
         if pending.writing:
-            return Unknown(f"{progress}: the write may be at some replicas and may yet be read")
+            return Unknown(
+                f"{progress}: the write may have reached some replicas and may still become visible"
+            )
         return Refused(REASON_BUSY, f"{progress}: nothing was written")
 
     # -- forgetting removals

@@ -97,7 +97,7 @@ class QuorumOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         if self.hint_expiry_ns > self.tombstone_grace_ns:
             raise ValueError(
                 f"quorum option hint_expiry_ns ({self.hint_expiry_ns}) must be at most tombstone_grace_ns "
-                f"({self.tombstone_grace_ns}): a hint that outlives a tombstone brings back what was removed"
+                f"({self.tombstone_grace_ns}): a hint that outlives a tombstone can restore a deleted key"
             )
         if self.retry_ns > self.tombstone_grace_ns:
             raise ValueError(

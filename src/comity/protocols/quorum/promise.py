@@ -7,7 +7,7 @@ from comity.protocols.quorum.options import QuorumOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Promise
 from comity.replica.promises import QUORUM, STAND_INS, RoundTrips, Service, counted, spelled
 
-ATOMIC_ELSEWHERE = "raft, paxos, chain and primary-backup keyspaces can"
+ATOMIC_ELSEWHERE = "raft, paxos, chain or primary-backup"
 
 
 def promise(options: QuorumOptions, replicas: int) -> Promise:
@@ -44,10 +44,10 @@ def promise(options: QuorumOptions, replicas: int) -> Promise:
         convergence_ns=0 if replicas == 1 else options.anti_entropy_ns * (replicas - 1),
         loses=strongest != LINEARIZABLE,
         clocks=(
-            f"clocks are less than {spelled(options.tombstone_grace_ns)} apart, or what was removed may come "
-            "back"
+            f"clock skew must stay below {spelled(options.tombstone_grace_ns)}; otherwise deleted keys may "
+            "reappear"
             + (
-                "; at session and eventual, of concurrent writes the one by the later clock shows"
+                ". At the session and eventual levels, the concurrent write with the latest timestamp wins"
                 if options.conflicts != SIBLINGS
                 else ""
             )
@@ -137,12 +137,12 @@ def _eventual(options: QuorumOptions, quorums: Quorums, replicas: int) -> Servic
 
 
 def _refusals(options: QuorumOptions, quorums: Quorums, strongest: str) -> dict[str, str]:
-    by_key = "each key is replicated by itself, so nothing orders writes to different keys"
+    by_key = "each key is replicated independently, so writes to different keys are not ordered"
     refusals = {
-        SEQUENTIAL: f"{by_key}; {ATOMIC_ELSEWHERE}"
-        + (", and linearizable here implies it" if strongest == LINEARIZABLE else ""),
-        CAUSAL: f"{by_key}; gossip, {ATOMIC_ELSEWHERE}"
-        + (", and linearizable here implies it" if strongest == LINEARIZABLE else ""),
+        SEQUENTIAL: f"{by_key}. Use {ATOMIC_ELSEWHERE}"
+        + (", or request linearizable, which is stronger" if strongest == LINEARIZABLE else ""),
+        CAUSAL: f"{by_key}. Use gossip, {ATOMIC_ELSEWHERE}"
+        + (", or request linearizable, which is stronger" if strongest == LINEARIZABLE else ""),
     }
     if strongest == EVENTUAL:
         refusals[SESSION] = _weak(options, quorums)
@@ -150,8 +150,8 @@ def _refusals(options: QuorumOptions, quorums: Quorums, strongest: str) -> dict[
         refusals[LINEARIZABLE] = (
             _weak(options, quorums)
             if strongest == EVENTUAL
-            else "siblings: concurrent writes are kept beside each other, and a register has one value; "
-            f"conflicts last-writer-wins would do, and {ATOMIC_ELSEWHERE}"
+            else "conflicts=siblings keeps concurrent writes as multiple values. Set "
+            f"conflicts=last-writer-wins, or use {ATOMIC_ELSEWHERE}"
         )
     return refusals
 
@@ -160,101 +160,101 @@ def _weak(options: QuorumOptions, quorums: Quorums) -> str:
     reasons = []
     if not quorums.meet:
         reasons.append(
-            f"R+W = {quorums.r + quorums.w} <= N = {quorums.n}: a read may miss a write acknowledged before "
-            f"it; R+W of {quorums.n + 1} would do"
+            f"R+W = {quorums.r + quorums.w} <= N = {quorums.n}, so a read may miss an acknowledged write; "
+            f"raise R+W to {quorums.n + 1}"
         )
     if options.sloppy:
         reasons.append(
-            "sloppy: while nodes are away others hold their writes, and a read need not ask those; strict "
-            "quorums (sloppy false) would do"
+            "sloppy quorums store writes on fallback nodes, which a read may not contact; set sloppy=false"
         )
-    return "; ".join([*reasons, ATOMIC_ELSEWHERE])
+    return "; ".join([*reasons, f"or use {ATOMIC_ELSEWHERE}"])
 
 
 def _reason(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
     sums = f"R+W = {quorums.r + quorums.w} {'>' if quorums.meet else '<='} N = {quorums.n}"
     if strongest == LINEARIZABLE:
         return (
-            f"{sums}: every read meets every write, and both wait for it when nothing fails; a side without "
-            "the quorum is refused rather than answered from what it has"
+            f"{sums}, so read and write quorums overlap. Every request waits for its quorum, and a side of "
+            "a partition without one returns errors"
         )
     if strongest == SESSION:
         return (
-            f"{sums}: a session's reads meet every write, and a side without the quorum is refused; without "
-            "a partition a write does not ask first what there is, which leaves concurrent ones side by side"
+            f"{sums}, so read and write quorums overlap, and a side of a partition without a quorum returns "
+            "errors. A write does not read the current version first, so concurrent writes become siblings"
         )
-    words = f"{sums}: a read may miss a write" if not quorums.meet else sums
+    words = f"{sums}, so a read may miss a write" if not quorums.meet else sums
     if options.sloppy:
         words += (
-            "; sloppy: others stand in for who is away, so what is read and what was written may not meet"
+            ". Sloppy quorums use fallback nodes in place of unreachable replicas, so read and write "
+            "quorums may not overlap"
         )
     return words + (
-        f". Nobody waits for more than {counted(max(quorums.r, quorums.w), 'answer')}, and any side that has "
-        "them answers; the other is refused"
+        f". A request waits for at most {counted(max(quorums.r, quorums.w), 'replica')}, and succeeds on "
+        "any side of a partition that has enough of them"
     )
 
 
 def _loss(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
     disks = (
-        "nothing that was acknowledged, while fewer than "
-        f"{counted(quorums.w, 'replica')} of a key lose their disks for good"
+        f"an acknowledged write survives as long as fewer than {counted(quorums.w, 'replica')} of its key "
+        "permanently lose their disks"
         if quorums.w > 1
-        else "an acknowledged write that one replica has goes with its disk, until the others have it too"
+        else "an acknowledged write is lost if its replica loses its disk before replicating it"
     )
     if strongest == LINEARIZABLE:
         return disks + (
-            "; a write that was answered with an error or not at all may or may not have happened. Of "
-            "concurrent writes at session and eventual the one by the later clock shows, and the others are "
-            "overwritten"
+            ". A write that returned an error or no reply may or may not have taken effect. At the session "
+            "and eventual levels, the concurrent write with the latest timestamp overwrites the others"
         )
     parts = [disks]
     if options.conflicts == SIBLINGS:
         parts.append(
-            f"concurrent writes are kept beside each other, {options.max_siblings} at most; beyond that the "
+            f"up to {options.max_siblings} concurrent writes are kept as siblings, and beyond that the "
             "oldest are dropped"
         )
     else:
         parts.append(
-            "of concurrent writes the one by the later clock shows, and the others are overwritten though "
-            "they were acknowledged"
+            "the concurrent write with the latest timestamp overwrites the others, even if they were "
+            "acknowledged"
         )
     if options.sloppy:
         parts.append(
-            "what another node holds for one that is away is dropped after "
-            f"{spelled(options.hint_expiry_ns)}, or beyond {options.hint_entries:,} keys, where it has no "
-            "other copy"
+            "a write that only a fallback node holds (a hint) is dropped after "
+            f"{spelled(options.hint_expiry_ns)}, or when that node holds more than {options.hint_entries:,} "
+            "hints"
         )
     return "; ".join(parts)
 
 
 def _staleness(options: QuorumOptions, quorums: Quorums, strongest: str, replicas: int) -> str:
     if replicas == 1:
-        return "none while there is one replica"
+        return "reads are never stale with one replica"
     spread = (
-        "usually one message, for a write is sent to all replicas of its key; where that was lost, until "
-        + ("a read repairs it or " if options.read_repair else "")
-        + f"anti-entropy comes by, {spelled(options.anti_entropy_ns)} a peer; across a partition as old as "
-        "that"
+        "eventual reads usually lag by one network message. If a replica misses a write, it stays stale "
+        "until "
+        + ("read repair or " if options.read_repair else "")
+        + f"anti-entropy updates it (one peer every {spelled(options.anti_entropy_ns)}). During a "
+        "partition, the lag grows until the partition heals"
     )
     if strongest == EVENTUAL:
         return spread
     if strongest == SESSION:
-        return f"none of what was acknowledged at session or by W replicas. At eventual: {spread}"
-    return f"none at linearizable. At eventual R replicas are asked and nothing is written back: {spread}"
+        return f"session reads see every write that W replicas acknowledged; {spread}"
+    return f"linearizable reads are never stale; {spread}"
 
 
 def _minority(options: QuorumOptions, quorums: Quorums, replicas: int, first: Service) -> str:
     if replicas == 1:
-        return "there are no others: where the replica is, it serves"
+        return "not applicable: the keyspace has only one replica"
     nodes = "nodes of the keyspace" if options.sloppy else f"of a key's {quorums.n} replicas"
     return (
-        f"a side with {first.read_quorum} {nodes} answers reads, one with {first.write_quorum} takes writes; "
-        "what it cannot do is refused when its deadline has passed"
+        f"reads need {first.read_quorum} {nodes} and writes need {first.write_quorum}. Requests without a "
+        "quorum fail at the request deadline"
     )
 
 
 def _majority(options: QuorumOptions, quorums: Quorums, first: Service) -> str:
-    words = "the same rule, without a gap: there is no leader to be replaced"
+    words = "the same quorums apply. No failover is needed, because there is no leader"
     if options.sloppy:
-        return words + "; what was held for nodes on the other side is handed over when they are back"
+        return words + ". Fallback nodes deliver their writes when the partition heals (hinted handoff)"
     return words

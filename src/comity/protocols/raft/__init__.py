@@ -12,7 +12,7 @@ __all__ = ["PROTOCOL", "RaftCore", "RaftOptions"]
 
 PROTOCOL = Protocol(
     name="raft",
-    summary="replicated log with one leader: linearizable, consistent in a partition",
+    summary="replicated log with an elected leader (Raft)",
     options=RaftOptions,
     codec=CODEC,
     build=RaftCore,

@@ -129,9 +129,9 @@ def after(members: Members, change: Change) -> Members:
     match change:
         case AddMember(member):
             if member.node < 1:
-                raise ValueError(f"a node's number is 1 or more, not {member.node}")
+                raise ValueError(f"a node ID must be 1 or more, not {member.node}")
             if member in known and member.node in members.everyone():
-                raise ValueError(f"node {member.node} is a member already")
+                raise ValueError(f"node {member.node} is already a member")
             if member.node not in voters:
                 learners.add(member.node)
             known = [other for other in known if other.node != member.node] + [member]
@@ -152,7 +152,7 @@ def after(members: Members, change: Change) -> Members:
             voters = set(nodes)
             learners -= voters
     if not voters:
-        raise ValueError("the last voter cannot go")
+        raise ValueError("the last voter cannot be removed")
     everyone = voters | learners
     return Members(
         voters=tuple(sorted(voters)),

@@ -267,7 +267,7 @@ class RaftCore(LoggedCore):
         """A later term, or no quorum. Whoever leads next finishes a change that is in the log of a quorum,
         or undoes it."""
         self.handover.end(successor)
-        self.changes.answer(Unknown("leadership was lost meanwhile"))
+        self.changes.answer(Unknown("leadership was lost during the request"))
         self.rounds.refuse_peers()
         for request in self.rounds.take():
             self.reply(request, Refused(REASON_NO_LEADER, "leadership was lost"))
@@ -301,7 +301,7 @@ class RaftCore(LoggedCore):
         if self.elections.role is not LEADER:
             self.reply(request, Refused(REASON_NOT_LEADER, "not the leader", self.elections.leader))
         elif successor:
-            self.reply(request, Refused(REASON_BUSY, "leadership is being handed over", successor))
+            self.reply(request, Refused(REASON_BUSY, "a leadership transfer is in progress", successor))
         elif detail := self.overburdened(payload):
             self.reply(request, Refused(REASON_OVERLOADED, detail, self.node))
         else:
@@ -586,7 +586,7 @@ class RaftCore(LoggedCore):
             reason = REASON_NOT_LEADER if leader else REASON_NO_LEADER
             self.reply(request, Refused(reason, "not the leader", leader))
         elif successor:
-            self.reply(request, Refused(REASON_BUSY, "leadership is being handed over", successor))
+            self.reply(request, Refused(REASON_BUSY, "a leadership transfer is in progress", successor))
         elif isinstance(operation, TransferLeadership):
             self.handover.begin(now_ns, request, operation.node, self.members)
         elif self.change_in_progress():

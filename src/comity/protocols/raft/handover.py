@@ -55,7 +55,9 @@ class Handover:
         if node == own:
             self.answer(Done(node))
         elif node not in members.voters:
-            detail = f"node {node} is not a voter" if node else "there is no other voter to hand over to"
+            detail = (
+                f"node {node} is not a voter" if node else "there is no other voter to transfer leadership to"
+            )
             self.answer(Refused(REASON_INVALID, detail, own))
         else:
             self.followers.log.disk.history.remember("transfer", now_ns, node)
@@ -84,7 +86,7 @@ class Handover:
     def give_up(self) -> None:
         """It took an election timeout: lead on."""
         if self.told:
-            self.answer(Unknown(f"node {self.successor} was told to campaign but has not"))
+            self.answer(Unknown(f"node {self.successor} was asked to start an election but has not done so"))
         else:
             detail = f"node {self.successor} did not catch up"
             self.answer(Refused(REASON_BUSY, detail, self.followers.node))
@@ -94,5 +96,5 @@ class Handover:
         """The replica leads no more, or leads on: no transfer is on its way. leader: who deposed it, 0
         for nobody."""
         done = self.successor and self.successor == leader
-        self.answer(Done(leader) if done else Unknown("leadership was lost meanwhile"))
+        self.answer(Done(leader) if done else Unknown("leadership was lost during the request"))
         self.successor, self.told, self.due_ns = 0, False, NEVER

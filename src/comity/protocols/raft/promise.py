@@ -20,13 +20,9 @@ def promise(options: RaftOptions, replicas: int) -> Promise:
         partition="C",
         otherwise="C",
         pacelc_reason=(
-            "a write is acknowledged once a majority has it on disk, and a linearizable read once "
-            + (
-                "the leader holds a lease from a majority"
-                if lease
-                else "a majority has confirmed the leader, so both wait for others even when nothing fails"
-            )
-            + "; a side without a majority cannot have either"
+            "a write is acknowledged once a majority has it on disk. A linearizable read is served once "
+            + ("the leader holds a lease from a majority" if lease else "a majority has confirmed the leader")
+            + ". A minority partition can do neither"
         ),
         read_quorum=1 if lease else majority,
         write_quorum=majority,
@@ -37,33 +33,32 @@ def promise(options: RaftOptions, replicas: int) -> Promise:
         failover_ns=0 if alone else options.election_max_ns,
         convergence_ns=options.election_max_ns + options.heartbeat_ns,
         clocks=(
-            f"every clock's rate stays within {options.clock_drift:.2%} of real time, or a read under a "
-            "lease may be stale"
+            f"clock drift must stay within {options.clock_drift:.2%}; otherwise a lease read may be stale"
             if lease
             else ""
         ),
         loss=(
-            "nothing that was acknowledged, while the disks of no more than "
-            f"{counted(replicas - majority, 'replica')} are lost for good; a write that was answered with an "
-            "error or not at all may or may not have happened"
+            "no acknowledged write is lost as long as permanent disk loss affects at most "
+            f"{counted(replicas - majority, 'replica')}. A write that returned an error or no reply may or "
+            "may not have taken effect"
         ),
         staleness=(
-            "none at linearizable. Below it a read shows a prefix of the one history, as far as the replica "
-            f"has applied it: usually one message and {_notice(options)} behind, on a side without a "
-            "majority as old as the partition"
+            "linearizable reads are never stale. Weaker reads return what the local replica has applied, "
+            f"which usually lags by one network message plus {_notice(options)}. In a minority partition, "
+            "the lag grows until the partition heals"
         ),
         minority=(
-            "there are no others: the replica is a majority by itself"
+            "not applicable: the keyspace has only one replica"
             if alone
-            else "writes and linearizable reads are refused when their deadline has passed; weaker reads are "
-            "answered from what was applied before the cut"
+            else "writes and linearizable reads fail at the request deadline. Weaker reads return the data "
+            "from before the partition"
         ),
         majority=(
-            "goes on at once where the leader is; otherwise elects one within about "
-            f"{election}, or sooner where the leader's process is known to be gone"
+            "service continues if the leader is on this side. Otherwise the replicas elect a leader in "
+            f"about {election}, or sooner if they detect that its process has exited"
         ),
     )
 
 
 def _notice(options: RaftOptions) -> str:
-    return "a turn of the leader" if options.eager_commit else spelled(options.commit_notify_ns)
+    return "one event-loop iteration" if options.eager_commit else spelled(options.commit_notify_ns)

@@ -68,7 +68,7 @@ class LoggedCore(Core):
         large."""
         waiting = self.log.uncommitted_bytes
         much = waiting and waiting + len(payload) > self.options.max_uncommitted_bytes
-        return f"{waiting} bytes wait to be committed" if much else ""
+        return f"{waiting} bytes are waiting to be committed" if much else ""
 
     def awaited(self, now_ns: int, peer: NodeId) -> None:
         """A hint: clients of `peer` wait for a commit."""

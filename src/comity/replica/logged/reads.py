@@ -56,7 +56,7 @@ class AskedReads:
         The host knows its clients' deadlines, and asks again until then."""
         if now_ns >= self.expiry_ns:
             self.wait_for(2 * self.patience_ns)
-            self.refuse("the leader does not answer")
+            self.refuse("the leader is not responding")
         elif now_ns >= self.retry_ns:
             self.interval_ns *= 2
             self._send(now_ns, term, leader)

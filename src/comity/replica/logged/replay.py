@@ -128,8 +128,8 @@ class Replay:
         log = self.log
         if applied < log.base:
             raise UnusableRecord(
-                f"the state machine is durable up to {applied}, the log starts after {log.base}: "
-                "what lies between is missing"
+                f"the state machine is durable up to {applied}, but the log starts after {log.base}: the "
+                "entries in between are missing"
             )
         if applied == log.base:
             if self.known and log.base_term != applied_term:

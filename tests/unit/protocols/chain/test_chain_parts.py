@@ -88,7 +88,7 @@ def test_a_base_drops_what_is_below_it() -> None:
 def test_records_that_cannot_be_used_are_refused() -> None:
     with pytest.raises(UnusableRecord, match="record 0 is not one of a chain's"):
         recover(Recovered(records=[Record(0, b"junk")]))
-    with pytest.raises(UnusableRecord, match="what lies between is missing"):
+    with pytest.raises(UnusableRecord, match="the entries in between are missing"):
         recover(Recovered(records=[view_record(View(1, (1,))), *entries_of(1, first=5)], applied=2))
     with pytest.raises(msgspec.DecodeError):
         decode(b"\x91\x09")

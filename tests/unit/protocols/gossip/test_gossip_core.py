@@ -104,7 +104,7 @@ def test_stronger_levels_are_refused_with_the_reason_and_the_alternatives(level:
     assert isinstance(outcome, Refused)
     assert outcome.reason == REASON_INVALID
     assert "CAP" in outcome.detail
-    assert "causal, session and eventual" in outcome.detail
+    assert "causal, session, eventual" in outcome.detail
 
 
 def test_a_token_that_is_none_is_refused() -> None:

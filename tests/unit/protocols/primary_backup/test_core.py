@@ -366,7 +366,7 @@ def test_async_commits_alone_and_refuses_beyond_its_bound() -> None:
     assert made[1].status()["unreplicated_entries"] == 3
     refused = outcome_of(made, 1)
     assert refused.reason == REASON_OVERLOADED
-    assert "the loss bound is 3 entries: wait" in refused.detail
+    assert "the loss limit is 3 entries: wait" in refused.detail
     made.cut.clear()
     made.run(500 * MS)
     assert wrote(made, 1)
@@ -440,7 +440,7 @@ def test_a_log_is_read_back_with_its_view_and_what_counts_in_it() -> None:
 
 def test_a_state_machine_behind_the_log_is_refused_unless_it_was_being_replaced() -> None:
     records = [*durable_log(5, 5, 5, 5), base_record(3, 5)]
-    with pytest.raises(UnusableRecord, match="what lies between is missing"):
+    with pytest.raises(UnusableRecord, match="the entries in between are missing"):
         recover(Recovered(records=records, applied=2, applied_term=5))
     replacing = [*records, replacing_record(2, 5)]
     found = recover(Recovered(records=replacing, applied=2, applied_term=5))

@@ -38,10 +38,10 @@ def test_fewer_nodes_than_n_keep_what_n_promised() -> None:
         (2, 2, False, "last-writer-wins", "linearizable", "R+W = 4 > N = 3"),
         (0, 0, False, "last-writer-wins", "linearizable", "ABD"),
         (3, 1, False, "last-writer-wins", "linearizable", "2W = 2 <= N = 3"),
-        (1, 1, False, "last-writer-wins", "eventual", "R+W of 4 would do"),
-        (1, 2, False, "last-writer-wins", "eventual", "may miss a write"),
+        (1, 1, False, "last-writer-wins", "eventual", "raise R+W to 4"),
+        (1, 2, False, "last-writer-wins", "eventual", "may miss an acknowledged write"),
         (2, 2, True, "last-writer-wins", "eventual", "sloppy"),
-        (2, 2, False, "siblings", "session", "last-writer-wins would do"),
+        (2, 2, False, "siblings", "session", "set conflicts=last-writer-wins"),
         (1, 1, True, "siblings", "eventual", "2W = 2 <= N = 3"),
     ],
 )
@@ -64,10 +64,10 @@ def test_a_request_may_raise_its_quorums_and_not_go_below_what_its_level_counts_
     for level in ("linearizable", "session"):
         assert lowered(quorums, level, 0, 0) == ""
         assert lowered(quorums, level, 5, 5) == ""
-        assert "a " + level + " read needs 3" in lowered(quorums, level, 2, 0)
-        assert "count on 3 acknowledgements" in lowered(quorums, level, 0, 2)
+        assert f"use a read quorum of 3 for {level}" in lowered(quorums, level, 2, 0)
+        assert "require 3 acknowledgements" in lowered(quorums, level, 0, 2)
     assert lowered(quorums, "eventual", 1, 1) == ""
-    assert "can never be had" in lowered(quorums, "eventual", 6, 0)
+    assert "a quorum cannot exceed" in lowered(quorums, "eventual", 6, 0)
     assert lowered(quorums, "eventual", -1, 0)
 
 

@@ -66,8 +66,8 @@ def test_a_removal_answers_what_was_there_and_leaves_a_tombstone() -> None:
 def test_read_modify_write_is_refused_and_changes_nothing(level: str) -> None:
     cluster = Cluster(1)
     cluster.do(1, b"SET 1")
-    assert "raft, paxos, chain and primary-backup" in refusal(cluster.do(1, b"INCR", level=level))
-    assert "not atomic" in refusal(cluster.do(2, b"SETXX 5", level=level))
+    assert "raft, paxos, chain or primary-backup" in refusal(cluster.do(1, b"INCR", level=level))
+    assert "cannot run atomically" in refusal(cluster.do(2, b"SETXX 5", level=level))
     assert reply(cluster.do(3, b"GET")) == b"=1"
 
 
@@ -85,8 +85,8 @@ def test_levels_that_cannot_be_kept_are_refused_with_alternatives() -> None:
 def test_a_request_that_lowers_its_quorums_below_its_level_is_refused() -> None:
     cluster = Cluster(1)
     assert "needs 2" in refusal(cluster.do(1, b"GET", read_quorum=1))
-    assert "count on 2" in refusal(cluster.do(1, b"SET a", write_quorum=1))
-    assert "never be had" in refusal(cluster.do(1, b"SET a", level="eventual", write_quorum=4))
+    assert "require 2" in refusal(cluster.do(1, b"SET a", write_quorum=1))
+    assert "cannot exceed" in refusal(cluster.do(1, b"SET a", level="eventual", write_quorum=4))
     assert reply(cluster.do(1, b"SET a", write_quorum=3)) == b"OK"
     assert reply(cluster.do(1, b"GET", level="eventual", read_quorum=1)) == b"=a"
 
@@ -108,7 +108,7 @@ def test_operations_beyond_the_limit_are_refused_as_overloaded() -> None:
 
 def test_without_a_view_nothing_is_begun() -> None:
     cluster = Cluster(1, (1,), view=View(0, ()))
-    assert "no view" in refusal(cluster.do(1, b"GET"), REASON_BUSY)
+    assert "not known yet" in refusal(cluster.do(1, b"GET"), REASON_BUSY)
 
 
 def test_without_a_quorum_a_read_is_refused_and_a_write_unknown_once_it_was_sent() -> None:
