@@ -164,7 +164,7 @@ def test_a_keyspace_that_cannot_be_is_refused_with_the_reason(tmp_path: Path) ->
             with pytest.raises(CommandError) as raised:
                 store.create_keyspace(*arguments, **named)
             assert reason in str(raised.value)
-        with pytest.raises(CommandError, match="there is no keyspace 'x'; there are: default"):
+        with pytest.raises(CommandError, match="there is no keyspace 'x'; existing keyspaces: default"):
             store.explain("x")
         with pytest.raises(CommandError, match="there is no keyspace 'x'"):
             store.drop_keyspace("x")

@@ -85,7 +85,9 @@ def test_the_default_keyspace_is_explained_too(nodes: Nodes) -> None:
 
 
 def test_a_keyspace_that_is_not_there_is_named(nodes: Nodes) -> None:
-    with pytest.raises(redis.ResponseError, match="there is no keyspace 'nowhere'; there are: default"):
+    with pytest.raises(
+        redis.ResponseError, match="there is no keyspace 'nowhere'; existing keyspaces: default"
+    ):
         connect(nodes, 0).execute_command("KEYSPACE", "EXPLAIN", "nowhere")
 
 

@@ -250,7 +250,7 @@ def test_async_states_its_loss_bound_and_sync_has_none() -> None:
     assert "at most 7 entries of the log and at most 4,096 bytes" in bounded.loss
     assert "unlimited" in unbounded.loss
     assert bounded.levels == ("eventual",)
-    assert "sessions" in bounded.refusals["session"]
+    assert "a session can lose writes" in bounded.refusals["session"]
 
 
 def test_one_async_replica_has_nobody_to_lose_to() -> None:

@@ -230,12 +230,15 @@ def test_another_leader_goes_on_where_one_was_lost() -> None:
         (Wish(name=""), "1 to 64 printable"),
         (
             Wish(name="a", replication="nothing"),
-            "unknown replication mode 'nothing'; there are: byzantine, chain",
+            "unknown replication mode 'nothing'; choose one of: byzantine, chain",
         ),
         (Wish(name="a", level="strong"), "unknown consistency level 'strong'"),
         (Wish(name="a", replication="gossip", level="linearizable"), "gossip is not linearizable: "),
         (Wish(name="a", replication="quorum", options={"n": "x"}), "invalid quorum options: "),
-        (Wish(name="a", replication="quorum", options={"q": "2"}), "quorum has no option 'q'; it has: "),
+        (
+            Wish(name="a", replication="quorum", options={"q": "2"}),
+            "quorum has no option 'q'; valid options: ",
+        ),
         (Wish(name="a", replicas=-1), "must be 1 or more, not -1"),
     ],
 )

@@ -77,7 +77,7 @@ def test_removed_segments_leave_a_gap_that_the_state_machine_covers() -> None:
 
 def test_a_gap_that_nothing_covers_is_refused() -> None:
     records = [hard_state_record(3, 0), *entries(2, 2, first=7)]
-    with pytest.raises(UnusableRecord, match="durable up to 4, the log starts after 6"):
+    with pytest.raises(UnusableRecord, match="durable up to 4, but the log starts after 6"):
         recover(Recovered(records=records, applied=4, applied_term=1))
 
 

@@ -83,7 +83,7 @@ def test_the_old_setting_is_still_a_list_of_logs_from_the_start(tmp_path: Path) 
         (["=gossip"], "is not NAME=REPLICATION"),
         (["carts=gossip:"], "is not NAME=REPLICATION"),
         (["a=raft", "a=chain"], "the command line names the keyspace 'a' twice"),
-        (["a=nothing"], "unknown replication mode 'nothing'; there are: byzantine, chain, engine"),
+        (["a=nothing"], "unknown replication mode 'nothing'; choose one of: byzantine, chain, engine"),
         (["a=gossip:strong"], "unknown consistency level 'strong'"),
         (["a=gossip:linearizable"], "gossip is not linearizable: "),
         (["default=chain"], "the keyspace 'default' always exists"),
@@ -97,7 +97,7 @@ def test_the_old_setting_is_still_a_list_of_logs_from_the_start(tmp_path: Path) 
         ({"carts": {"replicas": "three"}}, "replicas is 'three'; it must be a number"),
         ({"carts": {"options": 5}}, "options is 5; it must be a table"),
         ({"carts": {"options": {"r": [1]}}}, "option r is [1]; it must be text, a number or a boolean"),
-        ({"carts": {"options": {"r": 1}}}, "raft has no option 'r'; it has: "),
+        ({"carts": {"options": {"r": 1}}}, "raft has no option 'r'; valid options: "),
         (
             {"q": {"replication": "quorum", "replicas": 3, "options": {"r": 4, "n": 3}}},
             "keyspace 'q' of the settings cannot be: ",

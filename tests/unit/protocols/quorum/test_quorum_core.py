@@ -74,7 +74,7 @@ def test_read_modify_write_is_refused_and_changes_nothing(level: str) -> None:
 def test_levels_that_cannot_be_kept_are_refused_with_alternatives() -> None:
     cluster = Cluster(1)
     for level in ("causal", "sequential"):
-        assert "linearizable implies it" in refusal(cluster.do(1, b"GET", level=level))
+        assert "request linearizable (stronger)" in refusal(cluster.do(1, b"GET", level=level))
     assert "R+W = 2 <= N = 3" in refusal(Cluster(1, options=fast(r=1, w=1)).do(1, b"GET"))
     assert "siblings" in refusal(Cluster(1, options=fast(conflicts="siblings")).do(1, b"GET"))
     sloppy = Cluster(1, options=fast(sloppy=True))
@@ -84,7 +84,7 @@ def test_levels_that_cannot_be_kept_are_refused_with_alternatives() -> None:
 
 def test_a_request_that_lowers_its_quorums_below_its_level_is_refused() -> None:
     cluster = Cluster(1)
-    assert "needs 2" in refusal(cluster.do(1, b"GET", read_quorum=1))
+    assert "use a read quorum of 2" in refusal(cluster.do(1, b"GET", read_quorum=1))
     assert "require 2" in refusal(cluster.do(1, b"SET a", write_quorum=1))
     assert "cannot exceed" in refusal(cluster.do(1, b"SET a", level="eventual", write_quorum=4))
     assert reply(cluster.do(1, b"SET a", write_quorum=3)) == b"OK"
@@ -103,7 +103,7 @@ def test_operations_beyond_the_limit_are_refused_as_overloaded() -> None:
         cluster.submit(
             1, KeyOperation(key=b"x", payload=b"GET", writes=False, level="eventual"), found.append
         )
-    assert "coordinates 2" in refusal(found[0], REASON_OVERLOADED)
+    assert "2 requests are already pending" in refusal(found[0], REASON_OVERLOADED)
 
 
 def test_without_a_view_nothing_is_begun() -> None:
