@@ -13,7 +13,7 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "concepts" / "byzantine-fa
 SEEDS = 10
 ROWS = [(kind, 1) for kind in ("raft", "paxos", "primary-backup", "chain", "quorum", "gossip", "byzantine")]
 ROWS.append(("byzantine", 2))
-WORDS = {"liveness": "stuck", "invariant": "alarm", "exception": "alarm"}
+WORDS = {"liveness": "stalled", "invariant": "error", "exception": "error"}
 
 Cell = tuple[str, int, str]
 
@@ -24,16 +24,16 @@ def cell(asked: Cell) -> tuple[Cell, str]:
     plan = Plan(protocol=kind, nodes=4, duration_ms=4000, per_second=30, liars=liars, lies=(lie,))
     found = [run_seed(plan, seed)[0].violation for seed in range(SEEDS)]
     words = [WORDS.get(each.kind, "**wrong**") for each in found if each is not None]
-    return asked, ", ".join(f"{word} {words.count(word)}" for word in sorted(set(words))) or "held"
+    return asked, ", ".join(f"{word} {words.count(word)}" for word in sorted(set(words))) or "passed"
 
 
 def main() -> None:
-    """Replace the first table of the page."""
+    """Replace the page's table of results."""
     cells = dict(spread(cell, [(*row, lie) for row in ROWS for lie in LIES], jobs=cores(), backend="loky"))
-    rows = [["kind", "liars", *LIES], ["---"] * (2 + len(LIES))]
+    rows = [["Mode", "Byzantine nodes", *LIES], ["---"] * (2 + len(LIES))]
     rows += [[f"`{kind}`", str(liars), *[cells[kind, liars, lie] for lie in LIES]] for kind, liars in ROWS]
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
-    PAGE.write_text(re.sub(r"(?m)(^\|.*\n)+", table, PAGE.read_text(), count=1))
+    PAGE.write_text(re.sub(r"(?m)^\| Mode \|.*\n(\|.*\n)+", table, PAGE.read_text(), count=1))
 
 
 if __name__ == "__main__":

@@ -44,7 +44,7 @@ BLOCK = re.compile(
     re.DOTALL,
 )
 
-SERVED = {"yes": "served", "no": "refused", "some": "some"}
+SERVED = {"yes": "served", "no": "rejected", "some": "sometimes"}
 
 
 def explained(kind: str) -> dict[str, Any]:
@@ -58,7 +58,7 @@ def explained(kind: str) -> dict[str, Any]:
 
 def table(head: tuple[str, ...], row: Callable[[dict[str, Any]], tuple[str, ...]]) -> str:
     """One row a kind."""
-    lines = [" | ".join(["| kind", *head]) + " |", "|" + "---|" * (len(head) + 1)]
+    lines = [" | ".join(["| Mode", *head]) + " |", "|" + "---|" * (len(head) + 1)]
     lines += [" | ".join([f"| {kind}", *row(explained(kind))]) + " |" for kind in KINDS]
     return "\n".join(["", *lines, "", ""])
 
@@ -85,14 +85,14 @@ def promises() -> str:
         )
 
     head = (
-        "strongest level",
+        "Strongest level",
         "PACELC",
-        "waits for, read, write",
-        "crashes",
-        "round trips, read, write",
-        "minority, read, write",
-        "majority, read, write",
-        "loses",
+        "Quorum",
+        "Crashes tolerated",
+        "Round trips",
+        "Minority",
+        "Majority",
+        "Can lose writes",
     )
     return table(head, row)
 
@@ -114,12 +114,12 @@ def levels() -> str:
 
 def commands() -> str:
     """Which commands are refused."""
-
-    def row(found: dict[str, Any]) -> tuple[str, ...]:
-        names = [name for group in found["commands"]["refused"] for name in group["names"]]
-        return (" ".join(f"`{name}`" for name in names) or "none",)
-
-    return table(("refused",), row)
+    rows: dict[str, str] = {}  # Options that do not change the list get no row of their own.
+    for kind in KINDS:
+        if names := [name for group in explained(kind)["commands"]["refused"] for name in group["names"]]:
+            rows.setdefault(" ".join(f"`{name}`" for name in names), kind)
+    lines = [f"| {kind} | {names} |" for names, kind in rows.items()]
+    return "\n".join(["", "| Mode | Unsupported commands |", "|---|---|", *lines, "", ""])
 
 
 TABLES = {"promises": promises, "levels": levels, "commands": commands}
