@@ -1,5 +1,7 @@
 """`comity explain`: what a keyspace promises, of a running cluster or of one that could be."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json

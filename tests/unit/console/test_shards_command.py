@@ -82,15 +82,18 @@ def test_what_was_decided_stands_below_with_when_and_why(
     decisions = [
         {
             "at_ms": 1_700_000_060_000,
-            "reason": "carts:1: leadership transferred from node 3 to less loaded node 1",
+            "reason": "carts:1: moved the leader from node 3 to the less loaded node 1",
         },
-        {"at_ms": 1_700_000_000_000, "reason": "carts: replica moved from node 3 to less loaded node 2"},
+        {
+            "at_ms": 1_700_000_000_000,
+            "reason": "carts: moved a replica from node 3 to the less loaded node 2",
+        },
     ]
     says = {"b:2": carts(4, 5, decisions=decisions)}
     _, out, _ = run(capsys, monkeypatch, says, "shards")
     assert out.splitlines()[-2:] == [
-        "2023-11-14 22:13:20  carts: replica moved from node 3 to less loaded node 2",
-        "2023-11-14 22:14:20  carts:1: leadership transferred from node 3 to less loaded node 1",
+        "2023-11-14 22:13:20  carts: moved a replica from node 3 to the less loaded node 2",
+        "2023-11-14 22:14:20  carts:1: moved the leader from node 3 to the less loaded node 1",
     ]
     _, out, _ = run(capsys, monkeypatch, says, "shards", "--json")
     assert json.loads(out)[0]["decisions"] == decisions

@@ -63,11 +63,11 @@ class Space(NamedTuple):
         """Raise unless that fence, None for none, lets it pass."""
         if fence is None:
             raise Rejected(
-                f"the data of {self.name} is missing; check whether the backend was emptied or the URL "
+                "the keyspace's data is missing; check whether the backend was emptied or the URL "
                 "points to a different one"
             )
         if fence > self.epoch:
-            raise Fenced(f"{self.name} is fenced and no longer accepts requests from epoch {self.epoch}")
+            raise Fenced(f"the keyspace is fenced and no longer accepts requests from epoch {self.epoch}")
 
 
 class Row(NamedTuple):

@@ -115,7 +115,7 @@ class EngineCore(KeyedCore):
         return Unknown("deadline") if sent else self._unanswered(self.trouble or "the request timed out")
 
     def _unanswered(self, why: object, reason: str = REASON_BUSY) -> Refused:
-        return Refused(reason, f"external backend of '{self.context.group}': {why}")
+        return Refused(reason, f"the engine of '{self.context.group}': {why}")
 
     def _forget(self, request: RequestId) -> None:
         if (key := self._keys.pop(request, None)) is not None:
