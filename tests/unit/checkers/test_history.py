@@ -67,10 +67,10 @@ def test_the_events_come_back_as_they_were() -> None:
 @pytest.mark.parametrize(
     ("events", "reason"),
     [
-        ([invoke(1), invoke(1)], "while its write is open"),
+        ([invoke(1), invoke(1)], "while its write is still pending"),
         ([complete(1, "ok")], "without having invoked it"),
         ([invoke(1), complete(1, "ok", "read")], "completes read but invoked write"),
-        ([invoke(1), complete(1, "ok", key="y")], "of key 'y'"),
+        ([invoke(1), complete(1, "ok", key="y")], "on key 'y'"),
         ([invoke(1), complete(1, "ok"), complete(1, "ok")], "without having invoked it"),
         ([invoke(1), complete(1, "info"), invoke(1)], "use a new process ID"),
     ],

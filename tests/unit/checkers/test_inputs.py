@@ -61,7 +61,7 @@ def test_histories_come_back_from_their_files(tmp_path: Path) -> None:
         (SOUND + b'{"process":0,"type":"okay","f":"write"}\n', 2, "not an event"),
         (SOUND + b'{"type":"ok","f":"write"}\n', 2, "process"),
         (SOUND + b'{"process":0,"type":"ok","f":"write","time":"now"}\n', 2, "time"),
-        (SOUND + b"\n\n" + SOUND, 4, "while its write is open"),
+        (SOUND + b"\n\n" + SOUND, 4, "while its write is still pending"),
         (SOUND + b'{"process":1,"type":"ok","f":"read"}\n', 2, "without having invoked"),
         (SOUND + b'{"process":0,"type":"ok","f":"w\xff"}\n', 2, "not "),
         (SOUND + b"[1]\n", 2, "not an event"),
@@ -96,7 +96,7 @@ def test_no_damaged_byte_is_read_as_something_else_silently(seed: int) -> None:
 def test_a_line_without_end_is_refused_before_it_fills_the_memory(tmp_path: Path) -> None:
     path = tmp_path / "long.jsonl"
     path.write_bytes(b'{"f":"' + b"x" * (LINE_LIMIT_BYTES + 10))
-    with pytest.raises(HistoryError, match="a line of more than"):
+    with pytest.raises(HistoryError, match="the line is longer than"):
         read_history(path)
 
 

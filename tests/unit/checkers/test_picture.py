@@ -200,7 +200,7 @@ def test_an_unknown_outcome_is_open_and_dashed_and_a_failure_is_struck() -> None
     classes = {labels(group)[0]: group.get("class", "") for group, _ in bars(drawn(chosen))}
     assert classes == {"write x 1": "info", "write x 2": "fail", "write x 3": "info"}
     words = " ".join(drawn(chosen).itertext())
-    assert "no answer" in words
+    assert "no reply" in words
     assert "outcome unknown" in words
     assert "failed (no effect)" in words
 

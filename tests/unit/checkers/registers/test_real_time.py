@@ -150,7 +150,7 @@ def test_a_stale_read_is_told_by_the_write_that_lies_between() -> None:
     assert found.staleness == registers.Staleness(3, 3)
     (verdict,) = found.verdicts
     assert [o.value or o.result for o in verdict.witness] == [1, 3, 1]
-    assert "process 0's write of x=3 lies wholly after that write" in verdict.explanation
+    assert "process 0's write of x=3 ran entirely after that write" in verdict.explanation
 
 
 def test_regular_and_safe_are_told_only_where_they_are_asked_for() -> None:
