@@ -68,7 +68,7 @@ def test_a_log_that_lacks_a_durable_end_is_refused_and_goes_on_without_it_when_t
             shutil.copytree(tmp_path / "whole", node.data)
             cut(node.data)
             said = refused(node, "it ends with frame ", " were durable", "comity rebuild")
-        Path(said.partition("can do without them, remove ")[2].partition(" and start again")[0]).unlink()
+        Path(said.partition("single-node cluster, remove ")[2].partition(" and restart")[0]).unlink()
         node.start().ready()
         assert node.call("GET", "key18") == b"vvvvv"
         assert node.call("SET", "after", "1") in OK

@@ -47,21 +47,21 @@ def test_an_operator_finalizes_and_then_has_a_history_of_settings(
         first, second = cluster.nodes
         second.package = earlier
         cluster.start()
-        assert "waits for the upgrade of node 2" in typed("upgrade finalize", 1)
+        assert "upgrade node 2 to support" in typed("upgrade finalize", 1)
         second.stop()
-        assert "no answer from node 2" in typed("upgrade status", 1)
+        assert "node 2 is unreachable" in typed("upgrade status", 1)
         install(second, None)
         cluster.wait_ready()
         assert json.loads(typed("upgrade status --json"))["state"] == "upgraded"
-        assert f"finalized: the cluster writes format {READ.newest}" in typed("upgrade finalize")
+        assert f"finalized: cluster format version {READ.newest}" in typed("upgrade finalize")
         assert "nothing to finalize" in typed("upgrade finalize")
 
         typed("config set slowlog-log-slower-than -1")
         typed("config set timeout 60 --on 2")
-        assert "lacks a value" in typed("config set timeout", 2)
+        assert "missing value" in typed("config set timeout", 2)
         assert json.loads(typed("config get timeout --json"))["timeout"]["exceptions"] == {"2": "60"}
-        assert "change 2 is undone: timeout 60 -> (not set)" in typed("config undo")
-        assert "change 1 is undone" in typed("config undo")
+        assert "undid change 2: timeout 60 -> (not set)" in typed("config undo")
+        assert "undid change 1" in typed("config undo")
         assert "no change is left" in typed("config undo", 2)
         typed("config undo 3")
         assert "timeout (not set) -> 60 (undoes 3)" in typed("config history")

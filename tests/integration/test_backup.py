@@ -98,7 +98,7 @@ def test_every_kind_of_keyspace_and_value_comes_back_from_a_backup_and_from_a_su
         for node in cluster.nodes:  # The lost ones come back after all, and are strangers.
             node.start()
         cluster.wait_ready(nodes=[survivor])
-        until("they are refused", lambda: "has another key" in survivor.tail(100))
+        until("they are refused", lambda: "has a different cluster key" in survivor.tail(100))
         talk = Talk(survivor.endpoint.redis_port)
         assert looked_at(talk) == wanted
         assert talk("INCR", "later") == 2

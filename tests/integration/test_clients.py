@@ -277,7 +277,7 @@ def test_a_fourth_node_joins_is_promoted_leads_and_is_removed(tmp_path: Path) ->
             nodes.all.append(fourth)
             # A wrong number would take the address of a node that works.
             assert "node 1 is already a member" in member(nodes, "add", "1", *words[2:])
-            assert member(nodes, "move", *words[1:3], f"localhost:{redis_port}") == "done: move 4\n"
+            assert member(nodes, "move", *words[1:3], f"localhost:{redis_port}") == "done: update 4\n"
             until("promoted", lambda: member(nodes, "promote", "4") == "done: promote 4\n")
             assert member(nodes, "transfer", "4") == "done: transfer 4\n"
             assert nodes.leader() is fourth

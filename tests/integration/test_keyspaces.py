@@ -151,7 +151,8 @@ def test_the_command_line_creates_explains_alters_and_drops(nodes: Nodes) -> Non
     code, _, err = comity("keyspace", "drop", "carts", *node)
     assert (code, err) == (
         2,
-        "comity keyspace: 'carts' has 1 keys: say --delete, or --keep to have them in 'default'\n",
+        "comity keyspace: 'carts' has 1 keys; pass --delete to delete them, "
+        "or --keep to move them to 'default'\n",
     )
     assert comity("keyspace", "alter", "carts", "--shards", "2", "--wait", *node)[0] == 0
     code, out, _ = comity("shards", "carts", "--json", *node)

@@ -153,7 +153,7 @@ def test_every_node_may_be_rebuilt_in_turn_and_the_cluster_started_again(
     tmp_path: Path, flags: tuple[str, ...]
 ) -> None:
     with detached(tmp_path, *flags) as before:
-        assert "runs already" in comity("up", "--detach", "--data", tmp_path, code=1)
+        assert "is already running" in comity("up", "--detach", "--data", tmp_path, code=1)
         assert not (tmp_path / "up.log").stat().st_mode & 0o077
     shutil.rmtree(tmp_path / "node-2")
     # Each start is at other ports.
@@ -162,10 +162,10 @@ def test_every_node_may_be_rebuilt_in_turn_and_the_cluster_started_again(
             comity("rebuild", place, "--data", tmp_path, "--force", "--seconds", 30)
     with socket.create_server(("127.0.0.1", base)), detached(tmp_path, *flags):
         said = comity("doctor", "--data", tmp_path)
-        assert "all members serve: 1001, 1002, 1003" in said
+        assert "all members are healthy: 1001, 1002, 1003" in said
         assert "damaged-1 keeps" in said
 
 
 def test_a_detached_start_that_fails_says_why_and_ends_with_its_code(tmp_path: Path) -> None:
     assert "nonsense" in comity("up", "--detach", "--data", tmp_path, "--keyspace", "a=nonsense", code=2)
-    assert "no `comity up` has run" in comity("down", "--data", tmp_path, code=1)
+    assert "found no `comity up` cluster" in comity("down", "--data", tmp_path, code=1)

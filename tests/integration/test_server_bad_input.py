@@ -187,7 +187,7 @@ def test_an_unreadable_identity(tmp_path: Path) -> None:
         node.start().ready()
         node.stop()
         (node.data / "identity.json").write_text("{")
-        refused(node, 1, "identity.json", "is not readable as the identity of a node", "restore")
+        refused(node, 1, "identity.json", "is not a valid node identity file", "restore")
 
 
 @pytest.mark.parametrize("name", ["redis", "peer", "admin"])
@@ -197,7 +197,7 @@ def test_a_port_that_is_taken(tmp_path: Path, name: str) -> None:
         holder.listen()
         port = holder.getsockname()[1]
         node.flags[name] = f"127.0.0.1:{port}"
-        refused(node, 1, f"port 127.0.0.1:{port} cannot be listened on", f"--{name}")
+        refused(node, 1, "cannot listen on the", f"port 127.0.0.1:{port}", f"--{name}")
 
 
 def test_an_unreadable_configuration(tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ def test_an_unreadable_configuration(tmp_path: Path) -> None:
     broken = tmp_path / "broken.toml"
     broken.write_text("redis = \n")
     with one(tmp_path, config=broken) as node:
-        refused(node, 2, "broken.toml is not TOML", "line 1")
+        refused(node, 2, "broken.toml is not valid TOML", "line 1")
 
 
 @pytest.mark.parametrize(

@@ -61,6 +61,15 @@ class Up:
     def url(self) -> str:
         return f"redis://127.0.0.1:{self.base}"
 
+    @property
+    def greeting(self) -> str:
+        """What it prints on stderr before the ready line."""
+        return (
+            f"comity up: connect with: redis-cli -h 127.0.0.1 -p {self.base}\n"
+            f"comity up: dashboard: http://127.0.0.1:{self.base + 200}\n"
+            f"comity up: for other comity commands: export COMITY_URL={self.url}\n"
+        )
+
     def ready_line(self) -> str:
         assert self.process.stdout is not None
         return self.process.stdout.readline()
@@ -149,7 +158,7 @@ def test_up_says_ready_serves_shows_itself_and_stops_cleanly(cluster: Up) -> Non
     assert float(figures["process_resident_memory_bytes"]) > 1 << 20
 
     code, rest, err = cluster.end(signal.SIGTERM)
-    assert (code, rest, err) == (0, "", "")
+    assert (code, rest, err) == (0, "", cluster.greeting)
     assert cluster.answering() == []
 
 
@@ -161,11 +170,11 @@ def test_a_node_that_dies_is_reported_and_started_again_while_the_others_go_on(c
         [*COMITY, "kill", "3", "--data", cluster.data], capture_output=True, text=True, check=False
     )
     assert told.stdout == f"killed: node 3, process {killed}\n"
-    cluster.heard("node 3 ended with code -9")
+    cluster.heard("node 3 exited with code -9")
     client = Talk(cluster.base)
     assert client("INCR", "n") == 1
     client.close()
-    cluster.heard("node 3 serves again")
+    cluster.heard("node 3 is healthy again")
     assert cluster.node_process(3) != killed
     client = Talk(cluster.base + 2)
     assert client("GET", "n") == b"1"
@@ -180,7 +189,10 @@ def test_a_dead_node_stays_dead_where_that_is_asked_for(tmp_path: Path) -> None:
         assert up.ready_line().startswith("ready ")
         os.kill(up.node_process(1), signal.SIGKILL)
         _, err = up.process.communicate(timeout=PATIENCE_S)
-        assert (up.process.returncode, err) == (1, "comity up: node 1 ended with code -9 (SIGKILL)\n")
+        assert (up.process.returncode, err) == (
+            1,
+            up.greeting + "comity up: node 1 exited with code -9 (SIGKILL)\n",
+        )
     finally:
         up.process.kill()
         up.process.communicate()
@@ -194,7 +206,7 @@ def test_a_member_that_was_removed_is_not_waited_for_and_one_that_was_added_need
     try:
         assert first.ready_line().startswith("ready ")
         member(first, "remove", "3")
-        first.heard("node 3 was removed from the cluster, so it is not run")
+        first.heard("node 3 was removed from the cluster and will not run")
         ports = [f"127.0.0.1:{first.base + offset + 3}" for offset in (0, 100, 200)]
         flags = ["--redis", ports[0], "--peer", ports[1], "--admin", ports[2], "--data", str(data / "node-4")]
         contacts = ",".join(f"{node}=127.0.0.1:{first.base + 99 + node}" for node in (1, 2))
@@ -221,7 +233,7 @@ def test_a_member_that_was_removed_is_not_waited_for_and_one_that_was_added_need
             assert re.findall(r"127\S+", table) == nodes
             third = Up(data, base=second.base)
             _, err = third.process.communicate(timeout=PATIENCE_S)
-            assert "run still, and are left alone" in err
+            assert "are running; starting only the other nodes" in err
             assert "node 3 was removed from the cluster" in err
         finally:
             second.process.kill()
@@ -247,8 +259,8 @@ def test_members_whose_data_is_gone_are_named(tmp_path: Path) -> None:
             up.end(signal.SIGTERM)
             shutil.rmtree(data / f"node-{lost}")
             up = Up(data, base=up.base)
-            assert "comity rebuild 2" in up.heard("node 2 belongs to the cluster and does not answer")
-        up.heard("node 3 belongs to the cluster and does not answer")
+            assert "comity rebuild 2" in up.heard("node 2 is a member but is unreachable")
+        up.heard("node 3 is a member but is unreachable")
     finally:
         up.process.kill()
         up.process.communicate()
@@ -260,7 +272,7 @@ def test_nobody_is_killed_for_a_number_that_a_dead_node_left_behind(tmp_path: Pa
     command = [*COMITY, "kill", "1", "--data", str(tmp_path)]
     told = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert (told.returncode, told.stdout) == (1, "")
-    assert f"nothing runs on {tmp_path}/node-1 now" in told.stderr
+    assert f"no node is running in {tmp_path}/node-1;" in told.stderr
 
 
 def test_another_cluster_at_these_ports_is_not_taken_for_this_one(cluster: Up, tmp_path: Path) -> None:
@@ -268,7 +280,7 @@ def test_another_cluster_at_these_ports_is_not_taken_for_this_one(cluster: Up, t
     other = Up(tmp_path / "other", base=cluster.base)
     out, err = other.process.communicate(timeout=PATIENCE_S)
     assert (other.process.returncode, out) == (1, "")
-    assert f"the Redis port 127.0.0.1:{cluster.base} cannot be listened on: Address already in use" in err
+    assert f"cannot listen on the Redis port 127.0.0.1:{cluster.base}: Address already in use" in err
     assert "--base-port" in err
 
 
@@ -280,7 +292,7 @@ def test_more_nodes_than_a_cluster_has_do_not_found_another_one(tmp_path: Path) 
         second = Up(tmp_path / "data", "--nodes", "3")
         try:
             assert second.ready_line().startswith(f"ready redis=127.0.0.1:{second.base} ")
-            second.heard("--nodes 3 is for a new cluster")
+            second.heard("ignoring --nodes 3")
         finally:
             second.process.kill()
             second.process.communicate()
@@ -331,7 +343,7 @@ def test_a_port_that_is_taken_ends_up_with_the_reason(tmp_path: Path) -> None:
         )
     assert done.returncode == 1
     assert done.stdout == ""
-    assert f"the Redis port 127.0.0.1:{base + 2} cannot be listened on: Address already in use" in done.stderr
+    assert f"cannot listen on the Redis port 127.0.0.1:{base + 2}: Address already in use" in done.stderr
     assert time.monotonic() - began < PATIENCE_S / 2
 
 
@@ -341,7 +353,7 @@ def test_the_memory_engine_says_that_it_forgets(tmp_path: Path) -> None:
         assert up.ready_line().startswith("ready ")
         code, _, err = up.end(signal.SIGTERM)
         assert code == 0
-        assert "forgets" in err
+        assert "loses all data" in err
     finally:
         up.process.kill()
         up.process.communicate()
@@ -391,7 +403,7 @@ def test_keyspaces_are_created_at_the_start_and_said_with_ready(tmp_path: Path) 
         (("--keyspace", "carts=nothing"), "unknown replication mode 'nothing'"),
         (("--keyspace", "carts=gossip:linearizable"), "gossip is not linearizable: "),
         (("--keyspace", "default=chain"), "the keyspace 'default' always exists"),
-        (("--keyspace", "carts=gossip", "--keyspace", "carts=chain"), "names the keyspace 'carts' twice"),
+        (("--keyspace", "carts=gossip", "--keyspace", "carts=chain"), "defines the keyspace 'carts' twice"),
     ],
 )
 def test_a_keyspace_that_cannot_be_ends_up_before_any_node_starts(

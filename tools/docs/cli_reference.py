@@ -9,40 +9,62 @@ The page is written by hand but for what lies below its marker.
 from __future__ import annotations
 
 import inspect
+import re
 import sys
-from collections.abc import Iterator
+import textwrap
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 from typer.main import get_command
 
-from comity.console.main import COMMANDS, application
+from comity.console.main import COMMANDS, SECTIONS, application
+from comity.console.options import AsJson, Url
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "cli.md"
 MARKER = "<!-- make docs: everything below is made from the command line -->\n"
+COMMON = {"--url": (get_args(Url)[1].help, ""), "--json": (get_args(AsJson)[1].help, False)}
+"""Options that the page describes once, with their usual help and default."""
 
 
 def written() -> str:
     """The page as it ought to be."""
     by_hand = PAGE.read_text().partition(MARKER)[0]
     root: Any = get_command(application(COMMANDS))
-    sections = [line for name in COMMANDS for line in _section(f"comity {name}", root.commands[name], "##")]
-    return by_hand + MARKER + "\n".join(["", *sections]).rstrip() + "\n"
+    lines = [line for heading, section in SECTIONS.items() for line in _section(heading, section, root)]
+    return by_hand + MARKER + "\n".join(["", *lines]).rstrip() + "\n"
 
 
-def _section(name: str, command: Any, heading: str) -> Iterator[str]:
-    """The heading of a command, what it says of itself, its options, and the commands in it."""
-    yield from (f"{heading} `{name}`", "", *inspect.cleandoc(command.help).splitlines(), "")
-    inner = getattr(command, "commands", {})
-    rows = [] if inner else [_row(each) for each in command.params if _is_shown(each)]
-    if rows:
-        yield from ("| option | default | what it is |", "|---|---|---|", *rows, "")
-    for part, each in inner.items():
-        yield from _section(f"{name} {part}", each, heading + "#")
+def _section(heading: str, section: Mapping[str, tuple[str, str]], root: Any) -> Iterator[str]:
+    """One group of `comity --help`: a table of its commands, then each command."""
+    yield from (f"## {heading}", "", "| Command | Summary |", "|---|---|")
+    commands = {}
+    for name, (_, summary) in section.items():
+        inner = getattr(root.commands[name], "commands", {})
+        found = {f"{name} {part}": each for part, each in inner.items() if not each.hidden}
+        found = found or {name: root.commands[name]}
+        yield f"| [`{name}`](#comity-{next(iter(found)).replace(' ', '-')}) | {summary} |"
+        commands |= found
+    yield ""
+    for name, command in commands.items():
+        yield from _command(name, command)
 
 
-def _is_shown(parameter: Any) -> bool:
-    return parameter.name != "help" and not getattr(parameter, "hidden", False)
+def _command(name: str, command: Any) -> Iterator[str]:
+    """The heading, description, examples and options of a command."""
+    yield from (f"### `comity {name}`", "")
+    for paragraph in inspect.cleandoc(command.help).split("\n\n"):
+        if paragraph.startswith("\b\n"):
+            literal = re.sub(r"\AExamples?:\n", "", paragraph.removeprefix("\b\n"))
+            yield from ("```text", textwrap.dedent(literal), "```", "")
+        else:
+            yield from (paragraph, "")
+    shown = [each for each in command.params if each.name != "help" and not getattr(each, "hidden", False)]
+    common = [each for each in shown if COMMON.get(each.opts[0]) == (each.help or "", each.default)]
+    if rows := [_row(each) for each in shown if each not in common]:
+        yield from ("| Option | Default | Description |", "|---|---|---|", *rows, "")
+    if common:
+        yield from (f"Common options: {', '.join(f'`{each.opts[0]}`' for each in common)}.", "")
 
 
 def _row(parameter: Any) -> str:
@@ -56,7 +78,7 @@ def _row(parameter: Any) -> str:
     shown = "" if unsaid else f"`{default}`"
     text = " ".join((parameter.help or "").split()).replace("|", "\\|")
     if parameter.envvar:
-        text += f" Also by the environment: `{parameter.envvar}`."
+        text += f" Environment variable: `{parameter.envvar}`."
     return f"| {', '.join(f'`{name}`' for name in names)} | {shown} | {text} |"
 
 

@@ -4,6 +4,8 @@ One process, one event loop, requests encoded once before the clock starts; on a
 the server it takes its own part of the processor, as every load generator does.
 """
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import asyncio
@@ -52,23 +54,28 @@ class Unreachable(ConnectionError):
 def bench(
     url: Url = "",
     tests: Annotated[str, typer.Option(help="Commands to measure: set, get, incr, mset, ping.")] = "set,get",
-    clients: Annotated[int, typer.Option(min=1, help="Connections.")] = 64,
+    clients: Annotated[int, typer.Option(min=1, help="Number of connections.")] = 64,
     pipeline: Annotated[int, typer.Option(min=1, help="Requests in flight on each connection.")] = 1,
-    requests: Annotated[int, typer.Option(min=1, help="Requests of each test.")] = 50_000,
-    size: Annotated[int, typer.Option(min=0, help="Bytes of a value.")] = 256,
-    keys: Annotated[int, typer.Option(min=1, help="Different keys, drawn at random.")] = 10_000,
+    requests: Annotated[int, typer.Option(min=1, help="Number of requests per test.")] = 50_000,
+    size: Annotated[int, typer.Option(min=0, help="Value size in bytes.")] = 256,
+    keys: Annotated[int, typer.Option(min=1, help="Number of distinct keys, chosen at random.")] = 10_000,
     as_json: AsJson = False,
 ) -> None:
-    """Put load on a Redis port and print throughput and latency.
+    """Generate load on a Redis port and report throughput and latency.
 
-    Works with any server that speaks the Redis protocol; of several addresses the first is taken. Keys are
-    named bench:N and are left behind.
-    Exit status 0: every request was answered without an error; 1: some were errors; 2: not reachable.
+    Works with any server that speaks the Redis protocol. Uses only the first address in --url. Writes keys
+    named bench:N and does not delete them.
+
+    Exits with code 1 if any request returned an error, and 2 if the server is unreachable.
+
+    \b
+    Example:
+      comity bench --tests set,get --clients 64 --pipeline 16
     """
     chosen = [name.strip().lower() for name in tests.split(",") if name.strip()]
     for name in chosen:
         if name not in _REQUESTS:
-            raise typer.BadParameter(f"no test is called {name!r}: choose from {', '.join(_REQUESTS)}")
+            raise typer.BadParameter(f"unknown test {name!r}; choose from {', '.join(_REQUESTS)}")
     try:
         host, _, port = nodes_at(url)[0].rpartition(":")
     except ValueError as error:
@@ -158,7 +165,7 @@ class Load:
                 answered = sum(len(one.latencies_s) for one in connections)
                 await asyncio.wait([done], timeout=ANSWER_TIMEOUT_S)
                 if not done.done() and answered == sum(len(one.latencies_s) for one in connections):
-                    raise Unreachable(f"no answer for {ANSWER_TIMEOUT_S:g} s")
+                    raise Unreachable(f"no response for {ANSWER_TIMEOUT_S:g} s")
             await done
             seconds = time.perf_counter() - began
         finally:
@@ -270,7 +277,7 @@ def _print(measured: list[Measured]) -> None:
     from rich.console import Console
     from rich.table import Table
 
-    table = Table("test", "per second", "p50 ms", "p95 ms", "p99 ms", "worst ms", "requests", "errors")
+    table = Table("test", "ops/s", "p50 ms", "p95 ms", "p99 ms", "max ms", "requests", "errors")
     for one in measured:
         latencies = (one.p50_ms, one.p95_ms, one.p99_ms, one.worst_ms)
         table.add_row(

@@ -1,5 +1,7 @@
 """`comity fix-clock`: recover after all clocks were ahead."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json
@@ -31,9 +33,14 @@ ShortTtl = Annotated[
 
 @app.command()
 def fix_clock(url: Url = "", short_ttl: ShortTtl = 3600) -> None:
-    """Set the time of every log that is ahead back to the time of the nodes, so that keys expire again.
+    """Restore key expiration after the clocks of all nodes were set too far ahead.
 
-    Correct the clocks of the machines first. Exit code 1 if a log is still ahead or a node does not answer.
+    Resets the time of every replicated log that is ahead of the node clocks. Correct the system clocks
+    first. Exits with code 1 if a log is still ahead or a node is unreachable.
+
+    \b
+    Example:
+      comity fix-clock
     """
     try:
         seen = survey(url)
@@ -52,7 +59,7 @@ def fix_clock(url: Url = "", short_ttl: ShortTtl = 3600) -> None:
     for name, ahead_ms in sorted(found.items()):
         typer.echo(f"{name}: set back by {ahead_ms // 1000:,} s")
     if missing := [str(each.node) for each in seen if each.status is None]:
-        fail(COMMAND, f"node {', '.join(missing)} does not answer: run this again when it is back", 1)
+        fail(COMMAND, f"node {', '.join(missing)} is unreachable; run this command again when it is back", 1)
     typer.echo("no log is ahead of the clocks")
 
 

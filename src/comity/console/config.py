@@ -1,5 +1,7 @@
 """`comity config`: the settings of a running cluster, who has changed them, and the way back."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json
@@ -14,21 +16,30 @@ from comity.console.port import ask, fail
 from comity.observe.tables import aligned
 
 app = typer.Typer(add_completion=False)
-On = Annotated[int | None, typer.Option(min=1, metavar="NODE", help="For this node alone: an exception.")]
+On = Annotated[
+    int | None, typer.Option(min=1, metavar="NODE", help="Apply to this node only (a per-node override).")
+]
 
 
 @app.command()
 def get(
     pattern: Annotated[str, typer.Argument(help="A name, or a pattern such as 'slowlog-*'.")] = "*",
-    changed: Annotated[bool, typer.Option("--changed", help="Only what is not at its default.")] = False,
+    changed: Annotated[
+        bool, typer.Option("--changed", help="Show only settings that differ from their defaults.")
+    ] = False,
     url: Url = "",
     as_json: AsJson = False,
 ) -> None:
-    """Show settings: their values, their defaults, and the exceptions of single nodes."""
+    """Show runtime settings with their values, defaults and per-node overrides.
+
+    \b
+    Example:
+      comity config get 'slowlog-*'
+    """
     known = json.loads(ask("config", url, "CONFIG", "DESCRIBE"))
     found = {name: each for name, each in known.items() if fnmatchcase(name.lower(), pattern.lower())}
     if not found:
-        fail("config", f"no setting that can change is called {pattern!r}; comity config get lists them", 2)
+        fail("config", f"no runtime setting matches {pattern!r}; `comity config get` lists them", 2)
     if changed:
         found = {
             name: each
@@ -43,38 +54,54 @@ def get(
         for name, each in found.items()
         for node, value in {"all": each["value"], **each["exceptions"]}.items()
     ]
-    typer.echo("\n".join(aligned([("setting", "on", "value", "default"), *rows])))
+    typer.echo("\n".join(aligned([("setting", "node", "value", "default"), *rows])))
     if pattern in found:
         typer.echo(found[pattern]["summary"])
 
 
 @app.command("set", context_settings={"ignore_unknown_options": True})  # A value may be -1.
 def set_(
-    pairs: Annotated[list[str], typer.Argument(help="NAME VALUE, once or several times.")],
+    pairs: Annotated[list[str], typer.Argument(help="One or more NAME VALUE pairs.")],
     on: On = None,
     url: Url = "",
 ) -> None:
-    """Change settings, all of them or none. They are checked, replicated and kept."""
+    """Change one or more settings atomically. Changes are validated, replicated and persisted.
+
+    \b
+    Example:
+      comity config set maxmemory 1gb maxmemory-policy allkeys-lru
+      comity config set timeout 300 --on 2
+    """
     if unknown := [word for word in pairs if word.startswith("--")]:
-        raise typer.BadParameter(f"there is no option {unknown[0]}")
+        raise typer.BadParameter(f"unknown option {unknown[0]}")
     if len(pairs) % 2:
-        fail("config", f"{pairs[-1]!r} lacks a value: comity config set NAME VALUE", 2)
+        fail("config", f"missing value for {pairs[-1]!r}; usage: comity config set NAME VALUE", 2)
     ask("config", url, "CONFIG", *(("SETON", str(on)) if on else ("SET",)), *pairs)
     typer.echo(f"set for {f'node {on}' if on else 'the cluster'}: {', '.join(pairs[::2])}")
 
 
 @app.command()
 def reset(
-    names: Annotated[list[str], typer.Argument(help="Of settings.")], on: On = None, url: Url = ""
+    names: Annotated[list[str], typer.Argument(help="Setting names.")], on: On = None, url: Url = ""
 ) -> None:
-    """Give settings their defaults again; with --on, end the exceptions of a node."""
+    """Reset settings to their defaults. With --on, remove that node's overrides.
+
+    \b
+    Example:
+      comity config reset maxmemory
+    """
     ask("config", url, "CONFIG", "RESET", str(on or 0), *names)
     typer.echo(f"reset for {f'node {on}' if on else 'the cluster'}: {', '.join(names)}")
 
 
 @app.command()
 def history(url: Url = "", as_json: AsJson = False) -> None:
-    """Show the last changes of settings, the oldest first: when, by whom, from what to what."""
+    """List recent changes, oldest first, with the time, the user and the old and new values.
+
+    \b
+    Example:
+      comity config history
+    """
     changes = json.loads(ask("config", url, "CONFIG", "HISTORY"))
     if as_json:
         typer.echo(json.dumps(changes))
@@ -89,22 +116,33 @@ def history(url: Url = "", as_json: AsJson = False) -> None:
         )
         for each in changes
     ]
-    typer.echo("\n".join(aligned([("change", "when", "who", "on", "what"), *rows])))
+    typer.echo("\n".join(aligned([("change", "time", "user", "node", "values"), *rows])))
 
 
 @app.command()
 def undo(
     change: Annotated[
-        int | None, typer.Argument(min=1, help="Its number in the history; else the last that is not undone.")
+        int | None,
+        typer.Argument(
+            min=1, help="Change number from the history. Defaults to the latest change not yet undone."
+        ),
     ] = None,
     url: Url = "",
 ) -> None:
-    """Take a change back, unless its settings were changed again since. That is a change too."""
+    """Roll back a change, unless its settings have changed again since.
+
+    The rollback is recorded in the history as a new change.
+
+    \b
+    Example:
+      comity config undo
+      comity config undo 12
+    """
     changes = json.loads(ask("config", url, "CONFIG", "HISTORY"))
     number = change or _last(changes)
     ask("config", url, "CONFIG", "UNDO", str(number))
     steps = [_steps(each["after"], each["before"]) for each in changes if each["number"] == number]
-    typer.echo(": ".join([f"change {number} is undone", *steps]))
+    typer.echo(": ".join([f"undid change {number}", *steps]))
 
 
 def _last(changes: list[dict[str, Any]]) -> int:

@@ -37,7 +37,7 @@ def detach(
         log.touch(0o600)
         written, said = log.open("ab"), log.open("rb")
     except OSError as error:
-        typer.echo(f"comity {words[0]}: its log {log} cannot be written: {error.strerror}", err=True)
+        typer.echo(f"comity {words[0]}: cannot write the log {log}: {error.strerror}", err=True)
         return UNUSABLE
     with written, said:
         said.seek(0, os.SEEK_END)
@@ -53,7 +53,9 @@ def detach(
             return _follow(process, said, time.monotonic() + timeout_s)
         except TimeoutError:
             _stop(process)
-            typer.echo(f"comity {words[0]}: not ready in {timeout_s:g} s, and stopped; see {log}", err=True)
+            typer.echo(
+                f"comity {words[0]}: not ready within {timeout_s:g} s, so it was stopped; see {log}", err=True
+            )
             return 1
         except BaseException:
             _stop(process)

@@ -40,4 +40,4 @@ def order(address: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str,
         except ValueError:
             return error.code, {"error": str(error)}
     except (OSError, ValueError, urllib.error.URLError) as error:
-        return 0, {"error": f"the admin port {address} does not answer: {error}"}
+        return 0, {"error": f"the admin port {address} is unreachable: {error}"}

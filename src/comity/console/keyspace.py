@@ -1,5 +1,7 @@
 """`comity keyspace`: the KEYSPACE command of a running cluster, with the same words."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json
@@ -15,22 +17,24 @@ from comity.observe.tables import aligned
 
 app = typer.Typer(add_completion=False, help="Create, list, describe, alter or drop keyspaces.")
 
-NewName = Annotated[str, typer.Argument(help="Its name; keys that begin with 'NAME:' will be in it.")]
-Replicas = Annotated[int, typer.Option(min=0, help="How many nodes hold each key.", show_default=False)]
+NewName = Annotated[
+    str, typer.Argument(help="Keyspace name. The keyspace holds the keys that start with 'NAME:'.")
+]
+Replicas = Annotated[int, typer.Option(min=0, help="Number of replicas of each key.", show_default=False)]
 Partition = Annotated[
     str,
     typer.Option(
-        help="How keys are parted into shards: by their hash, or in their own order as a range.",
+        help="How to shard the keys: by 'hash' slot or by key 'range'.",
         autocompletion=among("hash", "range"),
     ),
 ]
-ShardCount = Annotated[int, typer.Option("--shards", min=0, help="Into how many shards.", show_default=False)]
-Nodes = Annotated[str, typer.Option(metavar="1,2,3|any", help="On which nodes it may be.")]
+ShardCount = Annotated[int, typer.Option("--shards", min=0, help="Number of shards.", show_default=False)]
+Nodes = Annotated[str, typer.Option(metavar="1,2,3|any", help="IDs of the nodes that may hold replicas.")]
 Wait = Annotated[
     bool | None,
     typer.Option(
         "--wait/--no-wait",
-        help="End when all keys are where they belong. By default on a terminal.",
+        help="Wait until the migration has finished. This is the default on a terminal.",
         show_default=False,
     ),
 ]
@@ -49,20 +53,29 @@ def create(
     option: ProtocolOption = None,
     wait: Wait = None,
 ) -> None:
-    """Replicate keys that begin with 'NAME:' in a way of their own.
+    """Create a keyspace: a key prefix ('NAME:') with its own replication.
 
-    Those that are there already are taken in, while they are read and written. Without --replicas every
-    member holds the keyspace.
+    Existing keys with the prefix migrate into it online. Without --replicas, every member holds a replica.
+
+    \b
+    Example:
+      comity keyspace create carts --replication gossip --consistency causal
+      comity keyspace create orders --partition hash --shards 8 --replicas 3
     """
     words = _words(replication, consistency, replicas, partition, shards, nodes, option)
     ask("keyspace", url, "KEYSPACE", "CREATE", name, *words)
     if _is_over(name, url, wait):
-        typer.echo(f"created: {name}; `comity explain {name}{again(url)}` says what it promises")
+        typer.echo(f"created: {name}; run `comity explain {name}{again(url)}` to see its guarantees")
 
 
 @app.command("list")
 def list_(url: Url = "", as_json: AsJson = False) -> None:
-    """List the keyspaces: name, replication, consistency, shards, state."""
+    """List keyspaces with their replication mode, consistency level, shard count and state.
+
+    \b
+    Example:
+      comity keyspace list
+    """
     known = overview("keyspace", url)
     names = ("name", "replication", "level", "shards", "state")
     rows = [(each.name, each.replication, each.level, each.count, each.state) for each in known]
@@ -75,7 +88,12 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
 
 @app.command()
 def info(name: KeyspaceName, url: Url = "", as_json: AsJson = False) -> None:
-    """Describe a keyspace, its shards, and how one node serves it. Always as JSON."""
+    """Print the definition, shards and state of a keyspace as JSON.
+
+    \b
+    Example:
+      comity keyspace info orders
+    """
     typer.echo(ask("keyspace", url, "KEYSPACE", "INFO", name))
 
 
@@ -92,10 +110,15 @@ def alter(
     option: ProtocolOption = None,
     wait: Wait = None,
 ) -> None:
-    """Change what a keyspace promises, or where it is, while it is used."""
+    """Change the replication, consistency, sharding or placement of a keyspace online.
+
+    \b
+    Example:
+      comity keyspace alter orders --shards 16 --wait
+    """
     words = _words(replication, consistency, replicas, partition, shards, nodes, option)
     if not words:
-        fail("keyspace", "nothing to change: say what, such as --consistency or --shards", 2)
+        fail("keyspace", "nothing to change; pass an option such as --consistency or --shards", 2)
     ask("keyspace", url, "KEYSPACE", "ALTER", name, *words)
     if _is_over(name, url, wait):
         typer.echo(f"altered: {name}")
@@ -104,12 +127,17 @@ def alter(
 @app.command()
 def lead(
     name: KeyspaceName,
-    node: Annotated[int, typer.Argument(help="The node that is to lead it.", min=1)],
+    node: Annotated[int, typer.Argument(help="ID of the new leader.", min=1)],
     url: Url = "",
 ) -> None:
-    """Have a node lead what it holds of a keyspace."""
+    """Make a node the leader of every shard of a keyspace that it has a replica of.
+
+    \b
+    Example:
+      comity keyspace lead orders 2
+    """
     ask("keyspace", url, "KEYSPACE", "LEAD", name, str(node))
-    typer.echo(f"node {node} takes over: {name}")
+    typer.echo(f"transferring leadership of {name} to node {node}")
 
 
 @app.command()
@@ -120,13 +148,18 @@ def drop(
         bool | None,
         typer.Option(
             "--delete/--keep",
-            help="What becomes of its keys: they are deleted, or belong to 'default' from now on.",
+            help="Delete the keys, or keep them by moving them to 'default'.",
             show_default=False,
         ),
     ] = None,
     wait: Wait = None,
 ) -> None:
-    """Delete a keyspace: with its keys, or without."""
+    """Drop a keyspace, and either delete its keys or move them to 'default'.
+
+    \b
+    Example:
+      comity keyspace drop carts --delete
+    """
     if delete is None:
         delete = _ask_what_becomes(name, url)
     ask("keyspace", url, "KEYSPACE", "DROP", name, "DELETE" if delete else "KEEP")
@@ -141,7 +174,11 @@ def _ask_what_becomes(name: str, url: str) -> bool:
     # A node that lags may know of none where there are some.
     keys = f"has {sum(counts):,} keys" if counts and all(counts) else "may have keys"
     if not (sys.stdin.isatty() and is_watched()):
-        fail("keyspace", f"{name!r} {keys}: say --delete, or --keep to have them in 'default'", 2)
+        fail(
+            "keyspace",
+            f"{name!r} {keys}; pass --delete to delete them, or --keep to move them to 'default'",
+            2,
+        )
     answer = typer.prompt(f"{name!r} {keys}. Delete them, or keep them in 'default'? [delete/keep]", err=True)
     if answer.strip().lower() not in ("delete", "keep"):
         fail("keyspace", f"{answer!r} is neither 'delete' nor 'keep': nothing was done", 2)
@@ -156,7 +193,7 @@ def _is_over(name: str, url: str, wanted: bool | None, *, gone: bool = False) ->
     known = overview("keyspace", url, name)[0]
     if known.state in ("", "active"):
         return True
-    typer.echo(f"begun: {name} is {known.state}; `comity shards{again(url)}` says how far that is")
+    typer.echo(f"started: {name} is {known.state}; run `comity shards{again(url)}` to see the progress")
     return False
 
 

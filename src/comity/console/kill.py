@@ -1,5 +1,7 @@
 """`comity kill`: the end of a node without warning, for whoever wants to see what the others do."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import os
@@ -15,16 +17,26 @@ from comity.server.datadir import user_of
 
 
 def kill(
-    node: Annotated[int, typer.Argument(min=1, help="The node's number.")],
-    data: Annotated[Path, typer.Option(help="The --data of `comity up`.")] = Path("comity-data"),
+    node: Annotated[int, typer.Argument(min=1, help="The node ID.")],
+    data: Annotated[Path, typer.Option(help="The data directory that was passed to `comity up`.")] = Path(
+        "comity-data"
+    ),
 ) -> None:
-    """End a node of this machine with SIGKILL, as a crash would.
+    """Kill a node of the local cluster with SIGKILL, to simulate a crash.
 
-    `comity up` starts it again after a moment, unless it was told --no-restart.
+    `comity up` restarts the node unless it was started with --no-restart.
+
+    \b
+    Example:
+      comity kill 1
     """
     place = next((place for place in places_in(data) if number_at(data, place) == node), node)
     process = user_of(str(data / f"node-{place}"))
     if not process:
-        fail("kill", f"nothing runs on {data}/node-{node} now; name the --data of your comity up", 1)
+        fail(
+            "kill",
+            f"no node is running in {data}/node-{node}; pass the directory of `comity up` with --data",
+            1,
+        )
     os.kill(process, signal.SIGKILL)
     typer.echo(f"killed: node {node}, process {process}")

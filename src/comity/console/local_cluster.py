@@ -147,8 +147,8 @@ class LocalCluster:
                 reason = taken(self.host, self.base_port + offset + node - 1)
                 if reason:
                     say(
-                        f"the {name} port {address} cannot be listened on: {reason}; stop what uses it, or "
-                        "choose other ports with --base-port"
+                        f"cannot listen on the {name} port {address}: {reason}; stop the process that uses "
+                        "it, or choose other ports with --base-port"
                     )
                     return False
         return True
@@ -203,9 +203,9 @@ class LocalCluster:
         for node in sorted(_members_in(status) - known):
             if not status["links"].get(str(node)):
                 say(
-                    f"node {node} belongs to the cluster and does not answer, and {self.data}/node-{node} is "
-                    f"not there: put it back, or rebuild the node (comity rebuild {node} --data {self.data})"
-                    "; where most nodes are lost: comity recover"
+                    f"node {node} is a member but is unreachable, and {self.data}/node-{node} is missing; "
+                    f"restore the directory or run `comity rebuild {node} --data {self.data}`; if a "
+                    "majority of nodes is lost, run `comity recover`"
                 )
 
     def _tell_addresses(self) -> None:
@@ -225,8 +225,8 @@ class LocalCluster:
             code, answer = order(leader, "/members", {"action": "add", "node": node, **now})
             if code != 200:
                 say(
-                    f"the cluster does not know yet where node {node} listens now: {answer['error']}; "
-                    f"tell it: comity member move {node} {now['peer']} {now['redis']} --url redis://{now['redis']}"
+                    f"could not update the address of node {node}: {answer['error']}; run: comity member "
+                    f"update {node} {now['peer']} {now['redis']} --url redis://{now['redis']}"
                 )
 
     def _part_with_strangers(self) -> bool:
@@ -234,8 +234,8 @@ class LocalCluster:
         members = self._members()
         for node in [node for node in self.children if members and self.numbers[node] not in members]:
             say(
-                f"node {node} was removed from the cluster, so it is not run; nobody needs "
-                f"{self.data}/node-{node} any more"
+                f"node {node} was removed from the cluster and will not run; you can delete "
+                f"{self.data}/node-{node}"
             )
             self._end([self.children.pop(node)])
         return bool(members)
@@ -339,7 +339,7 @@ class LocalCluster:
         for place in places_in(self.data):
             number = number_at(self.data, place)
             if number > self.numbers.get(place, place) and place not in self.beside:
-                say(f"node {place} is rebuilt as node {number}")
+                say(f"rebuilding node {place} as node {number}")
                 self.numbers[place] = number
                 if place in self.children:
                     self._end([self.children[place]])
@@ -350,7 +350,7 @@ class LocalCluster:
         for node, child in list(self.children.items()):
             if child.code is None:
                 if child.becomes_ready() and self.told.pop(node, ""):
-                    say(f"node {node} serves again")
+                    say(f"node {node} is healthy again")
             elif child.again_s is None:
                 pause_s = child.plan()
                 self._tell(child, pause_s if self._starts_again(child) else None)
@@ -366,20 +366,17 @@ class LocalCluster:
 
     def _tell(self, child: Child, pause_s: float | None) -> None:
         words = child.last_words()
-        reason = f"node {child.node} ended with code {child.code}"
+        reason = f"node {child.node} exited with code {child.code}"
         if child.code is not None and child.code < 0:
             with suppress(ValueError):
                 reason += f" ({signal.Signals(-child.code).name})"
         elif len(words) == 1:
             reason += f": {words[0]}"
         else:
-            reason += f"; the end of {child.log}:" + "".join(f"\n    {line}" for line in words)
+            reason += f"; last lines of {child.log}:" + "".join(f"\n    {line}" for line in words)
         if self.told.get(child.node) != reason:
             self.told[child.node] = reason
-            say(
-                reason
-                + (f"\ncomity up: node {child.node} is started again in {pause_s:g} s" if pause_s else "")
-            )
+            say(reason + (f"\ncomity up: restarting node {child.node} in {pause_s:g} s" if pause_s else ""))
 
     # -- the end
 

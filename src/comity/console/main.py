@@ -142,6 +142,19 @@ class _SectionedGroup(TyperGroup):
                 formatter.write_dl([(name.ljust(width), text) for name, (_, text) in section.items()])
 
 
+class _CommandGroup(TyperGroup):
+    """A command with subcommands. Its help wraps their summaries and shows the first one's example."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        shown = {name: each for name, each in self.commands.items() if not each.hidden}
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, each.get_short_help_str(sys.maxsize)) for name, each in shown.items()])
+        _, marker, example = (next(iter(shown.values())).help or "").partition("\b\nExample")
+        if marker:
+            formatter.write_paragraph()
+            formatter.write_text(marker + example)
+
+
 def application(wanted: Collection[str]) -> typer.Typer:
     """All commands, of which those that are not wanted have a name and a line of help only."""
     root = typer.Typer(
@@ -160,7 +173,7 @@ def application(wanted: Collection[str]) -> typer.Typer:
             continue
         module = importlib.import_module(path)
         if name in GROUPS:
-            root.add_typer(module.app, name=name, help=text)
+            root.add_typer(module.app, name=name, help=text, cls=_CommandGroup)
         else:
             root.command(name, short_help=text)(getattr(module, FUNCTIONS.get(name, name)))
     return root

@@ -22,9 +22,9 @@ ELECTION_S = 3.0
 COLUMNS = ("node", "role", "health", "peer", "redis", "admin")
 ROLES = {"learners": "learner", "outgoing": "voter", "voters": "voter"}
 
-app = typer.Typer(add_completion=False, help="Add, promote or remove a member, or move the leadership.")
+app = typer.Typer(add_completion=False, help="List, add or remove members, or transfer leadership.")
 
-NodeNumber = Annotated[int, typer.Argument(min=1, help="The node's number.")]
+NodeNumber = Annotated[int, typer.Argument(min=1, help="The node ID.")]
 Peer = Annotated[str, typer.Argument(help="Its peer address, host:port.")]
 Redis = Annotated[str, typer.Argument(help="Its Redis address, host:port.")]
 
@@ -85,14 +85,22 @@ def _members(seen: list[Seen]) -> list[dict[str, Any]]:
 def add(
     node: NodeNumber, peer: Peer, redis: Redis = "", url: Url = "", keyspace: Keyspace = "default"
 ) -> None:
-    """Add a node as a learner. It gets the log but does not vote until it is promoted."""
+    """Add a node as a learner (non-voting member).
+
+    The learner receives the log but does not vote until you promote it. On a TLS cluster, this command
+    prints the join token for the new node.
+
+    \b
+    Example:
+      comity member add 4 10.0.0.4:6479 10.0.0.4:6379
+    """
     leader = _leader(url, keyspace)
     known = leader.addresses.get(node)
     if known is not None:
         fail(
             "member",
-            f"node {node} is a member already, at {known['peer']}; give the new one another number, or see "
-            "`comity member move` where the node has another address now",
+            f"node {node} is already a member, at {known['peer']}; choose another ID for a new "
+            "node, or change its address with `comity member update`",
             1,
         )
     invitation = ask_cluster("member", url, "COMITY.TOKEN", "INVITE", str(node)) if current().secure else ""
@@ -101,7 +109,7 @@ def add(
     if not redis:
         typer.echo(
             f"note: node {node} has no Redis address, so tools and clients cannot discover it; "
-            f"set one with `comity member move {node} {peer} HOST:PORT`",
+            f"set one with `comity member update {node} {peer} HOST:PORT`",
             err=True,
         )
     if invitation:
@@ -112,47 +120,73 @@ def add(
 
 @app.command("update")
 def move(node: NodeNumber, peer: Peer, redis: Redis, url: Url = "", keyspace: Keyspace = "default") -> None:
-    """Tell the others that a member has other addresses now. It is the same node, with the same data."""
+    """Change the addresses of a member. The node keeps its ID and data.
+
+    \b
+    Example:
+      comity member update 2 10.0.0.9:6479 10.0.0.9:6379
+    """
     leader = _leader(url, keyspace)
     if node not in leader.addresses:
-        fail("member", f"node {node} is no member; add it with `comity member add`", 1)
+        fail("member", f"node {node} is not a member; add it with `comity member add`", 1)
     _order(
-        leader, {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace}, "move"
+        leader, {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace}, "update"
     )
 
 
 @app.command()
 def promote(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> None:
-    """Make a learner that has caught up a voter."""
+    """Promote a learner that has caught up to a voter.
+
+    \b
+    Example:
+      comity member promote 4
+    """
     _order(_leader(url, keyspace), {"action": "promote", "node": node, "keyspace": keyspace})
 
 
 @app.command()
 def remove(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> None:
-    """Remove a member. A removed number must not come back with an empty disk."""
+    """Remove a member from the cluster. Do not reuse its node ID.
+
+    \b
+    Example:
+      comity member remove 2
+    """
     _order(_leader(url, keyspace), {"action": "remove", "node": node, "keyspace": keyspace})
 
 
 @app.command()
 def transfer(
-    node: Annotated[int, typer.Argument(min=0, help="To whom; 0 for the most caught-up voter.")] = 0,
+    node: Annotated[
+        int, typer.Argument(min=0, help="ID of the new leader; 0 picks the most up-to-date voter.")
+    ] = 0,
     url: Url = "",
     keyspace: Keyspace = "default",
 ) -> None:
-    """Hand the leadership over."""
+    """Transfer leadership to another voter.
+
+    \b
+    Example:
+      comity member transfer 3
+    """
     _order(_leader(url, keyspace), {"action": "transfer", "node": node, "keyspace": keyspace})
 
 
 def _order(leader: Seen, body: dict[str, Any], word: str = "") -> None:
     if not leader.admin:
-        fail("member", f"node {leader.node} leads and has no admin port; start it with --admin HOST:PORT", 1)
+        fail(
+            "member",
+            f"the leader, node {leader.node}, has no admin port; restart it with --admin HOST:PORT",
+            1,
+        )
     # A port that listens on 127.0.0.1 is another node's on another machine.
     found = ask(leader.admin, "/status")
     if found is None or found["node"] != leader.node:
         fail(
             "member",
-            f"node {leader.node} leads, and its admin port {leader.admin} is not reached from here; run this "
-            "on its machine, or start it with an --admin that others reach",
+            f"cannot reach the admin port {leader.admin} of the leader, node {leader.node}; run "
+            "this command on its machine, or restart it with a reachable --admin address",
             1,
         )
     status, answer = order(leader.admin, "/members", body)
@@ -173,7 +207,9 @@ def _leader(url: str, keyspace: str) -> Seen:
             fail("member", str(error), 1)
         known = {name for each in seen for name in each.keyspaces}
         if keyspace not in known:
-            fail("member", f"there is no keyspace {keyspace!r}; there are: {', '.join(sorted(known))}", 2)
+            fail(
+                "member", f"unknown keyspace {keyspace!r}; available keyspaces: {', '.join(sorted(known))}", 2
+            )
         for each in seen:
             if each.keyspaces.get(keyspace, {}).get("leader") == each.node:
                 return each
@@ -182,6 +218,11 @@ def _leader(url: str, keyspace: str) -> Seen:
             for each in seen:
                 if each.node in leaders and not each.redis:
                     reason = f"node {each.node} is the leader, but the cluster has no Redis address for it"
-                    fail("member", f"{reason}; name its address in --url", 1)
-            fail("member", "the nodes that answer have no leader now; `comity status` says who is away", 1)
+                    fail("member", f"{reason}; pass its address in --url", 1)
+            fail(
+                "member",
+                "the reachable nodes have no leader; nothing was changed; run `comity status` to see "
+                "which nodes are down",
+                1,
+            )
         time.sleep(0.1)

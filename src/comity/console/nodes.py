@@ -82,4 +82,4 @@ def _status(address: str) -> dict[str, Any] | str:
         return explained(error)
     finally:
         client.close()
-    return found if isinstance(found, dict) and "addresses" in found else "that is no comity"
+    return found if isinstance(found, dict) and "addresses" in found else "the server is not a comity node"

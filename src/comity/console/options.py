@@ -62,49 +62,51 @@ Url = Annotated[
         envvar="COMITY_URL",
         show_envvar=True,
         metavar="redis://HOST:PORT",
-        help="Where the cluster is: the Redis address of a node, or of several, comma separated, where one "
-        "may be down. By default the nodes of `comity up`.",
+        help="Redis address of a node, or several comma-separated addresses for failover. "
+        "Defaults to the local cluster of `comity up`.",
     ),
 ]
 KeyspaceName = Annotated[
     str,
-    typer.Argument(help="The keyspace; keys that begin with 'NAME:' are in it.", autocompletion=_keyspaces),
+    typer.Argument(
+        help="Keyspace name. The keyspace holds the keys that start with 'NAME:'.", autocompletion=_keyspaces
+    ),
 ]
-Keyspace = Annotated[str, typer.Option(help="Which keyspace.", autocompletion=_keyspaces)]
+Keyspace = Annotated[str, typer.Option(help="Keyspace name.", autocompletion=_keyspaces)]
 Replication = Annotated[
     str,
     typer.Option(
-        help="The replication protocol: raft, primary-backup, chain, paxos, quorum, gossip or byzantine.",
+        help="Replication mode: raft, primary-backup, chain, paxos, quorum, gossip or byzantine.",
         autocompletion=_protocols,
     ),
 ]
 Consistency = Annotated[
     str,
     typer.Option(
-        help="What it gives unless asked for less: linearizable, sequential, causal, session or eventual. By "
-        "default the strongest that the protocol can.",
+        help="Default consistency level: linearizable, sequential, causal, session or eventual. "
+        "Defaults to the strongest that the replication mode supports.",
         autocompletion=_levels,
     ),
 ]
 ProtocolOption = Annotated[
     list[str] | None,
-    typer.Option(
-        "--option", metavar="NAME=VALUE", help="An option of the protocol; may be given several times."
-    ),
+    typer.Option("--option", metavar="NAME=VALUE", help="An option of the replication mode. Repeatable."),
 ]
-ENGINE = typer.Option(help="rocksdb, or memory, which forgets.", autocompletion=among("rocksdb", "memory"))
+ENGINE = typer.Option(
+    help="Storage engine: rocksdb, or memory (not persistent).", autocompletion=among("rocksdb", "memory")
+)
 Engine = Annotated[str, ENGINE]
-Config = Annotated[str | None, typer.Option(help="A TOML file with settings.")]
+Config = Annotated[str | None, typer.Option(help="TOML configuration file.")]
 RaftLogs = Annotated[
     str | None,
-    typer.Option("--keyspaces", help="Raft logs beside 'default', served from the start, comma separated."),
+    typer.Option("--keyspaces", help="Static Raft keyspaces in addition to 'default', comma-separated."),
 ]
 Wanted = Annotated[
     list[str] | None,
     typer.Option(
         "--keyspace",
         metavar="NAME=REPLICATION[:CONSISTENCY]",
-        help="A keyspace to be created if missing, such as carts=gossip:causal; may be given several times.",
+        help="Create this keyspace if it is missing, such as carts=gossip:causal. Repeatable.",
     ),
 ]
 Sources = Annotated[
@@ -112,20 +114,23 @@ Sources = Annotated[
     typer.Option(
         "--protocol",
         metavar="SOURCE",
-        help="A protocol of your own: ./file.py, ./folder or an entry point; may be given several times.",
+        help="Load a custom protocol from ./file.py, ./folder or an entry point. Repeatable.",
     ),
 ]
-Jobs = Annotated[int, typer.Option(min=0, help="Processes; 0 for one a core.")]
+Jobs = Annotated[int, typer.Option(min=0, help="Number of worker processes; 0 means one per CPU core.")]
 Backend = Annotated[
     str,
-    typer.Option(help="Where they run: loky (here), dask, ray.", autocompletion=among("loky", "dask", "ray")),
+    typer.Option(
+        help="Where workers run: loky (this machine), dask or ray.",
+        autocompletion=among("loky", "dask", "ray"),
+    ),
 ]
 Address = Annotated[
     str,
     typer.Option(
         metavar="tcp://HOST:PORT",
-        help="The scheduler of --backend dask; without it, workers are started here.",
+        help="Scheduler address for --backend dask. Without it, workers start locally.",
     ),
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="JSON on standard output, and nothing else there.")]
-Output = Annotated[Path | None, typer.Option(help="Write the figures to this file too, as JSON.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
+Output = Annotated[Path | None, typer.Option(help="Also write the results to this file as JSON.")]

@@ -81,7 +81,7 @@ def _address(url: str, part: str) -> str:
     if not colon or part.endswith("]"):
         host, port = part, str(REDIS_PORT)
     if not host or not (port.isascii() and port.isdigit()) or not 0 < int(port) < 65536:
-        raise ValueError(f"--url is {url!r}; it must be redis://HOST:PORT, and {part!r} is no HOST:PORT")
+        raise ValueError(f"--url is {url!r}; it must be redis://HOST:PORT, and {part!r} is not HOST:PORT")
     return f"{host}:{port}"
 
 
@@ -91,9 +91,11 @@ def _behind_admin_ports(admins: str) -> list[str]:
     answers = [http.ask(address, "/status") for address in wanted]
     found = [answer["addresses"][str(answer["node"])]["redis"] for answer in answers if answer]
     if not found:
-        raise ValueError(f"no node answers at the admin addresses {', '.join(wanted)}; give --url instead")
+        raise ValueError(
+            f"no node is reachable at the admin addresses {', '.join(wanted)}; pass --url instead"
+        )
     if not any(found):
-        raise ValueError(f"the nodes at {', '.join(wanted)} report no Redis address; give --url instead")
+        raise ValueError(f"the nodes at {', '.join(wanted)} report no Redis address; pass --url instead")
     return [address for address in found if address]
 
 
@@ -143,7 +145,7 @@ def ask(command: str, url: str, *words: str) -> Any:
             fail(command, text, 2)
         except (redis.RedisError, OSError) as error:
             # Not asked again elsewhere: what was asked for may have happened.
-            fail(command, f"{address}: {error}; whether it was done is not known", 1)
+            fail(command, f"{address}: {error}; the command may or may not have taken effect", 1)
         finally:
             client.close()
     return fail(command, nobody(addresses, trouble), 1)
@@ -160,16 +162,17 @@ def explained(error: Exception) -> str:
 
 
 _ADVICE = {
-    "wrongpass": "the user or the password is wrong; see COMITY_URL, rediss://USER:PASSWORD@HOST:PORT",
-    "invalid username-password": "the user or the password is wrong; see COMITY_URL",
-    "authentication required": "one has to log in: COMITY_URL=rediss://USER:PASSWORD@HOST:PORT",
-    "no permissions": "the user may not do this",
-    "certificate_verify_failed": "its certificate is of an unknown authority: say COMITY_CA=.../ca.crt",
-    "certificate verify failed": "its certificate is of an unknown authority: say COMITY_CA=.../ca.crt",
-    "wrong_version_number": "it does not speak TLS: use redis:// in place of rediss://",
-    "wrong version number": "it does not speak TLS: use redis:// in place of rediss://",
-    "record layer failure": "it does not speak TLS: use redis:// in place of rediss://",
-    "connection closed by server": "it closes the connection; if it speaks TLS: use rediss://",
+    "wrongpass": "wrong user name or password; check --url or COMITY_URL (rediss://USER:PASSWORD@HOST:PORT)",
+    "invalid username-password": "wrong user name or password; check --url or COMITY_URL "
+    "(rediss://USER:PASSWORD@HOST:PORT)",
+    "authentication required": "authentication required; set COMITY_URL=rediss://USER:PASSWORD@HOST:PORT",
+    "no permissions": "the user lacks permission for this command",
+    "certificate_verify_failed": "untrusted server certificate; set COMITY_CA to the cluster's ca.crt",
+    "certificate verify failed": "untrusted server certificate; set COMITY_CA to the cluster's ca.crt",
+    "wrong_version_number": "the server does not use TLS; use redis:// instead of rediss://",
+    "wrong version number": "the server does not use TLS; use redis:// instead of rediss://",
+    "record layer failure": "the server does not use TLS; use redis:// instead of rediss://",
+    "connection closed by server": "the server closed the connection; if it uses TLS, use rediss://",
 }
 """Words of an error -> what to do."""
 
@@ -177,10 +180,10 @@ _ADVICE = {
 def nobody(addresses: list[str], trouble: str = "") -> str:
     """What to say where no node can be asked. trouble: why, of one that is there."""
     if trouble and "refused" not in trouble:
-        return f"no node can be asked: {trouble}"
+        return f"cannot query any node: {trouble}"
     return (
-        f"no node answers at {', '.join(addresses)}; start one with `comity up`, or say where the "
-        "cluster is with --url or COMITY_URL"
+        f"no node is reachable at {', '.join(addresses)}; start a cluster with `comity up`, "
+        "or set its address with --url or COMITY_URL"
     )
 
 

@@ -38,7 +38,7 @@ def progress_of(total: int, console: Console) -> Iterator[Callable[[int, str], N
         if now_s - marks[1][0] > PACE_OF_S:
             marks[:] = marks[1], (now_s, done)
         spent, left = (timedelta(seconds=round(each)) for each in (now_s - began_s, left_s))
-        line = f"{done:,} of {total:,} {words}; {spent} gone, about {left} left"
+        line = f"{done:,} of {total:,} {words}; {spent} elapsed, about {left} left"
         bar.update(task, completed=done, description=line)
         if not console.is_terminal and now_s - said_s >= LINE_EVERY_S:
             said_s = now_s
@@ -58,7 +58,7 @@ def account_of(summaries: Iterable[Summary]) -> str:
         for fate, ranges in summary.account.items():
             counts[fate] += sum(last - first + 1 for first, last in ranges)
     fates = ", ".join(f"{count:,} {fate.replace('_', ' ')}" for fate, count in counts.items())
-    return f"{many(counts.total(), 'seed')} asked for: {fates}"
+    return f"{many(counts.total(), 'seed')} requested: {fates}"
 
 
 def many(count: int, word: str) -> str:

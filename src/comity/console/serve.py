@@ -1,5 +1,7 @@
 """`comity serve`: one node from flags, environment and a TOML file."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import sys
@@ -19,110 +21,142 @@ Text = Annotated[str | None, typer.Option()]
 
 def serve(
     config: Config = None,
-    node: Annotated[int | None, typer.Option(help="This node's number, from 1.")] = None,
-    cluster: Annotated[str | None, typer.Option(help="The cluster's name; others are refused.")] = None,
+    node: Annotated[int | None, typer.Option(help="Node ID, 1 or higher.")] = None,
+    cluster: Annotated[
+        str | None, typer.Option(help="Cluster name. Peers with a different name are rejected.")
+    ] = None,
     data: Annotated[str | None, typer.Option(help="The data directory.")] = None,
     engine: Annotated[str | None, ENGINE] = None,
-    redis: Annotated[str | None, typer.Option(help="host:port for Redis clients.")] = None,
-    peer: Annotated[str | None, typer.Option(help="host:port for the other nodes.")] = None,
+    redis: Annotated[str | None, typer.Option(help="host:port to listen on for Redis clients.")] = None,
+    peer: Annotated[str | None, typer.Option(help="host:port to listen on for peer connections.")] = None,
     admin: Annotated[
-        str | None, typer.Option(help="host:port for /health, /status, /metrics; '' for none.")
+        str | None,
+        typer.Option(
+            help="host:port for the dashboard, /health, /status and /metrics; '' disables the admin port."
+        ),
     ] = None,
     admin_hosts: Annotated[
         str | None,
         typer.Option(
-            help="Further host names that the admin port accepts, such as a proxy's; comma separated."
+            help="Extra host names that the admin port accepts, such as a proxy's; comma-separated."
         ),
     ] = None,
     members: Annotated[
-        str | None, typer.Option(help="The first membership: 1=PEER/REDIS,2=PEER/REDIS,... (host:port each).")
+        str | None, typer.Option(help="Initial members: 1=PEER/REDIS,2=PEER/REDIS,... (each a host:port).")
     ] = None,
     key_file: Annotated[
         str | None,
         typer.Option(
-            "--cluster-key-file", help="A file with the cluster's key; without it the cluster makes its own."
+            "--cluster-key-file",
+            help="File with the shared secret that authenticates peers. By default the cluster "
+            "generates one.",
         ),
     ] = None,
     secrets: Annotated[
         str | None,
         typer.Option(
-            help="A directory that `comity init` has made for this node: TLS on all ports, and users."
+            help="This node's directory from `comity init`. Enables TLS on all ports and authentication."
         ),
     ] = None,
     tls: Annotated[
         str | None,
         typer.Option(
-            help="on, or optional: who does without TLS is heard too, while a cluster changes over.",
+            help="'on' requires TLS. 'optional' also accepts plaintext, for migrating a cluster to TLS.",
             autocompletion=among("on", "optional"),
         ),
     ] = None,
     insecure: Annotated[
         bool | None,
-        typer.Option("--insecure", help="Let ports be open to other machines without TLS and users."),
+        typer.Option("--insecure", help="Allow non-loopback addresses without TLS and authentication."),
     ] = None,
     invitation: Annotated[
         str | None,
-        typer.Option("--join-token", help="With --joining, what `comity member add` has told for this node."),
+        typer.Option(
+            "--join-token", help="The join token that `comity member add` printed. Use with --joining."
+        ),
     ] = None,
     encryption_key: Annotated[
         str | None,
         typer.Option(
-            help="Seal what is on the disk with a key of 32 bytes from file:PATH, env:NAME or command:WORDS."
+            help="Enable encryption at rest with a 32-byte key from file:PATH, env:NAME or command:COMMAND."
         ),
     ] = None,
     audit: Annotated[
         str | None,
-        typer.Option(help="The directory of the audit log; 'none' for none. With --secrets there is one."),
+        typer.Option(help="Audit log directory, or 'none'. Defaults to DATA/audit with --secrets."),
     ] = None,
     labels: Annotated[
         str | None,
-        typer.Option(help="Where this node runs: zone=a,machine=b. Replicas keep apart."),
+        typer.Option(help="Location labels, such as zone=a,machine=b. Replicas are spread across them."),
     ] = None,
     cluster_port: Annotated[
-        int | None, typer.Option(help="A port for cluster clients, on the host of --redis; 0 for none.")
+        int | None,
+        typer.Option(help="Port for Redis Cluster clients, on the host of --redis; 0 disables it."),
     ] = None,
     joining: Annotated[
-        bool | None, typer.Option("--joining", help="Wait to be added to a running cluster of --members.")
+        bool | None,
+        typer.Option(
+            "--joining", help="Join the running cluster at --members instead of creating a new one."
+        ),
     ] = None,
     gateway: Annotated[
-        bool, typer.Option("--gateway", help="Only pass commands on to the cluster of --members.")
+        bool,
+        typer.Option(
+            "--gateway", help="Run as a gateway that forwards commands to the cluster at --members."
+        ),
     ] = False,
     charters: Annotated[
         str | None,
-        typer.Option(
-            help="A directory with charters of Byzantine keyspaces, and this node's key: comity charter."
-        ),
+        typer.Option(help="Directory with the charters of Byzantine keyspaces and this node's signing key."),
     ] = None,
     charters_only: Annotated[
         bool | None,
         typer.Option(
-            "--charters-only", help="Serve those alone, where the control group is not to be trusted."
+            "--charters-only", help="Serve only Byzantine keyspaces, without trusting the metadata group."
         ),
     ] = None,
     charter: Annotated[
         str,
-        typer.Option(help="With --gateway: serve the keyspace of this charter, and trust no single node."),
+        typer.Option(
+            help="With --gateway: serve this charter's keyspace and verify the nodes' signed replies."
+        ),
     ] = "",
-    client_key: Annotated[str, typer.Option(help="With --charter: the key of a client that it names.")] = "",
+    client_key: Annotated[
+        str, typer.Option(help="With --charter: the key file of a client that the charter lists.")
+    ] = "",
     keyspaces: RaftLogs = None,
     keyspace: Wanted = None,
     protocol: Sources = None,
     log_level: Annotated[
         str | None,
         typer.Option(
-            help="debug, info, warning or error.", autocompletion=among("debug", "info", "warning", "error")
+            help="Log level: debug, info, warning or error.",
+            autocompletion=among("debug", "info", "warning", "error"),
         ),
     ] = None,
     log_format: Annotated[
         str | None,
-        typer.Option(help="auto, json or console.", autocompletion=among("auto", "json", "console")),
+        typer.Option(
+            help="Log format: auto, json or console.", autocompletion=among("auto", "json", "console")
+        ),
     ] = None,
     stop_with_stdin: Annotated[
         bool,
-        typer.Option("--stop-with-stdin", help="Stop when standard input ends, as its writer's death does."),
+        typer.Option(
+            "--stop-with-stdin",
+            help="Stop when standard input is closed, for example when the parent process dies.",
+        ),
     ] = False,
 ) -> None:
-    """Run one node until SIGINT or SIGTERM. Flags win over COMITY_* variables, those over the file."""
+    """Run one node until SIGINT or SIGTERM.
+
+    Flags override COMITY_* environment variables, which override the configuration file.
+
+    \b
+    Example:
+      comity serve --data ./node-1
+      comity serve --config /etc/comity/node.toml
+    """
     own = {"config", "gateway", "charter", "client_key", "stop_with_stdin"}
     flags: dict[str, Any] = {name: value for name, value in locals().items() if name not in {*own, "own"}}
     flags["keyspace"] = keyspace or None

@@ -1,5 +1,7 @@
 """`comity shards`: which shards there are, who has them, what moves, and what has been moved and why."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json
@@ -14,14 +16,19 @@ from comity.console.overview import Known, overview, progress_of
 from comity.console.port import fail
 from comity.observe.tables import aligned
 
-HEADINGS = ("keyspace", "shard", "begins at", "nodes", "leader", "keys", "state")
+HEADINGS = ("keyspace", "shard", "starts at", "nodes", "leader", "keys", "state")
 
 
 def shards(keyspace: KeyspaceName = "", url: Url = "", as_json: AsJson = False) -> None:
-    """Show every shard: where it begins, which nodes have it, who leads it, and what moves. Below stands what
-    the cluster has decided by itself, and when (UTC).
+    """List each shard with its first slot or key, replicas, leader and running migrations.
 
-    A keyspace that is not in shards is one.
+    Recent automatic actions follow the table, with times in UTC. An unsharded keyspace appears as one
+    shard.
+
+    \b
+    Example:
+      comity shards
+      comity shards orders --json
     """
     known = overview("shards", url, keyspace)
     if keyspace and not known[0].state:
@@ -78,9 +85,9 @@ def _notes(known: Sequence[Known]) -> list[str]:
         if each.move:
             notes.append(f"{each.name}: {progress_of(each.move)}")
         elif each.state == "waiting":
-            notes.append(f"{each.name}: waits until other moves are over")
+            notes.append(f"{each.name}: waiting for other migrations to finish")
         notes += [
-            f"{shard['name']}: on its way to node {', '.join(map(str, shard['to']))}"
+            f"{shard['name']}: migrating to node {', '.join(map(str, shard['to']))}"
             for shard in each.shards
             if shard.get("to")
         ]

@@ -1,5 +1,7 @@
 """`comity status`: what the nodes of a cluster say of themselves."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json
@@ -28,11 +30,16 @@ def status(
     ] = None,
     keyspace: Keyspace = "default",
     as_json: AsJson = False,
-    watch: Annotated[float, typer.Option(min=0, help="Show it again every so many seconds.")] = 0.0,
+    watch: Annotated[float, typer.Option(min=0, help="Refresh at this interval, in seconds.")] = 0.0,
 ) -> None:
-    """Show what every node of a cluster says of itself: its role in a keyspace, and how far it is.
+    """Show each node's health, and its role and replication lag in one keyspace.
 
-    Exit code 1 when a node is away or not ready.
+    Exits with code 1 if a node is unreachable or not ready.
+
+    \b
+    Example:
+      comity status
+      comity status --url redis://10.0.0.1:6379 --keyspace orders
     """
     if data is not None:
         from comity.console.local_data import url_of
@@ -67,7 +74,7 @@ def _show(seen: Sequence[Seen], keyspace: str) -> None:
     """A line for every node, then what keeps it from serving."""
     known = {name: group for each in seen for name, group in each.keyspaces.items()}
     if keyspace not in known:
-        fail("status", f"there is no keyspace {keyspace!r}; there are: {', '.join(sorted(known))}", 2)
+        fail("status", f"unknown keyspace {keyspace!r}; available keyspaces: {', '.join(sorted(known))}", 2)
     groups = [each.keyspaces.get(keyspace, {}) for each in seen]
     furthest = max((group.get("commit", 0) for group in groups), default=0)
     rows = [_row(each, group, furthest) for each, group in zip(seen, groups, strict=True)]
@@ -87,8 +94,8 @@ def _show(seen: Sequence[Seen], keyspace: str) -> None:
 
 def _row(each: Seen, group: dict[str, Any], furthest: int) -> tuple[object, ...]:
     if each.status is None:
-        return (each.node, each.redis or "-", "no answer", *"----")
-    role = group.get("role", "not here")
+        return (each.node, each.redis or "-", "unreachable", *"----")
+    role = group.get("role", "no replica")
     behind = furthest - group["applied"] if "commit" in group else None
     figures = (group.get("term"), group.get("applied"), behind, each.status["connections"])
     return (each.node, each.redis, role, *("-" if figure is None else figure for figure in figures))
@@ -102,13 +109,13 @@ def _notes(seen: Sequence[Seen]) -> list[str]:
     ]
     notes += [reason for each in seen for reason in (each.status or {}).get("lacking", ())]
     notes += [
-        f"node {each.node}: the engine of {name!r} fails: {group['trouble']}"
+        f"node {each.node}: the external backend of {name!r} is failing: {group['trouble']}"
         for each in seen
         for name, group in each.keyspaces.items()
         if group.get("space") and group.get("trouble")
     ]
     if any(each.status.get("insecure") for each in seen if each.status is not None):
-        notes.append("insecure: whoever reaches a port may do everything; see operating/security.md")
+        notes.append("insecure: a node runs with --insecure; see docs/operating/security.md")
     wanted = [each.status["catalogue"].get("settings", {}) for each in seen if each.status is not None]
     errors = {name: found["error"] for settings in wanted for name, found in settings.items()}
-    return notes + [f"keyspace {name!r} of the settings: {error}" for name, error in errors.items() if error]
+    return notes + [f"configured keyspace {name!r}: {error}" for name, error in errors.items() if error]

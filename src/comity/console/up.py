@@ -1,5 +1,7 @@
 """`comity up`: a local cluster of real processes."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import os
@@ -23,62 +25,82 @@ def up(
     context: typer.Context,
     nodes: Annotated[
         int | None,
-        typer.Option(
-            min=1, max=9, help="How many nodes a new cluster has; 3 if not given.", show_default="3"
-        ),
+        typer.Option(min=1, max=9, help="Number of nodes in a new cluster.", show_default="3"),
     ] = None,
     base_port: Annotated[
-        int, typer.Option(min=1, max=65000, help="Redis ports from here; peers +100, admin +200.")
+        int,
+        typer.Option(
+            min=1,
+            max=65000,
+            help="Redis port of node 1. Peer ports start 100 higher, admin ports 200 higher.",
+        ),
     ] = DEFAULT_BASE_PORT,
-    data: Annotated[Path, typer.Option(help="Where the nodes keep their data.")] = Path("comity-data"),
+    data: Annotated[Path, typer.Option(help="Directory for the nodes' data and logs.")] = Path("comity-data"),
     engine: Engine = "rocksdb",
     keyspaces: RaftLogs = None,
     keyspace: Wanted = None,
     protocol: Sources = None,
     byzantine: Annotated[
         str,
-        typer.Option(metavar="NAME", help="A Byzantine keyspace, on four nodes or more; see DATA/charters."),
+        typer.Option(
+            metavar="NAME",
+            help="Create a Byzantine keyspace (needs four or more nodes). Its charter and keys go to "
+            "DATA/charters.",
+        ),
     ] = "",
     host: Annotated[str, typer.Option(help="The address to listen on.")] = "127.0.0.1",
     secure: Annotated[
         bool,
         typer.Option(
             "--secure",
-            help="TLS on all ports, a first user, and sealed data; what that needs is made beside it.",
+            help="Enable TLS, an admin user and encryption at rest. Generates certificates and keys "
+            "in DATA/secrets.",
         ),
     ] = False,
     insecure: Annotated[
-        bool, typer.Option("--insecure", help="Listen on a --host that others reach, without any of that.")
+        bool, typer.Option("--insecure", help="Allow a non-loopback --host without TLS and authentication.")
     ] = False,
     cluster_ports: Annotated[
-        bool, typer.Option("--cluster-ports", help="Ports for cluster clients too: Redis ports +300.")
+        bool,
+        typer.Option(
+            "--cluster-ports", help="Also listen for Redis Cluster clients, 300 above each Redis port."
+        ),
     ] = False,
     watch: Annotated[
         bool,
-        typer.Option("--probe/--no-probe", help="See whether it keeps its promises, as `comity watch` does."),
+        typer.Option(
+            "--probe/--no-probe", help="Run the consistency probe (`comity probe`) against the cluster."
+        ),
     ] = True,
     config: Config = None,
     restart: Annotated[
-        bool, typer.Option("--restart/--no-restart", help="Start a node again that has died.")
+        bool, typer.Option("--restart/--no-restart", help="Restart a node that exits.")
     ] = True,
     stop_with_parent: Annotated[
-        int, typer.Option(metavar="PID", help="Stop when this process, the parent, is gone; 0 for never.")
+        int, typer.Option(metavar="PID", help="Stop when this parent process exits; 0 disables the check.")
     ] = 0,
     detach: Annotated[
         bool,
         typer.Option(
-            "--detach", "-d", help="Return once it serves, and go on until `comity down`; see DATA/up.log."
+            "--detach", "-d", help="Run in the background until `comity down`. Output goes to DATA/up.log."
         ),
     ] = False,
 ) -> None:
-    """Start a cluster, print a line beginning with 'ready' when it serves, stop it on a signal.
+    """Start a local cluster with one process per node.
 
-    The nodes are those whose data is there, or 1 to --nodes where there is none.
+    Prints a line that starts with 'ready' when the cluster accepts commands, and runs until Ctrl-C or
+    `comity down`. If --data already holds a cluster, its nodes start with their data.
+
+    \b
+    Example:
+      comity up
+      comity up --detach --nodes 5 --base-port 8001 --data ./cluster
+      comity up --secure
     """
     if detach:
         raise typer.Exit(_detach(context, data))
     if engine == "memory":
-        say("the memory engine forgets everything when it stops")
+        say("the memory engine loses all data when a node stops")
     _check(config, keyspaces, keyspace, protocol)
     shared = ["--engine", engine]
     if keyspaces:
@@ -112,10 +134,13 @@ def up(
 def _detach(context: typer.Context, data: Path) -> int:
     """The same command with the same options, in the background."""
     if context.params["stop_with_parent"]:
-        say("--detach outlives its parent, and --stop-with-parent does not: say one of them")
+        say("--detach and --stop-with-parent cannot be combined; pass only one")
         return USAGE
     if process := runner_of(data):
-        say(f"the cluster in {data} runs already (process {process}); `comity down --data {data}` stops it")
+        say(
+            f"the cluster in {data} is already running (process {process}); stop it with `comity "
+            f"down --data {data}`"
+        )
         return 1
     words = ["up"]
     for option in context.command.params:
@@ -163,11 +188,11 @@ def _secrets(data: Path, numbers: list[int], host: str) -> Path:
                 keeping.write(data / DISK_KEY, token_hex(32).encode())
             else:
                 say(
-                    f"if this cluster has users already, the new password is not theirs: correct "
-                    f"{path / keeping.PASSWORD}"
+                    "if this cluster already has users, the generated password will not work; write the "
+                    f"admin password to {path / keeping.PASSWORD}"
                 )
         if not (data / DISK_KEY).exists():
-            say(f"the data in {data} are NOT sealed, for they were begun without a key")
+            say(f"the data in {data} is NOT encrypted at rest, because it was created without a key")
         password = (path / keeping.PASSWORD).read_text(encoding="ascii")
     except (SettingsError, OSError) as error:
         say(str(error))
@@ -193,10 +218,10 @@ def _check(
         settings = load(config, flags)
         protocols, troubles = with_outside(settings.protocol)
         for trouble in troubles:
-            say(f"a protocol is left out: {trouble}")
+            say(f"skipped a protocol that failed to load: {trouble}")
         for name, table in settings.keyspace.items():
             if table.get("replication", "raft").lower() not in protocols:
-                raise SettingsError(f"keyspace {name!r} needs it: mend the one, or leave out the other")
+                raise SettingsError(f"keyspace {name!r} needs that protocol; fix it, or remove the keyspace")
     except SettingsError as error:
         say(str(error).replace(" from the command line", ""))
         raise typer.Exit(USAGE) from None
@@ -211,7 +236,7 @@ def _numbers(data: Path, engine: str, wanted: int | None) -> list[int]:
         return list(range(1, (wanted or 3) + 1))
     if wanted is not None and wanted != len(found):
         say(
-            f"--nodes {wanted} is for a new cluster, and {data} holds one of nodes "
-            f"{', '.join(map(str, sorted(found)))}: comity member changes who belongs to it"
+            f"ignoring --nodes {wanted}: {data} already holds a cluster with nodes "
+            f"{', '.join(map(str, sorted(found)))}; use `comity member` to change its membership"
         )
     return sorted(found)

@@ -1,5 +1,7 @@
 """`comity upgrade`: how far an upgrade is, and its end."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json
@@ -15,21 +17,28 @@ from comity.observe.tables import aligned
 app = typer.Typer(add_completion=False)
 
 ADVICE = {
-    "incomplete": "no answer from node {waits_for}: start it, or remove it (comity member remove)",
-    "mixed": "format {newest} waits for the upgrade of node {waits_for}; any node can still go back",
-    "upgraded": "all nodes read format {newest}, and any can still go back; to end that: "
-    "comity upgrade finalize{url}",
-    "stranded": "format {format} is final, and node {waits_for} cannot read it: start the newer version",
-    "final": "the cluster writes format {format}, the newest that its nodes read: nothing to finalize",
+    "incomplete": "node {waits_for} is unreachable; start it, or remove it with `comity member remove`",
+    "mixed": "upgrade node {waits_for} to support cluster format version {newest}; "
+    "rollback is still possible",
+    "upgraded": "all nodes support cluster format version {newest}, and rollback is still possible; "
+    "to finish, run: comity upgrade finalize{url}",
+    "stranded": "cluster format version {format} is finalized, but node {waits_for} does not support it; "
+    "upgrade that node",
+    "final": "the cluster uses cluster format version {format}, the newest that its nodes support; "
+    "nothing to finalize",
 }
 """By the state of an upgrade."""
 
 
 @app.command()
 def status(url: Url = "", as_json: AsJson = False) -> None:
-    """Show which version each node runs, whether it can go back, and what is left to do.
+    """Show each node's version, whether a rollback is possible, and the next step.
 
-    Exit code 1 when a node does not answer.
+    Exits with code 1 if a node is unreachable.
+
+    \b
+    Example:
+      comity upgrade status
     """
     found = _standing(url)
     if as_json:
@@ -42,9 +51,13 @@ def status(url: Url = "", as_json: AsJson = False) -> None:
 
 @app.command()
 def finalize(url: Url = "") -> None:
-    """Have the cluster write the newest format. After that no node can go back to the version before.
+    """Switch the cluster to the newest cluster format version. After this, nodes cannot be downgraded.
 
-    Refused, with exit code 1, unless every member runs and reads that format.
+    Fails with exit code 1 unless every member is running and supports that version.
+
+    \b
+    Example:
+      comity upgrade finalize
     """
     found = _standing(url)
     if found["waits_for"]:
@@ -52,7 +65,7 @@ def finalize(url: Url = "") -> None:
     if found["state"] == "final":
         typer.echo(_advice(found, url))
     else:
-        typer.echo(f"finalized: the cluster writes format {ask('upgrade', url, 'COMITY.FINALIZE')}")
+        typer.echo(f"finalized: cluster format version {ask('upgrade', url, 'COMITY.FINALIZE')}")
 
 
 def _standing(url: str) -> dict[str, Any]:

@@ -25,22 +25,22 @@ def vacant(
             break
         if not said:
             said = True
-            say(f"{_running(users)} already; waits up to {HAND_OVER_S:g} s for that to end")
+            say(f"{_running(users)}; waiting up to {HAND_OVER_S:g} s for shutdown")
         time.sleep(0.1)
     free = [node for node in nodes if node not in users]
     if users and free:
-        say(f"{_running(users)} still, and {'is' if len(users) == 1 else 'are'} left alone")
+        say(f"{_running(users)}; starting only the other nodes")
     elif users:
         say(
-            f"another comity up runs the cluster in {data}: stop it (comity down), or begin one beside it "
-            "with another --data and --base-port"
+            f"another `comity up` is running the cluster in {data}; stop it with `comity down`, "
+            "or start a second cluster with a different --data and --base-port"
         )
     return free
 
 
 def _running(users: dict[int, int]) -> str:
     found = ", ".join(f"node {node} (process {user})" for node, user in users.items())
-    return f"{found} {'runs' if len(users) == 1 else 'run'}"
+    return f"{found} {'is' if len(users) == 1 else 'are'} running"
 
 
 def taken(host: str, port: int) -> str:

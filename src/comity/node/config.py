@@ -140,23 +140,25 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.node < 1:
-            raise ConfigError(f"node is {self.node}; node numbers start at 1")
+            raise ConfigError(f"node is {self.node}; node IDs start at 1")
         if len(self.cluster.encode()) > CLUSTER_NAME_BYTES:
             raise ConfigError(f"cluster is {self.cluster!r}; a name has at most {CLUSTER_NAME_BYTES} bytes")
         names = [keyspace.name for keyspace in self.keyspaces]
         if "default" not in names:
-            raise ConfigError("keyspaces lack 'default', where keys without a keyspace of their own belong")
+            raise ConfigError(
+                "keyspaces must include 'default', which holds the keys that belong to no other keyspace"
+            )
         names += [wish.name for wish in self.wanted]
         if len(set(names)) != len(names):
-            raise ConfigError(f"keyspaces name one twice: {', '.join(sorted(names))}")
+            raise ConfigError(f"duplicate keyspace name in: {', '.join(sorted(names))}")
         for name in names:
             if not name or ":" in name or not name.isprintable() or len(name) > 64:
                 raise ConfigError(f"keyspace name {name!r} must be 1 to 64 printable characters without ':'")
         nodes = [member.node for member in self.members]
         if len(set(nodes)) != len(nodes):
-            raise ConfigError(f"members name a node twice: {sorted(nodes)}")
+            raise ConfigError(f"duplicate node ID in members: {sorted(nodes)}")
         if not self.joining and self.node not in nodes:
             raise ConfigError(
-                f"node {self.node} is not among the members {sorted(nodes)}; "
-                "add it there, or start it with joining"
+                f"node {self.node} is not among the members {sorted(nodes)}; add it to --members, or "
+                "start it with --joining"
             )

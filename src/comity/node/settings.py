@@ -115,7 +115,7 @@ def where_to_tell(text: str) -> str:
         if parts.scheme not in ("http", "https", "smtp") or not parts.hostname:
             raise SettingError(f"{shown!r} is neither http(s)://... nor smtp://server/name@example.org")
         if parts.scheme == "smtp" and "@" not in parts.path:
-            raise SettingError(f"{shown!r} lacks who gets the mail: smtp://server/name@example.org")
+            raise SettingError(f"{shown!r} has no recipient; use smtp://server/name@example.org")
     return text
 
 
@@ -132,7 +132,7 @@ def alerts(text: str) -> str:
     for word in text.split():
         if not silences(word):
             names = ", ".join(rule.name for rule in RULES)
-            raise SettingError(f"{word!r} is neither an alert nor ALERT@UNIX_SECONDS; there are {names}")
+            raise SettingError(f"{word!r} is neither an alert nor ALERT@UNIX_SECONDS; valid alerts: {names}")
     return text
 
 
@@ -145,123 +145,139 @@ SETTINGS = {
     "maxmemory": Setting(
         "0",
         memory,
-        "About how many bytes the keys may take, 0 for any; of `default`, where no keyspace is named.",
+        "Approximate size limit of a keyspace in bytes; 0 means no limit. Without a keyspace "
+        "prefix, it applies to `default`.",
         of_keyspace=True,
     ),
     "maxmemory-policy": Setting(
-        "noeviction", one_of(*POLICIES), "Which keys go when there are too many.", of_keyspace=True
+        "noeviction", one_of(*POLICIES), "Eviction policy when `maxmemory` is reached.", of_keyspace=True
     ),
-    "notify-keyspace-events": Setting("", events, "Of which changes channels tell."),
+    "notify-keyspace-events": Setting(
+        "", events, "Event classes that are published as keyspace notifications."
+    ),
     "slowlog-log-slower-than": Setting(
         "100000",
         number(-1),
-        "Microseconds from the arrival of a command to its answer; -1 for never.",
+        "Slow log threshold in microseconds, from a command's arrival to its reply; -1 "
+        "disables the slow log.",
         of_node=True,
     ),
     "slowlog-max-len": Setting(
-        "128", number(0, 100_000), "How many slow commands are remembered.", of_node=True
+        "128", number(0, 100_000), "Maximum number of slow log entries.", of_node=True
     ),
-    "acllog-max-len": Setting(
-        "128", number(0, 100_000), "How many refusals ACL LOG remembers.", of_node=True
-    ),
+    "acllog-max-len": Setting("128", number(0, 100_000), "Maximum number of ACL LOG entries.", of_node=True),
     "comity-balance": Setting(
         "yes",
         one_of("yes", "no"),
-        "Whether shards go to other nodes by themselves, so that all are equally busy.",
+        "Rebalance shards across nodes automatically.",
     ),
     "comity-shard-bytes": Setting(
         str(4 << 30),
         memory,
-        "A shard of a keyspace with PARTITION hash that has more is divided by itself; 0 for never.",
+        "Size above which a hash-partitioned shard is split automatically; 0 disables splitting.",
     ),
     "comity-alert-to": Setting(
         "",
         where_to_tell,
-        "Who is told of alerts: `https://...` gets JSON by POST, `smtp://server:port/name@example.org` a "
-        "mail.",
+        "Alert destinations: a webhook (`https://...`, JSON by POST) or email "
+        "(`smtp://server:port/name@example.org`).",
     ),
     "comity-alerts-off": Setting(
         "",
         alerts,
-        "Alerts that nobody wants to hear of, such as `slow-disk`, or until some time: see `comity alerts`.",
+        "Silenced alerts, such as `slow-disk`, each optionally with an end time. See `comity alerts`.",
     ),
     "comity-backup-of": Setting(
         "",
         anything,
-        "What the cluster is called in its back-ups; `comity backup` sets it.",
+        "The cluster's identifier in its backups. Set by `comity backup`.",
         recorded=False,
         since=WITH_REVISIONS,
     ),
     "comity-backup-run": Setting(
-        "", anything, "Which back-up runs; `comity backup` sets it.", recorded=False, since=WITH_REVISIONS
+        "",
+        anything,
+        "Identifier of the running backup. Set by `comity backup`.",
+        recorded=False,
+        since=WITH_REVISIONS,
     ),
     "comity-trace-one-in": Setting(
         "1000",
         number(0, 1 << 31),
-        "One in so many commands is traced; 0 for none but those that are slow, fail, or are to be traced.",
+        "Trace one in N commands. With 0, only slow, failed and explicitly traced commands are traced.",
         of_node=True,
     ),
     "comity-traces-to": Setting(
         "",
         collector,
-        "Where steps of traces are sent, by OTLP over HTTP: `http://collector:4318`.",
+        "OpenTelemetry collector that receives spans by OTLP over HTTP, such as `http://collector:4318`.",
         of_node=True,
     ),
     "comity-allow": Setting(
         "",
         addresses,
-        "Addresses and networks from which clients may connect, and who uses the admin port; empty: any.",
+        "IP addresses and networks allowed to use the Redis and admin ports; empty allows all.",
         of_node=True,
     ),
     "comity-connections-per-address": Setting(
-        "0", number(), "So many clients may one other machine have; 0 for any number.", of_node=True
+        "0", number(), "Maximum client connections per remote address; 0 means no limit.", of_node=True
     ),
     "comity-requests-per-user": Setting(
         "0",
         number(),
-        "So many requests a second may a user send to one node; 0 for any number.",
+        "Rate limit per user and node, in requests per second; 0 means no limit.",
         of_node=True,
     ),
-    "comity-bytes-per-user": Setting("0", number(), "The same in bytes.", of_node=True),
+    "comity-bytes-per-user": Setting(
+        "0", number(), "Rate limit per user and node, in bytes per second; 0 means no limit.", of_node=True
+    ),
     "comity-login-seconds": Setting(
         "30",
         number(1, 86_400),
-        "After so long a client is closed that has to log in, and does not.",
+        "Seconds that a client has to authenticate before it is disconnected.",
         of_node=True,
     ),
     "comity-audit-commands": Setting(
         "",
         anything,
-        "Commands that the audit log has too: names or categories, such as `get @write=orders:*`.",
+        "Additional commands or categories to record in the audit log, such as `get @write=orders:*`.",
         of_node=True,
     ),
     "comity-audit-failure": Setting(
-        "go-on", one_of("go-on", "refuse"), "What a node does that cannot write its audit log.", of_node=True
+        "go-on",
+        one_of("go-on", "refuse"),
+        "Behavior when the audit log cannot be written: `go-on` keeps serving, `refuse` rejects commands.",
+        of_node=True,
     ),
     "latency-monitor-threshold": Setting(
-        "0", number(), "Milliseconds from which LATENCY remembers; 0 for never.", of_node=True
+        "0",
+        number(),
+        "Threshold in milliseconds for recording LATENCY events; 0 disables the monitor.",
+        of_node=True,
     ),
     "timeout": Setting(
-        "0", number(0, 1 << 31), "Seconds after which an idle client is closed; 0 for never.", of_node=True
+        "0", number(0, 1 << 31), "Idle timeout for clients in seconds; 0 disables it.", of_node=True
     ),
     "comity-script-milliseconds": Setting(
         "500",
         number(1, 60_000),
-        "So long may a script take; its node does nothing else meanwhile.",
+        "Time limit of a script in milliseconds. A running script blocks its node.",
         of_node=True,
     ),
     "tracking-table-max-keys": Setting(
         "1000000",
         number(),
-        "How many keys are remembered for caches of clients; 0 for any number.",
+        "Maximum number of keys tracked for client-side caching; 0 means no limit.",
         of_node=True,
     ),
     **{
-        name.decode(): Setting(str(limit), number(-1 << 31), "What OBJECT ENCODING says.")
+        name.decode(): Setting(
+            str(limit), number(-1 << 31), "Affects only the encoding that OBJECT ENCODING reports."
+        )
         for name, limit in encodings.LIMITS.items()
     },
     **{
-        name.decode(): Setting(value.decode(), anything, "Accepted: there is nothing to be set.")
+        name.decode(): Setting(value.decode(), anything, "Accepted for Redis compatibility; has no effect.")
         for name, value in encodings.IGNORED.items()
     },
 }

@@ -109,25 +109,27 @@ class AdminPort:
     async def respond(self, request: Request) -> Response:
         """Answer one request."""
         if not self.shell.host.clients.limits.allows(request.remote):
-            return refusal(403, "your address may not connect here: see comity-allow")
+            return refusal(403, "your address is not in the comity-allow list")
         rights, audit = await self._rights(request), self.shell.host.clients.audit
         address = f"{request.remote}:admin"
         if rights is None:
             self.shell.enter(lambda: audit.note(LOGIN, b"", address, request.path, allowed=False))
-            return refusal(401, "say who you are: a user and his password, or a token as Bearer")
+            return refusal(401, "Authentication required (Basic or Bearer).")
         door = self.doors.get(request.path) or (PAGE if request.path in pages() else None)
         command, *arguments = door.needs if door is not None else (b"PING",)
         entry = find(command)
         assert entry is not None
         if rights.denial(entry, [command, *arguments]) is not None:
             self.shell.enter(lambda: audit.note(DENIED, rights.name, address, request.path, allowed=False))
-            return refusal(403, f"this needs the right to {b' '.join((command, *arguments)).decode()}")
+            return refusal(
+                403, f"permission denied: this request requires {b' '.join((command, *arguments)).decode()}"
+            )
         if objection := objection_to(request, rights.user.nopass, self.allowed_hosts):
             return objection
         if door is None:
-            return refusal(404, f"there are / and {', '.join(self.doors)}")
+            return refusal(404, f"not found; available paths: /, {', '.join(self.doors)}")
         if request.method not in door.methods:
-            return refusal(405, f"use {door.methods[0]}")
+            return refusal(405, f"method not allowed; use {door.methods[0]}")
         if door.answer is None:
             return pages()[request.path]
         if door.methods == ORDER:
@@ -201,7 +203,7 @@ class AdminPort:
         """The steps of the trace ?id=, at all nodes, as JSON."""
         name = request.query.removeprefix("id=")
         if not is_trace(name):
-            return refusal(400, "?id= has to be a trace: 32 hexadecimal digits")
+            return refusal(400, "?id= must be a trace ID of 32 hexadecimal digits")
         together = self.shell.host.together
         self.shell.tell(together.ask, name)
         return json_response(together.trace(name))
@@ -211,7 +213,7 @@ class AdminPort:
         try:
             words = msgspec.json.decode(request.body, type=Words).words
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            return refusal(400, f"cannot be done: {error}")
+            return refusal(400, f"invalid request: {error}")
         reader = hiredis.Reader()
         answered: asyncio.Future[object] = self.shell.loop.create_future()
 
@@ -225,7 +227,11 @@ class AdminPort:
             client.send(hiredis.pack_command(("KEYSPACE", *words)))  # type: ignore[arg-type]
             answer = await asyncio.wait_for(answered, ANSWER_TIMEOUT_S)
         except TimeoutError:
-            return refusal(504, f"no answer within {ANSWER_TIMEOUT_S:g} s: look before trying again")
+            return refusal(
+                504,
+                f"timed out after {ANSWER_TIMEOUT_S:g} s; the command may have taken effect, so check "
+                "before retrying",
+            )
         finally:
             client.close()
         if isinstance(answer, hiredis.ReplyError):
@@ -240,10 +246,12 @@ class AdminPort:
             group = str(order.get("keyspace", "default"))
             outcome = await self._administer(group, operation)
         except (msgspec.DecodeError, UnicodeDecodeError, KeyError, ValueError, TypeError) as error:
-            return refusal(400, f"cannot be done: {error}")
+            return refusal(400, f"invalid request: {error}")
         except TimeoutError:
             return refusal(
-                504, f"no outcome within {ANSWER_TIMEOUT_S:g} s: look at /status before trying again"
+                504,
+                f"timed out after {ANSWER_TIMEOUT_S:g} s; the change may have taken effect, so check "
+                "/status before retrying",
             )
         if isinstance(outcome, Done):
             return json_response({"done": True})
@@ -258,12 +266,12 @@ class AdminPort:
                 },
                 409,
             )
-        return refusal(500, f"no clear outcome: {outcome}")
+        return refusal(500, f"the outcome is unknown: {outcome}")
 
     async def _administer(self, group: str, operation: Operation) -> Outcome:
         host = self.shell.host
         if group.encode() not in host.directory.by_name:
-            raise ValueError(f"there is no keyspace {group!r}")
+            raise ValueError(f"unknown keyspace {group!r}")
         future: asyncio.Future[Outcome] = self.shell.loop.create_future()
 
         def done(outcome: Outcome) -> None:
@@ -285,10 +293,10 @@ def objection_to(
         # Browsers add it to whatever could change something, and to all that asks another site.
         if headers["origin"].partition("://")[2] != host:
             return refusal(
-                403, f"other web pages may not use the admin port; this request is from {headers['origin']}"
+                403, f"cross-origin requests are not allowed; this request is from {headers['origin']}"
             )
         if request.method == "POST" and (anybody or "authorization" not in headers):
-            return refusal(403, "from a web page only a user with a password may change anything")
+            return refusal(403, "changes from a browser require a user with a password")
     exempt = request.path in PROBE_PATHS or _host_name(host) in allowed_hosts
     if not exempt and _is_loopback(request.local) and not _names_no_site(host):
         # A page's own name can be made to stand for 127.0.0.1 once the page is loaded (DNS rebinding).
@@ -300,7 +308,7 @@ def objection_to(
     if request.method == "POST":
         media_type = headers.get("content-type", "").partition(";")[0].strip().lower()
         if media_type != JSON:
-            return refusal(415, f"the body must be JSON and say so: Content-Type: {JSON}")
+            return refusal(415, f"the body must be JSON, with Content-Type: {JSON}")
     return None
 
 
@@ -341,11 +349,11 @@ def _operation(order: dict[str, Any]) -> Operation:
         return ReplaceMembers(tuple(sorted(int(node) for node in order["voters"])))
     if action == "transfer":
         return TransferLeadership(int(order.get("node", 0)))
-    raise ValueError(f"there is no action {action!r}; use add, promote, remove, replace or transfer")
+    raise ValueError(f"unknown action {action!r}; use add, promote, remove, replace or transfer")
 
 
 def _node(order: dict[str, Any]) -> int:
     node = int(order["node"])
     if not 1 <= node < 1 << 31:
-        raise ValueError(f"node numbers are 1 to {(1 << 31) - 1}")
+        raise ValueError(f"node IDs must be between 1 and {(1 << 31) - 1}")
     return node

@@ -111,5 +111,5 @@ def lines_in(path: str, cipher: Cipher | None = None) -> Iterator[Kept]:
 
 def _opened(text: bytes, cipher: Cipher | None) -> bytes:
     if cipher is None:
-        raise ValueError("it is sealed: say where the key is, with --encryption-key")
+        raise ValueError("the audit log is encrypted; pass its key with --encryption-key")
     return cipher.open(base64.b64decode(text))

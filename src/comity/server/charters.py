@@ -39,13 +39,15 @@ def charters_in(directory: Path, node: int) -> tuple[tuple[bytes, ...], bytes]:
     """(all charters there, the node's secret if any of them names it). Raises `SettingsError`."""
     found = [charter_at(path) for path in sorted(directory.glob("*.charter"))]
     if not found:
-        raise SettingsError(f"charters: there is none in {directory}", "`comity charter create` makes one")
+        raise SettingsError(
+            f"charters: found no charter in {directory}", "create one with `comity charter create`"
+        )
     path = directory / f"node-{node}.key"
     named = [versions[-1] for versions in found if node in versions[-1].replicas]
     secret = secret_at(path) if named or path.exists() else b""
     for charter in named:
         if charter.replicas[node].key != key_of(secret):
             raise SettingsError(
-                f"{path} is not the key that the charter of {charter.name} has for node {node}"
+                f"{path} does not match the key of node {node} in the charter of {charter.name}"
             )
     return tuple(map(write_charters, found)), secret

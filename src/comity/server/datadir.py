@@ -169,7 +169,7 @@ class DataDirectory:
             if name == digits or len(digits) != _SEGMENT_DIGITS or not digits.isdigit():
                 raise DataDirectoryError(
                     f"{os.path.join(self.wal_path, name)} is not a log segment",
-                    "move it elsewhere: only comity writes in this directory",
+                    "move it elsewhere; this directory is reserved for the write-ahead log",
                 )
         return names
 
@@ -185,7 +185,9 @@ class DataDirectory:
             finally:
                 os.close(fd)
         except OSError as error:
-            raise DataDirectoryError(f"the torn end of {path} cannot be cut: {error.strerror}") from error
+            raise DataDirectoryError(
+                f"cannot truncate the torn write at the end of {path}: {error.strerror}"
+            ) from error
         return before - length
 
     def sync_log(self) -> None:
@@ -209,16 +211,16 @@ class DataDirectory:
         """The error for bytes in the middle of the journal that are not what was written."""
         return CorruptDataError(
             f"log segment {os.path.join(self.wal_path, segment)} is corrupt at byte {offset}: {reason}",
-            f"what follows could hold acknowledged writes, so nothing was changed; {REPLACE},"
-            " or, if it is alone, put a backup of the directory in its place",
+            f"later records may hold acknowledged writes, so nothing was changed; {REPLACE}, or "
+            "restore a backup if this is a single-node cluster",
         )
 
     def cut_short(self, segment: str, reason: str) -> CorruptDataError:
         """The error for a journal that lacks an end which was durable."""
         return CorruptDataError(
-            f"log segment {os.path.join(self.wal_path, segment)} was cut: {reason}",
-            f"acknowledged writes and votes may be lost; {REPLACE},"
-            f" or, if it is alone and you can do without them, remove {self.written_path} and start again",
+            f"log segment {os.path.join(self.wal_path, segment)} is truncated: {reason}",
+            f"acknowledged writes and votes may be lost; {REPLACE}, or, to accept the loss on a "
+            f"single-node cluster, remove {self.written_path} and restart",
         )
 
     def fit(self, bounds: Bounds) -> Bounds:
@@ -252,7 +254,7 @@ class DataDirectory:
         except OSError as error:
             raise DataDirectoryError(
                 f"data directory {self.path} cannot be created: {error.strerror}",
-                "choose another with --data, or give this user the right to create it",
+                "choose another with --data, or give this user permission to create it",
             ) from error
         if not os.access(self.path, os.R_OK | os.W_OK | os.X_OK):
             raise DataDirectoryError(
@@ -307,7 +309,8 @@ class DataDirectory:
             return
         if successor.node != node:
             raise DataDirectoryError(
-                f"data directory {self.path} is being rebuilt", f"start it again, as --node {successor.place}"
+                f"data directory {self.path} is being rebuilt",
+                f"restart the node with --node {successor.place}",
             )
         try:
             successor.begin(Path(self.path))
@@ -332,7 +335,7 @@ class DataDirectory:
             known = {name: found[name] for name in mine}
         except (ValueError, KeyError, TypeError) as error:
             raise CorruptDataError(
-                f"{path} is not readable as the identity of a node",
+                f"{path} is not a valid node identity file",
                 f"if this is the directory of node {node} of cluster {cluster!r}, restore the file as "
                 f"{json.dumps(mine)}",
             ) from error
@@ -381,8 +384,8 @@ class DataDirectory:
     def _unusable(self, path: str, error: OSError) -> DataDirectoryError:
         if error.errno in {errno.ENOSPC, errno.EDQUOT}:
             return DataDirectoryError(
-                f"{path} cannot be written: the disk is full", "make room, then start again; nothing was lost"
+                f"{path} cannot be written: the disk is full", "free up space and restart; no data was lost"
             )
         return DataDirectoryError(
-            f"{path} cannot be used: {error.strerror}", "check the disk and the rights of this user"
+            f"{path} cannot be used: {error.strerror}", "check the disk and this user's permissions"
         )

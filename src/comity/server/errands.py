@@ -47,7 +47,7 @@ class Line:
 
     def _call(self, since_s: float, errand: Errand) -> tuple[Callable[[Any], None], Any]:
         if time.monotonic() - since_s > PATIENCE_S:
-            return errand.failed, Unavailable("too many calls wait for it")
+            return errand.failed, Unavailable("too many pending calls to the external backend")
         try:
             with self._connecting:
                 engine = self._engine = self._engine or connect(self.url)
@@ -55,7 +55,7 @@ class Line:
         except EngineError as error:
             return errand.failed, error
         except Exception as error:  # noqa: BLE001 - no driver, and no answer of an engine, stops a node
-            return errand.failed, EngineError(f"its driver has failed: {error!r}"[:500])
+            return errand.failed, EngineError(f"the backend driver failed: {error!r}"[:500])
 
     def _tell(self, then: Callable[[Any], None], result: Any) -> None:
         self.waiting -= 1
@@ -83,7 +83,7 @@ class Errands:
         lines, loop = self._lines, self.shell.loop
         if errand.url not in lines:
             if len(lines) >= MOST_ENGINES:
-                error = Unavailable(f"this node speaks to {MOST_ENGINES} engines already")
+                error = Unavailable(f"this node has reached its limit of {MOST_ENGINES} external backends")
                 loop.call_soon(lambda: self.shell.tell(errand.failed, error))
                 return
             lines[errand.url] = Line(self.shell, errand.url)

@@ -106,7 +106,7 @@ class Exchange(asyncio.Protocol):
             self._parser.receive_data(data)
             self._read()
         except h11.RemoteProtocolError as error:
-            self._answer(refusal(error.error_status_hint, f"not a request that can be read: {error}"))
+            self._answer(refusal(error.error_status_hint, f"malformed HTTP request: {error}"))
 
     def _read(self) -> None:
         while True:
@@ -127,7 +127,7 @@ class Exchange(asyncio.Protocol):
                 return
             else:
                 return
-        self._answer(refusal(413, f"the body of a request has at most {BODY_BYTES} bytes here"))
+        self._answer(refusal(413, f"the request body exceeds the limit of {BODY_BYTES} bytes"))
 
     async def _respond(self) -> None:
         assert self.transport is not None

@@ -60,7 +60,7 @@ class Introductions:
     def needs_key(self, node: int, hello: Hello | None = None) -> str:
         """Why a node that shows no key is not believed whatever else it can do, "" where that may be."""
         if self.secret.given:
-            return f"node {node} presented no cluster key; start it with --key-file or --secrets"
+            return f"node {node} presented no cluster key; start it with --cluster-key-file or --secrets"
         if not self.shown.get(node):
             return ""
         peers = self.shell.host.peers

@@ -124,11 +124,11 @@ class Outbound(asyncio.Protocol):
         assert self.transport is not None
         secret = self.own.secret
         if self.proved.done():
-            self._give_up(decode_refusal(frame) or "it speaks out of turn")
+            self._give_up(decode_refusal(frame) or "unexpected handshake message")
         elif self._challenge is None:
             self._challenge = challenge = decode_challenge(frame)
             if challenge.node != self.peer:
-                raise FrameError(f"node {challenge.node} listens there")
+                raise FrameError(f"that address belongs to node {challenge.node}")
             if not challenge.keyed and (objection := self.own.needs_key(self.peer)):
                 raise FrameError(objection)
             if objection := self.own.shell.host.peers.unreadable(self.peer, challenge.formats):
@@ -140,7 +140,7 @@ class Outbound(asyncio.Protocol):
             self.transport.write(encode_proof(proof))
         else:
             if not hmac.compare_digest(decode_proof(frame), self._expected):
-                raise FrameError("it does not have this cluster's key")
+                raise FrameError("the peer does not have this cluster's key")
             self.proved.set_result("")
 
     def pause_writing(self) -> None:
@@ -162,7 +162,7 @@ class Outbound(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """The connection is gone."""
         if not self.proved.done():
-            self.proved.set_result("it closed the connection without a word")
+            self.proved.set_result("the peer closed the connection during the handshake")
         if not self.lost.done():
             self.lost.set_result(None)
 

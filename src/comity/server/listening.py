@@ -73,8 +73,9 @@ def share_descriptors(clients: int) -> Descriptors:
     room = free - tables - min(ACCEPTED_AT_ONCE, free // 8)
     if room < LEAST_CLIENTS:
         raise StartError(
-            f"this process may have {soft} open files, which is too few",
-            f"raise the limit (ulimit -n, or LimitNOFILE= of systemd); {wanted} are enough for all clients",
+            f"the open file limit of {soft} is too low",
+            f"raise it (ulimit -n, or LimitNOFILE= in systemd); {wanted} is enough for the "
+            "maximum number of clients",
         )
     return Descriptors(soft, min(clients, room), tables)
 
@@ -118,8 +119,8 @@ def bind(address: str, what: str, option: str) -> list[socket.socket]:
     assert trouble is not None
     reason = trouble.strerror or os.strerror(trouble.errno or 0)
     raise AddressError(
-        f"the {what} port {address} cannot be listened on: {reason}",
-        f"stop what uses it, or choose another with {option}",
+        f"cannot listen on the {what} port {address}: {reason}",
+        f"stop the process that uses it, or choose another address with {option}",
     ) from trouble
 
 

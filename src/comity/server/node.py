@@ -162,9 +162,11 @@ class Node:
         except StoreError as error:
             raise CorruptDataError(str(error)) from error
         except UnusableRecord as error:
-            raise CorruptDataError(f"{settings.data}: state and log do not fit: {error}", REPLACE) from error
+            raise CorruptDataError(
+                f"{settings.data}: the database and the write-ahead log do not match: {error}", REPLACE
+            ) from error
         except (ReplicaError, ValueError, KeyError) as error:
-            raise SettingsError(f"the node cannot be built: {error}") from error
+            raise SettingsError(f"cannot initialize the node: {error}") from error
         self.building = False
         return host
 
@@ -188,9 +190,9 @@ class Node:
         if tls.identity != wanted:
             who = tls.identity
             raise SettingsError(
-                f"secrets: {tls.path(CERTIFICATE)} is of node {who.name} of cluster {who.cluster!r}, and "
-                f"this is node {wanted.name} of cluster {wanted.cluster!r}",
-                f"give it its own: `comity certs issue {wanted.name}=HOST` makes one",
+                f"secrets: {tls.path(CERTIFICATE)} was issued to node {who.name} of cluster "
+                f"{who.cluster!r}, but this is node {wanted.name} of cluster {wanted.cluster!r}",
+                f"issue a certificate for this node with `comity certs issue {wanted.name}=HOST`",
             )
 
     async def serving(self) -> None:
@@ -241,7 +243,7 @@ class Node:
         if self.settings.encryption_key:
             self._keys = DataKeys(directory.path, self.settings.encryption_key, created=directory.created)
         elif is_sealed(directory.path):
-            raise DataDirectoryError(f"{directory.path} is sealed", "say where its key is: --encryption-key")
+            raise DataDirectoryError(f"{directory.path} is encrypted", "pass its key with --encryption-key")
         try:
             segments = directory.segments()
             journal = Journal.recover(segments, directory.written(), self.cipher())
@@ -353,9 +355,7 @@ def serve(
             if stopping:
                 await stopping[0]
             if shell.fatal is not None and (stopping or not retreats):
-                raise StartError(
-                    f"node {settings.node} failed: {shell.fatal}", "see the log before this line"
-                )
+                raise StartError(f"node {settings.node} failed: {shell.fatal}", "see the preceding log lines")
             return shell.fatal is not None
         except Exception as error:
             if not (retreats and node.building):

@@ -108,7 +108,7 @@ class Inbound(asyncio.Protocol):
             self.transport.write(encode_challenge(self._challenge))
             return
         if self._challenge is None:
-            raise FrameError("the peer speaks out of turn")
+            raise FrameError("unexpected handshake message")
         hello, challenge, self._challenge = self._hello, self._challenge, None
         proof = decode_proof(frame)
         if not challenge.keyed or not proof:
@@ -116,8 +116,9 @@ class Inbound(asyncio.Protocol):
             return
         if not hmac.compare_digest(proof, prove(own.secret.key, DIALLER, hello, challenge)):
             raise FrameError(
-                f"node {hello.node} has another key than node {own.node}: copy the file cluster.key from "
-                "the data directory of a member, or start both with the same --key-file"
+                f"node {hello.node} has a different cluster key than node {own.node}; copy "
+                "cluster.key from a member's data directory, or start both with the same "
+                "--cluster-key-file"
             )
         own.shown[hello.node] = hello.directory
         self._welcome(hello, encode_proof(prove(own.secret.key, LISTENER, hello, challenge)))
@@ -251,16 +252,16 @@ class PeerPort:
         link, own = self.links.get(node), self.introductions.node
         if link is None:
             return (
-                f"node {node} shows no key, and node {own} knows no address of it: add it to the "
-                f"cluster (comity member add {node} ...), or name it in --members of node {own}"
+                f"node {node} presented no cluster key, and node {own} has no address for it; add it "
+                f"to the cluster (comity member add {node} ...), or list it in --members of node {own}"
             )
         try:
             challenge = await asyncio.wait_for(self._ask(link.address, hello.nonce), DIAL_TIMEOUT_S)
         except (OSError, TimeoutError, ValueError, FrameError) as error:
-            return f"node {node} shows no key, and cannot be asked at {link.address}: {error}"
+            return f"node {node} presented no cluster key, and cannot be verified at {link.address}: {error}"
         if challenge.node == node and challenge.sent:
             return ""
-        return f"node {node}, which listens at {link.address}, did not send this hello"
+        return f"node {node} at {link.address} did not send this handshake"
 
     async def _ask(self, address: str, nonce: bytes) -> Challenge:
         context = self.tls.dials if self.tls is not None else None
@@ -273,7 +274,7 @@ class PeerPort:
             while data := await reader.read(HANDSHAKE_BYTES):
                 if frames := parser.feed(data):
                     return decode_challenge(frames[0])
-            raise FrameError("it closed the connection without a word")
+            raise FrameError("the peer closed the connection during the handshake")
         finally:
             writer.close()
 

@@ -57,10 +57,10 @@ def _from_settings(file: str) -> str:
             text = opened.read().strip()
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not ASCII text"
-        raise SettingsError(f"key_file: {file} cannot be read: {reason}") from error
+        raise SettingsError(f"cluster key file {file} cannot be read: {reason}") from error
     if len(text) < LEAST_CHARACTERS:
         raise SettingsError(
-            f"key_file: {file} has {len(text)} characters; the minimum is {LEAST_CHARACTERS}",
+            f"cluster key file {file} has {len(text)} characters; the minimum is {LEAST_CHARACTERS}",
             f"generate one with: openssl rand -hex 32 > {file}",
         )
     return text

@@ -124,7 +124,7 @@ class SegmentFiles:
         if self._reserve is None or self._reserve.fill():
             self.short = ""
         elif not self.short:
-            self.short = f"little room is left for {self._directory}"
+            self.short = f"low disk space in {self._directory}"
 
     def remove(self, segments: Sequence[str]) -> None:
         """Remove segments that nobody needs any more, oldest first. Raises `DiskFailedError`.

@@ -207,7 +207,7 @@ def _labels(text: str) -> dict[str, str]:
             raise SettingsError(f"labels: {part!r} is not NAME=VALUE, such as zone=a")
         labels[name.strip()] = value.strip()
     if len(labels) > 8:
-        raise SettingsError(f"labels: {len(labels)} are too many; 8 will do")
+        raise SettingsError(f"labels: got {len(labels)}, but the maximum is 8")
     return labels
 
 
@@ -229,7 +229,8 @@ def users_in(path: str) -> dict[bytes, bytes]:
             lines = file.read().splitlines()
     except OSError as error:
         raise SettingsError(
-            f"secrets: the users in {path} cannot be read: {error.strerror}", "comity init makes a first one"
+            f"secrets: the users in {path} cannot be read: {error.strerror}",
+            "create the file with `comity init`",
         ) from error
     for number, line in enumerate(lines, 1):
         word, _, rest = line.strip().partition(b" ")
@@ -240,7 +241,7 @@ def users_in(path: str) -> dict[bytes, bytes]:
             if word != b"user" or not name:
                 raise RuleError("it must be 'user NAME RULES'")
             if name in found:
-                raise RuleError(f"user {name.decode('utf-8', 'replace')!r} is there twice")
+                raise RuleError(f"user {name.decode('utf-8', 'replace')!r} is defined twice")
             found[name] = written(changed(User(), rules.split()))
         except RuleError as error:
             raise SettingsError(f"secrets: {path}, line {number}: {error}") from None
@@ -289,7 +290,7 @@ def load(
             sources[name] = source
     for name in values:
         if name not in Settings.__struct_fields__:
-            raise SettingsError(f"{sources[name]} names {name!r}, which is no setting{_nearest(name)}")
+            raise SettingsError(f"unknown setting {name!r} in {sources[name]}{_nearest(name)}")
     for name in ("protocol", "admin_hosts"):
         if isinstance(values.get(name), str):
             values[name] = [part.strip() for part in values[name].split(",") if part.strip()]
@@ -302,9 +303,7 @@ def load(
         settings = msgspec.convert(values, Settings, strict=False)
     except msgspec.ValidationError as error:
         name = str(error).rpartition("$.")[2].strip("`").partition("[")[0]
-        raise SettingsError(
-            f"{name} from {sources.get(name, 'somewhere')} cannot be used: {error}"
-        ) from error
+        raise SettingsError(f"{name} from {sources.get(name, 'the settings')} is invalid: {error}") from error
     _validate(settings, sources)
     return settings
 
@@ -327,7 +326,7 @@ def _from_file(path: str) -> dict[str, Any]:
     except OSError as error:
         raise SettingsError(f"the file {path} cannot be read: {error.strerror}") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise SettingsError(f"the file {path} is not TOML: {error}") from error
+        raise SettingsError(f"the file {path} is not valid TOML: {error}") from error
 
 
 def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
@@ -355,12 +354,12 @@ def _table(table: str, values: object, options: type[msgspec.Struct], source: st
         if name not in known:
             close = difflib.get_close_matches(name, known, 1)
             hint = f"; did you mean {close[0]!r}?" if close else ""
-            raise SettingsError(f"{source} names {table}.{name}, which is no setting{hint}")
+            raise SettingsError(f"unknown setting {table}.{name} in {source}{hint}")
         result[name] = _number(f"{table}.{name}", value) if known[name] is int else value
     try:
         return msgspec.structs.asdict(msgspec.convert(result, options, strict=False)) if result else {}
     except (ValueError, msgspec.ValidationError) as error:
-        raise SettingsError(f"{table} from {source} cannot be used: {error}") from error
+        raise SettingsError(f"{table} from {source} is invalid: {error}") from error
 
 
 def _number(name: str, value: object) -> int:
@@ -372,7 +371,7 @@ def _number(name: str, value: object) -> int:
     try:
         return int(text)
     except ValueError:
-        example = {"_ns": " or, say, 250ms", "_bytes": " or, say, 64mb"}
+        example = {"_ns": " or a duration such as 250ms", "_bytes": " or a size such as 64mb"}
         hint = next((text for ending, text in example.items() if name.endswith(ending)), "")
         raise SettingsError(f"{name} is {value!r}; it must be a whole number{hint}") from None
 
@@ -398,9 +397,8 @@ def _validate(settings: Settings, sources: Mapping[str, str]) -> None:
             and is_open(text)
         ):
             raise SettingsError(
-                f"--insecure is missing: --{name} {text} is open to other machines, and whoever reaches it "
-                "can do everything; make certificates and users with `comity init` and start with --secrets, "
-                "or say --insecure where the network keeps everybody out"
+                f"--{name} {text} is reachable from other machines, but TLS is not required; run "
+                "`comity init` and start with --secrets, or pass --insecure on a trusted network"
             )
     for host in settings.admin_hosts:
         if not _HOST_NAME.fullmatch(host):
@@ -412,9 +410,9 @@ def _validate(settings: Settings, sources: Mapping[str, str]) -> None:
         raise SettingsError(f"cluster_port is {settings.cluster_port}; it must be 0 to 65535")
     _labels(settings.labels)
     if settings.charters_only and not settings.charters:
-        raise SettingsError("charters_only would serve nothing", "say where the charters are: --charters")
+        raise SettingsError("charters_only requires charters", "pass their directory with --charters")
     if settings.tls not in ("on", "optional"):
-        raise SettingsError(f"tls is {settings.tls!r}; use on, or optional while a cluster changes over")
+        raise SettingsError(f"tls is {settings.tls!r}; use on, or optional while migrating a cluster to TLS")
     if settings.reserve_bytes < 0:
         raise SettingsError(f"reserve_bytes is {settings.reserve_bytes}; it must be 0 or more")
     for name in ("cache_bytes", "block_cache_bytes"):

@@ -159,7 +159,7 @@ class Shell(HostLoop):
         elif isinstance(error, DiskFailedError):
             self.fail(str(error))
         else:
-            self.fail(f"the journal failed: {error!r}", error)
+            self.fail(f"the write-ahead log failed: {error!r}", error)
 
     def _written(self, sequence: int) -> bool:
         self.host.journal_written(sequence)
@@ -207,7 +207,9 @@ class Shell(HostLoop):
         self.tell(
             self.host.job_done, job.number, None if error is None else f"{type(error).__name__}: {error}"
         )
-        if self.host.jobs.lacks_room and self.files.spare(SPARED_BYTES, "the state engine finds no room"):
+        if self.host.jobs.lacks_room and self.files.spare(
+            SPARED_BYTES, "the storage engine is out of disk space"
+        ):
             self._ran_low(self.files.short)
 
     # -- the end

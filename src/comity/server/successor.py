@@ -70,7 +70,7 @@ def successor_in(directory: str | Path) -> Successor | None:
     try:
         return msgspec.json.decode(Path(path).read_bytes(), type=Successor)
     except OSError as error:
-        raise CorruptDataError(f"{path} cannot be read: {error.strerror}", "check its rights") from error
+        raise CorruptDataError(f"{path} cannot be read: {error.strerror}", "check its permissions") from error
     except ValueError as error:
         raise CorruptDataError(
             f"{path} is damaged: {error}", "remove it, then see `comity rebuild`"

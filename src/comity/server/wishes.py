@@ -22,7 +22,7 @@ def wishes_from(value: object, source: str) -> dict[str, dict[str, Any]]:
         return {str(name): _table(str(name), table, source) for name, table in value.items()}
     if isinstance(value, Sequence) and all(isinstance(each, str) for each in value):
         return _from_words([part for each in value for part in each.split(",")], source)
-    raise SettingsError(f"keyspace from {source} is {value!r}; give {FORM}, or a table [keyspaces.NAME]")
+    raise SettingsError(f"keyspace from {source} is {value!r}; use {FORM}, or a table [keyspaces.NAME]")
 
 
 def _from_words(words: Sequence[str], source: str) -> dict[str, dict[str, Any]]:
@@ -34,7 +34,7 @@ def _from_words(words: Sequence[str], source: str) -> dict[str, dict[str, Any]]:
             raise SettingsError(f"keyspace {word!r} from {source} is not {FORM}")
         name = name.strip()
         if name in found:
-            raise SettingsError(f"{source} names the keyspace {name!r} twice")
+            raise SettingsError(f"{source} defines the keyspace {name!r} twice")
         found[name] = {"replication": replication.strip().lower()}
         if colon:
             found[name]["consistency"] = level.strip().lower()
@@ -48,8 +48,8 @@ def _table(name: str, table: object, source: str) -> dict[str, Any]:
     for field in table:
         if field not in FIELDS:
             close = difflib.get_close_matches(str(field), FIELDS, 1)
-            hint = f"; did you mean {close[0]!r}?" if close else f"; there are {', '.join(FIELDS)}"
-            raise SettingsError(f"{where} has {field!r}, which is no setting{hint}")
+            hint = f"; did you mean {close[0]!r}?" if close else f"; valid settings: {', '.join(FIELDS)}"
+            raise SettingsError(f"{where} has an unknown setting {field!r}{hint}")
     for field in ("replication", "consistency"):
         if not isinstance(table.get(field, ""), str):
             raise SettingsError(f"{where}: {field} is {table[field]!r}; it must be text")
@@ -87,5 +87,5 @@ def wish(name: str, table: Mapping[str, Any], sources: Sequence[str]) -> Wish:
     try:
         check(protocols, asked)
     except KeyspaceError as error:
-        raise SettingsError(f"keyspace {name!r} of the settings cannot be: {error}") from error
+        raise SettingsError(f"configured keyspace {name!r} is invalid: {error}") from error
     return asked

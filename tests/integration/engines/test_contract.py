@@ -124,10 +124,10 @@ def test_an_engine_that_lacks_what_is_needed_is_refused_by_name() -> None:
 @pytest.mark.parametrize(
     ("changed", "loses", "words"),
     [
-        ({}, False, "everything with its disk"),
+        ({}, False, "all data if the disk is lost"),
         ({"standbys": "async"}, True, "asynchronous standby"),
-        ({"standbys": "sync", "synchronous_standby_names": "a"}, False, "nothing that was acknowledged"),
-        ({"standbys": "sync async", "synchronous_standby_names": "a"}, True, "not waited for"),
+        ({"standbys": "sync", "synchronous_standby_names": "a"}, False, "no acknowledged writes"),
+        ({"standbys": "sync async", "synchronous_standby_names": "a"}, True, "has not confirmed them"),
         (
             {"standbys": "sync", "synchronous_standby_names": "a", "synchronous_commit": "local"},
             True,

@@ -26,7 +26,7 @@ def test_a_taken_port_a_low_limit_and_leftovers_are_found_before_a_node_runs(tmp
     found = {each["subject"]: each["text"] for each in json.loads(done.stdout) if each["remedy"]}
     assert done.returncode == 1
     assert address in found["ports"]
-    assert "may open 500 files" in found["limits"]
+    assert "open file limit is 500;" in found["limits"]
     assert "damaged-1" in found["leftovers"]
     assert sorted(each.name for each in tmp_path.iterdir()) == ["comity.toml", "damaged-1"]
 
@@ -37,7 +37,7 @@ def test_a_slow_disk_is_told_and_not_measured_for_long(
     monkeypatch.setattr("time.monotonic", count(step=0.25).__next__)
     *_, speed = machine.disk(tmp_path / "not" / "yet")
     assert speed.level == "warning"
-    assert "250.0 ms, the slowest of 4" in speed.text
+    assert "median 250.0 ms, max 250.0 ms (4 samples)" in speed.text
 
 
 def test_a_wrong_clock_is_told_and_a_slow_answer_is_not_taken_for_one() -> None:
@@ -53,7 +53,7 @@ def test_other_versions_and_links_that_work_one_way_are_told() -> None:
     ]
     assert [each.level for each in cluster.versions(seen)] == ["warning"]
     problems = [each.text for each in cluster.links(seen) if each.level == "problem"]
-    assert problems == ["node 1 does not reach node 2 at host2:1"]
+    assert problems == ["node 1 cannot reach node 2 at host2:1"]
 
 
 def test_node_with_an_empty_directory_is_advised_to_rebuild_and_not_to_open_ports() -> None:

@@ -92,7 +92,7 @@ def test_the_control_group_may_be_larger_than_the_keyspace(run: Run) -> None:
         (("--replication", "raft", "--option", "speed=1"), "raft has no option 'speed'; valid options:"),
         (("--replication", "gossip", "--consistency", "linearizable"), "gossip is not linearizable:"),
         (("carts", "--url", "a:b"), "--url is 'a:b'; it must be redis://HOST:PORT"),
-        (("carts", "--url", "redis://a:0"), "'a:0' is no HOST:PORT"),
+        (("carts", "--url", "redis://a:0"), "'a:0' is not HOST:PORT"),
         (("carts", "--url", "http://a:1"), "rediss:// with TLS"),
         (("carts", "--url", "redis://me@a:1"), "a user without a password"),
         (("carts", "--url", "redis://a:1/2"), "comity has one database"),
@@ -119,14 +119,14 @@ def test_bad_input_is_one_clear_line_and_exits_2(run: Run, arguments: tuple[str,
 def test_without_a_cluster_it_says_where_it_looked_and_exits_1(run: Run, arguments: tuple[str, ...]) -> None:
     done = run("keyspace", *arguments, "--url", "redis://127.0.0.1:1")
     assert done.exit_code == 1
-    assert done.stderr.startswith("comity keyspace: no node answers at 127.0.0.1:1; start")
-    assert "say where the cluster is with --url or COMITY_URL" in done.stderr
+    assert done.stderr.startswith("comity keyspace: no node is reachable at 127.0.0.1:1; start")
+    assert "set its address with --url or COMITY_URL" in done.stderr
 
 
 def test_an_alteration_of_nothing_exits_2(run: Run) -> None:
     done = run("keyspace", "alter", "carts")
     assert done.exit_code == 2
-    assert "nothing to change: say what, such as --consistency" in done.stderr
+    assert "nothing to change; pass an option such as --consistency" in done.stderr
 
 
 def test_options_are_spelled_as_the_protocols_do() -> None:

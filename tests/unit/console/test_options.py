@@ -190,7 +190,7 @@ def test_where_the_cluster_is_may_come_from_the_environment(
     monkeypatch.setenv("COMITY_URL", "redis://127.0.0.1:1")
     code, _, err = said(capsys, "keyspace", "list")
     assert code == 1
-    assert "no node answers at 127.0.0.1:1; " in err
+    assert "no node is reachable at 127.0.0.1:1; " in err
     code, out, _ = said(capsys, "explain", "--replication", "raft", "--json")
     assert (code, json.loads(out)["replication"]) == (0, "raft")
 

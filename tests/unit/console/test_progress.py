@@ -20,8 +20,8 @@ def test_a_log_gets_a_line_with_the_end_now_and_then(monkeypatch: pytest.MonkeyP
         for _ in range(70):
             advance(1, "seeds")
     assert log.getvalue().splitlines() == [
-        "30 of 70 seeds; 0:00:30 gone, about 0:00:40 left",
-        "60 of 70 seeds; 0:01:00 gone, about 0:00:10 left",
+        "30 of 70 seeds; 0:00:30 elapsed, about 0:00:40 left",
+        "60 of 70 seeds; 0:01:00 elapsed, about 0:00:10 left",
     ]
 
 
@@ -34,4 +34,4 @@ def test_every_seed_is_in_the_account_once() -> None:
         "lost": [[8, 8]],
         "not_run": [[10, 12]],
     }
-    assert progress.account_of([summary]) == "8 seeds asked for: 3 passed, 1 failed, 1 lost, 3 not run"
+    assert progress.account_of([summary]) == "8 seeds requested: 3 passed, 1 failed, 1 lost, 3 not run"

@@ -51,7 +51,7 @@ def test_what_one_node_does_not_know_of_a_shard_is_asked_of_who_holds_it(
     code, out, err = run(capsys, monkeypatch, says, "shards")
     assert (code, err) == (0, "")
     headings, first, second = out.splitlines()
-    assert headings.split() == ["keyspace", "shard", "begins", "at", "nodes", "leader", "keys", "state"]
+    assert headings.split() == ["keyspace", "shard", "starts", "at", "nodes", "leader", "keys", "state"]
     assert first.split() == ["carts", "carts:0", "slot", "0", "1,3", "3", "4", "active"]
     assert second.split() == ["carts", "carts:1", "slot", "8192", "1,3", "3", "5", "active"]
     _, out, _ = run(capsys, monkeypatch, says, "shards", "--json")
@@ -73,7 +73,7 @@ def test_a_shard_that_goes_to_another_node_is_named(
     known = carts(4, 5)
     known.info["shards"][1]["to"] = [6]
     _, out, _ = run(capsys, monkeypatch, {"b:2": known}, "shards")
-    assert out.splitlines()[-1] == "carts:1: on its way to node 6"
+    assert out.splitlines()[-1] == "carts:1: migrating to node 6"
 
 
 def test_what_was_decided_stands_below_with_when_and_why(
@@ -105,7 +105,8 @@ def test_a_keyspace_with_keys_is_not_dropped_without_a_word(
     code, out, err = run(capsys, monkeypatch, {"b:2": carts(4000, 5)}, "keyspace", "drop", "carts")
     assert (code, out) == (2, "")
     assert err == (
-        "comity keyspace: 'carts' has 4,005 keys: say --delete, or --keep to have them in 'default'\n"
+        "comity keyspace: 'carts' has 4,005 keys; pass --delete to delete them, "
+        "or --keep to move them to 'default'\n"
     )
 
 

@@ -59,7 +59,7 @@ def test_every_node_has_a_line_and_one_that_is_away_fails_the_command(
     _, _, leads, waits, away, why, others = out.splitlines()
     assert leads.split() == ["1", "192.168.100.1:16379", "leader", "12", "1234567", "0", "10000"]
     assert waits.split() == ["2", "192.168.100.2:16379", "pre-candidate", "12", "1000000", "234567", "10000"]
-    assert away.split() == ["3", "192.168.100.3:16379", "no", "answer", "-", "-", "-", "-"]
+    assert away.split() == ["3", "192.168.100.3:16379", "unreachable", "-", "-", "-", "-"]
     assert why == "node 2 is not ready: keyspace default has no leader that this node knows of"
     assert others == "other keyspaces: carts"
     assert max(map(len, out.splitlines())) <= 80
@@ -71,10 +71,10 @@ def test_a_node_that_does_not_hold_the_keyspace_says_so(
 ) -> None:
     code, out, _ = run(capsys, monkeypatch, [node(1, "leader", 5)], "--keyspace", "carts")
     assert code == 0
-    assert "not here" in out
+    assert "no replica" in out
     code, out, err = run(capsys, monkeypatch, [node(1, "leader", 5)], "--keyspace", "cart")
     assert (code, out) == (2, "")
-    assert err == "comity status: there is no keyspace 'cart'; there are: carts, default\n"
+    assert err == "comity status: unknown keyspace 'cart'; available keyspaces: carts, default\n"
 
 
 def test_json_has_everything_by_address(

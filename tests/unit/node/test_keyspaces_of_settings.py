@@ -255,7 +255,7 @@ def test_what_some_cluster_could_have_is_not_refused_before_its_members_are_know
 def test_a_keyspace_named_in_both_settings_is_refused() -> None:
     from comity.node import KeyspaceConfig
 
-    with pytest.raises(ConfigError, match="keyspaces name one twice"):
+    with pytest.raises(ConfigError, match="duplicate keyspace name"):
         HostConfig(
             node=1,
             members=(Member(1, "a:1"),),

@@ -99,7 +99,7 @@ def test_a_node_without_the_key(node: Served) -> None:
         assert heard(connection)
         connection.sendall(encode_proof(bytes(32)))
         frames = FrameParser(1 << 12).feed(heard(connection))
-        assert "another key" in decode_refusal(frames[0])
+        assert "different cluster key" in decode_refusal(frames[0])
 
 
 def test_a_hello_that_was_recorded(node: Served) -> None:

@@ -87,7 +87,7 @@ def test_key_names_in_a_sealed_audit_log(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["redis", "peer", "admin"])
 def test_a_port_is_opened_by_mistake(name: str) -> None:
     """A node is configured on a public address without TLS and users. It exits and mentions --insecure."""
-    with pytest.raises(SettingsError, match=r"^--insecure is missing"):
+    with pytest.raises(SettingsError, match=r"is reachable from other machines.*pass --insecure"):
         load(None, {name: "0.0.0.0:1"}, {})
     assert load(None, {name: "0.0.0.0:1", "insecure": True}, {}).insecure
     assert load(None, {name: "127.0.0.1:1"}, {})

@@ -39,7 +39,7 @@ def test_a_taken_port_says_which() -> None:
     with holder:
         port = holder.getsockname()[1]
         with pytest.raises(
-            AddressError, match=rf"the peer port 127.0.0.1:{port} cannot be .*: Address already"
+            AddressError, match=rf"cannot listen on the peer port 127.0.0.1:{port}: Address already"
         ):
             bind(f"127.0.0.1:{port}", "peer", "--peer")
 

@@ -99,12 +99,16 @@ def request(line: str, body: bytes = b"", **headers: str) -> bytes:
         (request("POST /health", b"{}", Content_Type="application/json"), 405, b"use GET"),
         (request("GET /"), 200, b"<!doctype html>"),
         (request("GET /dashboard/main.js", Origin="http://localhost"), 200, b"import"),
-        (request("GET /dashboard/../admin.py"), 404, b"there are / and /health"),
+        (request("GET /dashboard/../admin.py"), 404, b"available paths: /, /health"),
         (request("POST /", b"{}", Content_Type="application/json"), 405, b"use GET"),
-        (request("POST /members", b"{", Content_Type="application/json"), 400, b"cannot be done"),
-        (request("POST /members", b'{"a": "\xff"}', Content_Type="application/json"), 400, b"cannot be done"),
-        (b"rubbish\r\n\r\n", 400, b"not a request that can be read"),
-        (b"GET / HTTP/1.1\r\nHost: a\r\nX: " + b"x" * 40_000, 431, b"not a request that can be read"),
+        (request("POST /members", b"{", Content_Type="application/json"), 400, b"invalid request"),
+        (
+            request("POST /members", b'{"a": "\xff"}', Content_Type="application/json"),
+            400,
+            b"invalid request",
+        ),
+        (b"rubbish\r\n\r\n", 400, b"malformed HTTP request"),
+        (b"GET / HTTP/1.1\r\nHost: a\r\nX: " + b"x" * 40_000, 431, b"malformed HTTP request"),
     ],
 )
 def test_answers(sent: bytes, status: int, said: bytes) -> None:

@@ -71,7 +71,7 @@ def test_the_old_setting_is_still_a_list_of_logs_from_the_start(tmp_path: Path) 
     config = load(str(file), {"keyspaces": "orders,stock"}, {}).host_config("1")
     assert [keyspace.name for keyspace in config.keyspaces] == ["default", "orders", "stock"]
     assert [wish.name for wish in config.wanted] == ["carts", "bulk", "plain"]
-    with pytest.raises(SettingsError, match="keyspaces name one twice: bulk, carts, carts"):
+    with pytest.raises(SettingsError, match="duplicate keyspace name in: bulk, carts, carts"):
         load(str(file), {"keyspaces": "carts"}, {}).host_config("1")
 
 
@@ -82,15 +82,15 @@ def test_the_old_setting_is_still_a_list_of_logs_from_the_start(tmp_path: Path) 
         (["carts="], "is not NAME=REPLICATION"),
         (["=gossip"], "is not NAME=REPLICATION"),
         (["carts=gossip:"], "is not NAME=REPLICATION"),
-        (["a=raft", "a=chain"], "the command line names the keyspace 'a' twice"),
+        (["a=raft", "a=chain"], "the command line defines the keyspace 'a' twice"),
         (["a=nothing"], "unknown replication mode 'nothing'; choose one of: byzantine, chain, engine"),
         (["a=gossip:strong"], "unknown consistency level 'strong'"),
         (["a=gossip:linearizable"], "gossip is not linearizable: "),
         (["default=chain"], "the keyspace 'default' always exists"),
         (["a:b=chain"], "without ':'"),
-        (5, "is 5; give NAME=REPLICATION"),
+        (5, "is 5; use NAME=REPLICATION"),
         ({"carts": "gossip"}, "keyspaces.carts from the command line is 'gossip'; it must be a table"),
-        ({"carts": {"replicaton": "raft"}}, "'replicaton', which is no setting; did you mean 'replication'?"),
+        ({"carts": {"replicaton": "raft"}}, "unknown setting 'replicaton'; did you mean 'replication'?"),
         ({"carts": {"replication": 5}}, "replication is 5; it must be text"),
         ({"carts": {"consistency": True}}, "consistency is True; it must be text"),
         ({"carts": {"replicas": 0}}, "replicas is 0; it must be a number of nodes, 1 or more"),
@@ -100,7 +100,7 @@ def test_the_old_setting_is_still_a_list_of_logs_from_the_start(tmp_path: Path) 
         ({"carts": {"options": {"r": 1}}}, "raft has no option 'r'; valid options: "),
         (
             {"q": {"replication": "quorum", "replicas": 3, "options": {"r": 4, "n": 3}}},
-            "keyspace 'q' of the settings cannot be: ",
+            "configured keyspace 'q' is invalid: ",
         ),
     ],
 )

@@ -226,7 +226,7 @@ def test_a_node_with_another_key_is_told_what_to_do() -> None:
         one.knows(two)
         two.knows(one)
         await until(lambda: 2 in one.peers.refusals)
-        assert "node 1 has another key than node 2: copy the file cluster.key" in one.peers.refusals[2]
+        assert "node 1 has a different cluster key than node 2; copy cluster.key" in one.peers.refusals[2]
         assert not one.peers.up
 
     run(body)
@@ -238,8 +238,8 @@ def test_a_given_key_must_be_shown_at_both_ends() -> None:
         careful.knows(other)
         other.knows(careful)
         await until(lambda: 2 in careful.peers.refusals and 1 in other.peers.refusals)
-        assert "start it with --key-file" in careful.peers.refusals[2]
-        assert "start it with --key-file" in other.peers.refusals[1]
+        assert "start it with --cluster-key-file" in careful.peers.refusals[2]
+        assert "start it with --cluster-key-file" in other.peers.refusals[1]
 
     run(body)
 
@@ -264,7 +264,7 @@ def test_another_node_at_the_address_is_not_taken_for_the_one_that_should_be_the
         one, three = Node(1), Node(3)
         one.port.keep({2: three.address})
         await until(lambda: one.peers.refusals.get(2))
-        assert one.peers.refusals[2] == "node 3 listens there"
+        assert one.peers.refusals[2] == "that address belongs to node 3"
 
     run(body)
 
@@ -313,8 +313,8 @@ def test_a_stranger_that_claims_a_nodes_number_is_found_out_by_asking_that_node(
         await stranger.greet(hello_of(2))
         stranger.writer.write(encode_proof(b""))
         reason = decode_refusal(await stranger.frame())
-        assert "which listens at" in reason
-        assert "did not send this hello" in reason
+        assert "node 2 at " in reason
+        assert "did not send this handshake" in reason
         assert await stranger.frame() == []
         assert one.peers.heard == []
 
@@ -330,7 +330,7 @@ def test_a_proof_for_one_challenge_does_for_no_other() -> None:
         await second.greet(hello)
         proof = encode_proof(prove(KEY.encode(), DIALLER, hello, challenge))
         second.writer.write(proof)
-        assert "has another key" in decode_refusal(await second.frame())
+        assert "has a different cluster key" in decode_refusal(await second.frame())
         first.writer.write(proof)
         assert decode_proof(await first.frame())
 
@@ -344,8 +344,8 @@ def test_a_proof_for_one_challenge_does_for_no_other() -> None:
         (encode_hello(hello_of(1)), "this is node 1 itself"),
         (encode_hello(hello_of(2)) * 2, "did not authenticate"),
         (encode_hello(hello_of(0)), "node IDs start at 1"),
-        (encode_hello(hello_of(2)) + encode_proof(b""), "knows no address of it"),
-        (encode_hello(hello_of(2)) + encode_proof(b"") * 2, "speaks out of turn"),
+        (encode_hello(hello_of(2)) + encode_proof(b""), "has no address for it"),
+        (encode_hello(hello_of(2)) + encode_proof(b"") * 2, "unexpected handshake message"),
         (encode_frame([(0, 0, b"")]), "did not start with a handshake"),
         (encode_frame([(0, 0, bytes(2 * HANDSHAKE_BYTES))])[:8], "is over the limit of 1024"),
         (b"GET / HTTP/1.1\r\n\r\n", "is over the limit of 1024"),

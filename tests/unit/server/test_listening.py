@@ -41,7 +41,7 @@ def test_clients_get_what_the_node_itself_does_not_need(
 def test_next_to_no_descriptors_are_an_error_that_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (170, 170))
     monkeypatch.setattr(resource, "setrlimit", lambda *_: None)
-    with pytest.raises(StartError, match="may have 170 open files, which is too few; raise the limit"):
+    with pytest.raises(StartError, match="open file limit of 170 is too low; raise it"):
         share_descriptors(10_000)
 
 

@@ -13,7 +13,7 @@ import pytest
 from comity.node import Bounds
 from comity.node.settings import SETTINGS
 from comity.protocols.raft import RaftOptions
-from comity.server.settings import Settings
+from comity.server.settings import ALIASES, Settings
 from comity.store.commands import encodings
 
 PAGES = Path(__file__).parents[3] / "docs" / "reference"
@@ -36,7 +36,8 @@ def test_every_setting_is_described_with_its_default(struct: type[msgspec.Struct
     default = struct()
     for field in msgspec.structs.fields(struct):
         value = shown(field.name, getattr(default, field.name))
-        assert f"| `{prefix}{field.name}` | {value} |" in page
+        name = next((name for name, old in ALIASES.items() if old == field.name), field.name)
+        assert f"| `{prefix}{name}` | {value} |" in page
 
 
 def test_every_setting_that_may_change_is_described_with_its_default() -> None:

@@ -64,7 +64,7 @@ def test_sizes_take_units(text: str, value: int) -> None:
         ({"raft": {"heartbeat_ns": 0}}, ("heartbeat_ns", "1 or more")),
         ({"cache_bytes": 1}, ("cache_bytes is 1", "1048576")),
         ({"admin": "x:0"}, ("admin", "'x:0' is not host:port")),
-        ({"members": "1=a:1/b:2,1=c:3/d:4"}, ("members name a node twice",)),
+        ({"members": "1=a:1/b:2,1=c:3/d:4"}, ("duplicate node ID in members",)),
         ({"members": "x=a:1"}, ("'x=a:1' is not NODE=",)),
     ],
 )

@@ -219,7 +219,7 @@ def test_a_state_engine_without_room_gets_some_of_the_reserve(monkeypatch: pytes
         host.turns = [Turn(jobs=[Job(1, "flush", lambda: None)])]
         host.jobs.lacks_room = True
         shell.start()
-        await until(lambda: ("low", "the state engine finds no room") in host.told)
+        await until(lambda: ("low", "the storage engine is out of disk space") in host.told)
 
     run(body, Disk())
 

@@ -27,21 +27,21 @@ def nodes(seen: Sequence[Seen]) -> Iterator[Finding]:
     for each in seen:
         if each.status is None and not each.redis:
             text = f"node {each.node} cannot be checked, because the cluster has no Redis address for it"
-            yield Finding(WARNING, "nodes", text, f"comity member move {each.node} PEER REDIS")
+            yield Finding(WARNING, "nodes", text, f"comity member update {each.node} PEER REDIS")
         elif each.status is None:
-            remedy = "start it; if it ends again, its last line says why"
-            yield Finding(PROBLEM, "nodes", f"node {each.node} does not answer at {each.redis}", remedy)
+            remedy = "start the node; if it exits again, read the last line of its log"
+            yield Finding(PROBLEM, "nodes", f"node {each.node} is unreachable at {each.redis}", remedy)
         elif not each.status["ready"]:
-            text = f"node {each.node} does not serve: {each.status['health']}"
+            text = f"node {each.node} is not ready: {each.status['health']}"
             remedy = "start the nodes that are down, and see `comity logs`"
             if _lost_state(each):
                 remedy = f"restart it on its original data directory, or run `comity rebuild {each.node}`"
             yield Finding(PROBLEM, "nodes", text, remedy)
         elif each.status["insecure"]:
-            text = f"whoever reaches node {each.node} may do everything"
-            yield Finding(WARNING, "nodes", text, "`comity init` makes certificates and a first user")
+            text = f"node {each.node} runs with --insecure, which does not require TLS or authentication"
+            yield Finding(WARNING, "nodes", text, "create certificates and an admin user with `comity init`")
     if all(each.status and each.status["ready"] for each in seen):
-        yield Finding(FINE, "nodes", f"all members serve: {', '.join(str(each.node) for each in seen)}")
+        yield Finding(FINE, "nodes", f"all members are healthy: {', '.join(str(each.node) for each in seen)}")
 
 
 def links(seen: Sequence[Seen]) -> Iterator[Finding]:
@@ -54,14 +54,17 @@ def links(seen: Sequence[Seen]) -> Iterator[Finding]:
                 continue  # The peers refuse this connection on purpose; `nodes` reports why.
             if other.node in each.addresses and status["links"].get(str(other.node)) is False:
                 address = each.addresses[other.node]["peer"]
-                text = f"node {each.node} does not reach node {other.node} at {address}"
-                remedy = "let that port through the firewall, or correct it with `comity member move`"
+                text = f"node {each.node} cannot reach node {other.node} at {address}"
+                remedy = "open that port in the firewall, or correct the address with `comity member update`"
                 found.append(Finding(PROBLEM, "ports", text, remedy))
         if not each.admin or (http.ask(each.admin, "/status") or {}).get("node") != each.node:
-            text = f"no admin port of node {each.node} is reached from here"
-            remedy = "give it an --admin that is: `comity member` and `comity rebuild` need the leader's"
+            text = f"the admin port of node {each.node} is unreachable from this machine"
+            remedy = (
+                "set a reachable --admin address; `comity member` and `comity rebuild` need the "
+                "leader's admin port"
+            )
             found.append(Finding(WARNING, "ports", text, remedy))
-    yield from found or [Finding(FINE, "ports", "the nodes that answer reach one another")]
+    yield from found or [Finding(FINE, "ports", "all responding nodes can reach each other")]
 
 
 def versions(seen: Sequence[Seen]) -> Iterator[Finding]:
@@ -113,7 +116,10 @@ def clocks(ahead_ms: Mapping[int, tuple[float, float]]) -> Finding:
     if (apart_ms := ahead_ms[first][0] - ahead_ms[last][1]) > APART_MS:
         text = f"the clock of node {first} is {apart_ms:.0f} ms ahead of that of node {last}"
         return Finding(
-            WARNING, "clocks", text, "run chronyd or systemd-timesyncd: keys expire by these clocks"
+            WARNING,
+            "clocks",
+            text,
+            "run chronyd or systemd-timesyncd; key expiration depends on these clocks",
         )
     ends = [end for both in ahead_ms.values() for end in both]
-    return Finding(FINE, "clocks", f"those of the nodes are within {max(ends) - min(ends):.0f} ms")
+    return Finding(FINE, "clocks", f"node clocks agree within {max(ends) - min(ends):.0f} ms")

@@ -1,5 +1,7 @@
 """`comity doctor`: which checks there are, and what they look at."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import json
@@ -38,15 +40,21 @@ class Local(NamedTuple):
 def doctor(
     url: Url = "",
     data: Annotated[
-        str | None, typer.Option(help="The --data of `comity up` (comity-data), or of a `comity serve`.")
+        str | None,
+        typer.Option(help="Data directory of `comity up` or `comity serve`. Defaults to comity-data."),
     ] = None,
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
-    """Check ports, clocks, disk, limits, versions and leftovers, and say what to do about each finding.
+    """Check ports, clocks, disks, limits, versions and leftover files, and suggest fixes.
 
-    It looks at this machine, also before a node has run there, and at the cluster if one answers. It changes
-    nothing. Exit status 1 where there is a problem; warnings alone leave it 0.
+    Checks this machine, even before a node has run on it, and the cluster if it is reachable. Changes
+    nothing. Exits with code 1 if it finds a problem; warnings do not affect the exit code.
+
+    \b
+    Example:
+      comity doctor
+      comity doctor --config /etc/comity/node.toml
     """
     try:
         settings = load(config, {"data": data})
@@ -98,9 +106,9 @@ def _findings(settings: Settings, here: list[Local], url: str, own_url: str) -> 
         seen = survey(url or own_url)
     except NobodyAnswers as error:
         if url or any(processes.values()):
-            yield Finding(PROBLEM, "nodes", "the cluster cannot be asked", str(error))
+            yield Finding(PROBLEM, "nodes", "cannot query the cluster", str(error))
         else:
-            yield Finding(FINE, "nodes", "none answers, so only this machine is checked")
+            yield Finding(FINE, "nodes", "no node is reachable; checking only this machine")
     clients = settings.bounds.get("connections", Bounds().connections)
     checks = [
         ("ports", machine.ports([at for each in here if not processes[each.place] for at in each.addresses])),
@@ -121,5 +129,5 @@ def _findings(settings: Settings, here: list[Local], url: str, own_url: str) -> 
         except StartError as error:
             yield Finding(PROBLEM, subject, error.what, error.remedy)
         except (OSError, redis.RedisError) as error:
-            remedy = "see to that, or run this as the node's user"
+            remedy = "fix the error, or run this command as the user that runs the node"
             yield Finding(PROBLEM, subject, f"cannot be checked: {explained(error)}", remedy)

@@ -31,10 +31,10 @@ def ports(addresses: Collection[str]) -> Iterator[Finding]:
     """Whether nodes that do not run could listen."""
     reasons = {address: reason for address in addresses if (reason := taken(*split_address(address)))}
     for address, reason in reasons.items():
-        remedy = "stop what uses it (`ss -ltnp` says what), or give the node another address or --base-port"
-        yield Finding(PROBLEM, "ports", f"{address} cannot be listened on: {reason}", remedy)
+        remedy = "stop the process that uses it (see `ss -ltnp`), or choose another address or --base-port"
+        yield Finding(PROBLEM, "ports", f"cannot listen on {address}: {reason}", remedy)
     if addresses and not reasons:
-        yield Finding(FINE, "ports", f"the {len(addresses)} ports of nodes that do not run are free")
+        yield Finding(FINE, "ports", f"all {len(addresses)} ports of stopped nodes are free")
 
 
 def limits(process: int, clients: int) -> Iterator[Finding]:
@@ -43,10 +43,10 @@ def limits(process: int, clients: int) -> Iterator[Finding]:
     said = {line[:26].strip(): line[26:].split() for line in lines}
     most, size = int(said["Max open files"][1]), said["Max file size"][0]
     wanted = descriptors_for(clients)
-    text = f"a node may open {most:,} files, and needs {wanted:,} for {clients:,} clients"
+    text = f"the open file limit is {most:,}; a node needs {wanted:,} for {clients:,} clients"
     yield judged(most < wanted, WARNING, "limits", text, "raise `ulimit -Hn`, or LimitNOFILE= of systemd")
     if size != "unlimited":
-        yield Finding(PROBLEM, "limits", f"no file may grow beyond {size} bytes", "lift `ulimit -f`")
+        yield Finding(PROBLEM, "limits", f"the file size limit is {size} bytes", "set `ulimit -f unlimited`")
 
 
 def disk(data: Path) -> Iterator[Finding]:
@@ -54,13 +54,19 @@ def disk(data: Path) -> Iterator[Finding]:
     there = next(path for path in (data.resolve(), *data.resolve().parents) if path.exists())
     room = shutil.disk_usage(there)
     text = f"{room.free / 1e9:.1f} of {room.total / 1e9:.1f} GB are free at {there}"
-    yield judged(10 * room.free < room.total, WARNING, "disk", text, "make room: a full disk takes no writes")
+    yield judged(
+        10 * room.free < room.total,
+        WARNING,
+        "disk",
+        text,
+        "free up space; a node rejects writes when its disk is full",
+    )
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines()]
     kinds = {Path(words[1]): words[2] for words in mounts}
     kind = next((kinds[path] for path in (there, *there.parents) if path in kinds), "")
     if kind in FORGETFUL:
-        text = f"{there} is on {kind}, which is gone with its machine or container"
-        yield Finding(WARNING, "disk", text, "put the data on a disk or a volume")
+        text = f"{there} is on {kind}, which loses its data with the machine or container"
+        yield Finding(WARNING, "disk", text, "put the data on a persistent disk or volume")
     took_ms: list[float] = []
     with tempfile.TemporaryFile(dir=there, buffering=0) as file:
         while len(took_ms) < SYNCS and sum(took_ms) < 1000 * SYNCS_S:
@@ -69,8 +75,8 @@ def disk(data: Path) -> Iterator[Finding]:
             os.fdatasync(file.fileno())
             took_ms.append(1000 * (time.monotonic() - began_s))
     usual_ms = statistics.median(took_ms)
-    text = f"a durable write takes {usual_ms:.1f} ms, the slowest of {len(took_ms)} {max(took_ms):.1f} ms"
-    remedy = "every acknowledged write waits for that: use a local SSD that nothing else keeps busy"
+    text = f"fsync latency: median {usual_ms:.1f} ms, max {max(took_ms):.1f} ms ({len(took_ms)} samples)"
+    remedy = "every write waits for fsync; use a dedicated local SSD"
     yield judged(usual_ms > SLOW_SYNC_MS, WARNING, "disk", text, remedy)
 
 
@@ -88,7 +94,9 @@ def log(directory: Path, rebuild: str) -> Iterator[Finding]:
             yield Finding(PROBLEM, "data", text, rebuild)
     else:
         yield Finding(
-            FINE, "data", f"the log in {directory} is sound; its state is checked when the node starts"
+            FINE,
+            "data",
+            f"the write-ahead log in {directory} is intact; the node checks its database at startup",
         )
 
 
@@ -99,14 +107,14 @@ def leftovers(directory: Path, rebuild: str, members: Collection[int]) -> Iterat
         yield Finding(PROBLEM, "leftovers", f"the rebuild of {directory} is not finished", rebuild)
         return
     if node and members and node not in members and not user_of(str(directory)):
-        text = f"{directory} has the data of node {node}, which is no member of this cluster"
+        text = f"{directory} holds the data of node {node}, which is not a member of this cluster"
         yield Finding(
-            WARNING, "leftovers", text, "if it is of this cluster and was removed, remove the directory"
+            WARNING, "leftovers", text, "if the node was removed from this cluster, delete the directory"
         )
     for aside in sorted([*directory.glob(f"{ASIDE}*"), *directory.glob("before-recovery-*")]):
         size = sum(path.lstat().st_size for path in aside.rglob("*"))
-        text = f"{aside} keeps {size / 1e6:.0f} MB from before a rebuild or a recovery"
-        yield Finding(WARNING, "leftovers", text, "remove it, unless you want to look into the damage")
+        text = f"{aside} holds {size / 1e6:.0f} MB from before a rebuild or recovery"
+        yield Finding(WARNING, "leftovers", text, "delete it unless you need it to investigate the damage")
 
 
 def large_logs(data: Path) -> Iterator[Finding]:

@@ -20,7 +20,7 @@ def connect(url: str) -> Engine:
     scheme = url.partition("://")[0]
     name = ALIASES.get(scheme, scheme)
     if name not in known:
-        raise Rejected(f"there is no driver for {scheme}://; there are: {', '.join(sorted(known))}")
+        raise Rejected(f"no driver for {scheme}://; available drivers: {', '.join(sorted(known))}")
     try:
         engine: Engine = known[name].load()(url)
     except ImportError as error:

@@ -159,7 +159,7 @@ class Etcd:
         if not answer.succeeded:
             found = answer.responses[0].response_range.kvs
             space.check(int(found[0].value) if found else None)
-            raise Rejected(f"the key {fence.decode()} is not as comity has written it")
+            raise Rejected(f"the key {fence.decode()} was modified outside comity")
         return answer.responses
 
     def fence(self, space: Space) -> None:
@@ -276,16 +276,20 @@ class Etcd:
         voters = sum(not member.isLearner for member in listed.members)
         spare = (voters - 1) // 2
         remarks = [f"etcd reports: {error}" for error in status.errors]
-        remarks.append(f"it goes on while {voters - spare} of its {voters} voting members do")
+        remarks.append(f"etcd stays available while {voters - spare} of its {voters} voting members are up")
         if len(self.members) < voters:
-            remarks.append(f"the URL names {len(self.members)} of them, and no other is ever asked")
-        remarks.append("it keeps every old value until it is full, unless it has --auto-compaction-retention")
-        loss = (
-            f"nothing that was acknowledged, while no more than {spare} of its {voters} disks are lost"
-            if spare
-            else "nothing by a crash; everything, if the disk of a member is lost"
+            remarks.append(
+                f"the URL lists {len(self.members)} of the members; comity never contacts the others"
+            )
+        remarks.append(
+            "without --auto-compaction-retention, etcd keeps old revisions until its database is full"
         )
-        loss += ". Whether it runs with --unsafe-no-fsync cannot be seen from outside"
+        loss = (
+            f"no acknowledged writes, if at most {spare} of its {voters} disks are lost"
+            if spare
+            else "nothing in a crash; all data if a member's disk is lost"
+        )
+        loss += ". comity cannot detect whether etcd runs with --unsafe-no-fsync"
         settings = {"voting members": str(voters), "database bytes": str(status.dbSize)}
         return Findings(f"etcd {status.version}", settings, False, loss, remarks)
 

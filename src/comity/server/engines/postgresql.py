@@ -108,7 +108,9 @@ class PostgreSQL:
         except psycopg.Error as error:
             raise ValueError(_said(error)) from None
         if others := sorted(given.keys() - PARAMETERS):
-            raise ValueError(f"the URL cannot have {others[0]}; it can have {', '.join(sorted(PARAMETERS))}")
+            raise ValueError(
+                f"unsupported URL parameter {others[0]}; supported: {', '.join(sorted(PARAMETERS))}"
+            )
         usual = {"connect_timeout": 2, "application_name": "comity"}
         self._words: dict[str, Any] = {**usual, **given, "target_session_attrs": "read-write"}
         self._idle: list[psycopg.Connection[Any]] = []
@@ -213,30 +215,34 @@ def findings(settings: dict[str, str]) -> Findings:
     all_waited = set(standbys) <= {"sync"} or standbys in (["quorum"], ["hidden"])
     unflushed = commit == "remote_write"
     risks = {
-        "anything, when power fails: fsync is off": settings["fsync"] == "off",
-        "torn pages, when power fails: full_page_writes is off": settings["full_page_writes"] == "off",
-        "everything, in a crash: a table is unlogged": "unlogged" in settings,
-        "the last acknowledged writes, in a crash: synchronous_commit is off": commit == "off",
+        "any data on power failure, because fsync is off": settings["fsync"] == "off",
+        "partly written pages on power failure, because full_page_writes is off": settings["full_page_writes"]
+        == "off",
+        "all data in a crash, because a table is unlogged": "unlogged" in settings,
+        "the last acknowledged writes in a crash, because synchronous_commit is off": commit == "off",
         "acknowledged writes, when an asynchronous standby is promoted": bool(standbys) and not waits,
-        "acknowledged writes, when a standby is promoted that was not waited for": waits and not all_waited,
+        "acknowledged writes, when a standby that has not confirmed them is promoted": waits
+        and not all_waited,
         "acknowledged writes, when a standby is promoted after it lost power": waits and unflushed,
     }
     lost = [risk for risk, given in risks.items() if given]
     kept = (
-        "nothing that was acknowledged, if a synchronous standby is promoted"
+        "no acknowledged writes, if a synchronous standby is promoted"
         if waits
-        else "nothing by a crash; everything with its disk, for no standby is connected now"
+        else "nothing in a crash; all data if the disk is lost, because no standby is connected"
     )
     remarks = [
-        "an old primary that runs on beside a new one gives stale reads, and loses writes: stop it first"
+        "stop the old primary before promoting a standby; two primaries cause stale reads and lost writes"
     ]
     if waits:
         remarks.append(
-            "a primary that restarts shows commits that no standby has yet; they may be lost later"
+            "a restarted primary exposes commits that no standby has yet; a failover may lose them"
         )
-        remarks.append(f"writes wait while no standby confirms them{'' if standbys else ', as they do now'}")
+        remarks.append(
+            f"writes block while no standby confirms them{'' if standbys else ', which is the case now'}"
+        )
     if "hidden" in standbys:
-        remarks.append("which standbys are waited for is hidden from this user: grant it pg_read_all_stats")
+        remarks.append("this user cannot see which standbys are synchronous; grant it pg_read_all_stats")
     return Findings(
         f"PostgreSQL {version.split()[0]}", settings, bool(lost), "; ".join(lost) or kept, remarks
     )
