@@ -125,6 +125,8 @@ MESSAGES = {
 
 PLANNED = {
     "keyspace has no leader": "Leadership transfer in progress",
+    "peer link refused": "A new node is waiting to be added to the cluster",
+    "peer refused the link": "Waiting for a peer to learn of this node",
 }
 """Messages for events that have the field `planned`: they belong to a normal operation, not to a failure."""
 

@@ -101,5 +101,14 @@ class Introductions:
         """A peer does not want this node's link, or is not who should listen there."""
         if self._refusals.get(peer) != reason:  # It is dialled again and again, and says the same.
             self._refusals[peer] = reason
-            self.shell.note("peer refused the link", peer=peer, reason=reason)
+            planned = {"planned": True} if reason == not_added(self.node, peer) else {}
+            self.shell.note("peer refused the link", peer=peer, reason=reason, **planned)
         self.shell.tell(self.shell.host.peers.refused, peer, reason)
+
+
+def not_added(node: int, listener: int) -> str:
+    """Why a new node is rejected until `comity member add`. This is a normal step of a join."""
+    return (
+        f"node {node} presented no cluster key, and node {listener} has no address for it; add it "
+        f"to the cluster (comity member add {node} ...), or list it in --members of node {listener}"
+    )

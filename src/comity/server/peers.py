@@ -33,7 +33,7 @@ from comity.formats.handshake import (
 )
 from comity.node import Envelope
 from comity.server.host_loop import HostLoop
-from comity.server.introductions import Introductions
+from comity.server.introductions import Introductions, not_added
 from comity.server.links import DIAL_TIMEOUT_S, HANDSHAKE_S, Link, tune
 from comity.server.listening import HANDSHAKES, Listener, Newcomers, bind, split_address
 from comity.server.secret import Secret
@@ -162,7 +162,8 @@ class Inbound(asyncio.Protocol):
             self._asking.cancel()
         self.port.refused += 1
         node = self._hello.node if self._hello is not None else 0
-        self.port.shell.note("peer link refused", peer=node, reason=reason)
+        planned = {"planned": True} if reason == not_added(node, self.port.introductions.node) else {}
+        self.port.shell.note("peer link refused", peer=node, reason=reason, **planned)
         self.transport.write(encode_refusal(reason))
         self.transport.close()
 
@@ -251,10 +252,7 @@ class PeerPort:
         node = hello.node
         link, own = self.links.get(node), self.introductions.node
         if link is None:
-            return (
-                f"node {node} presented no cluster key, and node {own} has no address for it; add it "
-                f"to the cluster (comity member add {node} ...), or list it in --members of node {own}"
-            )
+            return not_added(node, own)
         try:
             challenge = await asyncio.wait_for(self._ask(link.address, hello.nonce), DIAL_TIMEOUT_S)
         except (OSError, TimeoutError, ValueError, FrameError) as error:

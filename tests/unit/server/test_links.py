@@ -26,6 +26,7 @@ from comity.formats.handshake import (
 )
 from comity.formats.versions import READ, Formats
 from comity.node import Bounds
+from comity.observe.log import level_of
 from comity.server import links, peers
 from comity.server.host_loop import HostLoop
 from comity.server.links import Link
@@ -589,5 +590,22 @@ def test_what_is_sent_just_as_a_link_breaks_is_dropped_and_ends_nobody(
         link.current.abort()
         await until(lambda: dropped)
         assert dropped == [1]
+
+    run(body)
+
+
+def test_a_node_that_waits_to_be_added_is_no_warning_but_a_wrong_key_is() -> None:
+    def levels(node: Node) -> set[str]:
+        return {level_of(event, fields) for event, fields in node.noted}
+
+    async def body() -> None:
+        member, newcomer, foreign = Node(1, KEY), Node(4), Node(5, KEY[::-1])
+        newcomer.knows(member)
+        await until(lambda: newcomer.peers.refusals)
+        assert levels(member) == levels(newcomer) == {"info"}
+        foreign.knows(member)
+        await until(lambda: foreign.peers.refusals)
+        assert "warning" in levels(member)
+        assert levels(foreign) == {"warning"}
 
     run(body)
