@@ -81,7 +81,7 @@ def test_logs_tell_of_all_nodes_in_one_order(cluster: Cluster) -> None:
 def test_alerts_are_silent_for_as_long_as_one_wants(cluster: Cluster) -> None:
     assert "slow-disk is silenced until" in comity(cluster, "alerts", "--silence", "slow-disk", "--for", "1h")
     assert list(json.loads(comity(cluster, "alerts", "--json"))["silences"]) == ["slow-disk"]
-    assert "slow-disk" not in comity(cluster, "alerts", "--hear", "slow-disk")
+    assert "slow-disk" not in comity(cluster, "alerts", "--unsilence", "slow-disk")
     comity(cluster, "alerts", "--silence", "slow-disks", code=2)
 
 

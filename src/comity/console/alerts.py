@@ -40,7 +40,7 @@ def alerts(
         str,
         typer.Option(
             "--unsilence",
-            "--hear",
+            "--unsilence",
             metavar="ALERT",
             help="End the silence of this alert.",
             autocompletion=_rules,

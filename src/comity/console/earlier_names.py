@@ -18,6 +18,7 @@ RENAMED: Final[Mapping[str, Mapping[str, str]]] = {
     "member": {"--admin": "--url"},
     "status": {"--admin": "--url"},
     "bench": {"--host": "--url", "--port": "--url"},
+    "alerts": {"--hear": "--unsilence"},
     "serve": {"--invitation": "--join-token", "--key-file": "--cluster-key-file"},
 }
 RENAMED_SWITCHES: Final[Mapping[str, Mapping[str, str]]] = {
@@ -27,6 +28,8 @@ RENAMED_SWITCHES: Final[Mapping[str, Mapping[str, str]]] = {
 RENAMED_COMMANDS: Final[Mapping[str, str]] = {"keys": "encryption-keys", "watch": "probe"}
 RENAMED_SUBCOMMANDS: Final[Mapping[str, Mapping[str, str]]] = {
     "member": {"move": "update"},
+    "encryption-keys": {"change": "rotate"},
+    "new": {"sheet": "exercise"},
 }
 
 

@@ -14,7 +14,7 @@ from comity.console.port import fail
 app = typer.Typer(add_completion=False, help="Rotate the keys for encryption at rest.")
 
 
-@app.command()
+@app.command("rotate")
 def change(
     data: Annotated[Path, typer.Option(help="The node's data directory.")],
     encryption_key: Annotated[
@@ -29,7 +29,7 @@ def change(
 
     \b
     Example:
-      comity encryption-keys change --data /var/lib/comity --encryption-key file:old.key --to file:new.key
+      comity encryption-keys rotate --data /var/lib/comity --encryption-key file:old.key --to file:new.key
     """
     from comity.server.atrest import DataKeys, is_sealed
     from comity.server.errors import StartError

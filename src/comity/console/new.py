@@ -67,7 +67,7 @@ def protocol(
     )
 
 
-@app.command()
+@app.command("exercise")
 def sheet(
     name: Annotated[str, typer.Argument(help="Exercise number (1 to 8) or name, such as clocks.")],
     out: Annotated[Path, typer.Option(help="Output directory.")] = Path(),
@@ -78,7 +78,7 @@ def sheet(
 
     \b
     Example:
-      comity new sheet clocks
+      comity new exercise clocks
     """
     from comity.course.sheets import sheet_named
 

@@ -43,10 +43,10 @@ def test_one_thing_has_one_name_in_every_command() -> None:
 
 def test_every_command_that_reports_has_json() -> None:
     reporting = {name for name, command in every_command() if any("--json" in p.opts for p in command.params)}
-    silent = {"up", "down", "serve", "kill", "rebuild", "debug bundle", "new protocol", "new sheet"}
+    silent = {"up", "down", "serve", "kill", "rebuild", "debug bundle", "new protocol", "new exercise"}
     silent |= {f"keyspace {word}" for word in ("alter", "create", "drop", "lead")}
     changes = {f"member {word}" for word in ("add", "update", "promote", "remove", "transfer")}
-    changes |= {f"certs {word}" for word in ("issue", "renew", "revoke")} | {"init", "encryption-keys change"}
+    changes |= {f"certs {word}" for word in ("issue", "renew", "revoke")} | {"init", "encryption-keys rotate"}
     changes |= {f"config {word}" for word in ("reset", "set", "undo")} | {"upgrade finalize", "fix-clock"}
     changes |= {f"user {word}" for word in ("add", "password", "remove")} | {"token issue", "token revoke"}
     changes |= {f"charter {word}" for word in ("amend", "apply", "create")}
@@ -67,6 +67,7 @@ def test_every_command_that_reports_has_json() -> None:
         ("serve", "--node 1 --admin a:1", "--node 1 --admin a:1"),
         ("serve", "--joining --invitation=t --key-file f", "--joining --join-token t --cluster-key-file f"),
         ("up", "--no-watch --nodes 1 --watch", "--no-probe --nodes 1 --probe"),
+        ("alerts", "--hear slow-disk", "--unsilence slow-disk"),
         ("member", "move 3 a:1 a:2", "update 3 a:1 a:2"),
         ("explain", "-- --level", "-- --level"),
         ("explain", "carts --level", "carts --consistency"),
@@ -156,6 +157,15 @@ def test_help_lists_every_command_once_under_six_headings(capsys: pytest.Capture
     ]
 
 
+@pytest.mark.parametrize("name", sorted({*COMMANDS, *dict(every_command())}))
+def test_every_command_has_an_example_in_its_help(capsys: pytest.CaptureFixture[str], name: str) -> None:
+    code, out, _ = said(capsys, *name.split(), "--help")
+    assert code == 0
+    example = re.search(r"^ *Examples?:\n((?: +\S.*\n)+)", out, re.MULTILINE)
+    assert example is not None
+    assert f"comity {name}" in example[1]
+
+
 def test_help_imports_no_command() -> None:
     code = "import sys, atexit; from comity.console.main import main; "
     code += "atexit.register(lambda: print(*sys.modules)); main(['--help'])"
@@ -164,7 +174,14 @@ def test_help_imports_no_command() -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new"), [("keys", "encryption-keys"), ("watch", "probe"), ("member move", "member update")]
+    ("old", "new"),
+    [
+        ("keys", "encryption-keys"),
+        ("watch", "probe"),
+        ("member move", "member update"),
+        ("keys change", "encryption-keys rotate"),
+        ("new sheet", "new exercise"),
+    ],
 )
 def test_old_command_names_are_hidden_aliases(capsys: pytest.CaptureFixture[str], old: str, new: str) -> None:
     code, out, _ = said(capsys, *old.split(), "--help")
