@@ -63,7 +63,7 @@ def test_what_moves_stands_below_with_its_stage_and_why(
 ) -> None:
     says = {"b:2": carts(4, 5, state="moving", move=MOVE)}
     _, out, _ = run(capsys, monkeypatch, says, "shards")
-    assert out.splitlines()[-1] == "carts: copying to paxos in 3 shards, 12,000 keys brought (asked)"
+    assert out.splitlines()[-1] == "carts: copying to paxos in 3 shards, 12,000 keys copied (asked)"
     assert progress_of({**MOVE, "to": "nothing", "brought": 0, "shards": 0, "reason": ""}) == "copying"
 
 
@@ -131,4 +131,4 @@ def test_who_waits_is_told_why_a_change_cannot_be(
     with pytest.raises(BaseException) as ended:  # noqa: PT011 - typer has no public name for it
         overview.wait_for("keyspace", "", "carts")
     assert getattr(ended.value, "exit_code", None) == 1
-    assert capsys.readouterr().err == "comity keyspace: keyspace 'carts' stays as it is: a list\n"
+    assert capsys.readouterr().err == "comity keyspace: keyspace 'carts' was not changed: a list\n"

@@ -48,9 +48,9 @@ def test_every_setting_that_may_change_is_described_with_its_default() -> None:
             assert f"| `{name}`{star} | {setting.default or '(empty)'} | {setting.summary} |" in page
 
 
-@pytest.mark.parametrize("what", ["cli", "monitoring"])
+@pytest.mark.parametrize("what", ["cli_reference", "monitoring"])
 def test_what_is_made_from_the_source_is_as_that_is(what: str) -> None:
-    build = PAGES.parent / what / "build.py"
+    build = PAGES.parents[1] / "tools" / "docs" / f"{what}.py"
     done = subprocess.run([sys.executable, build, "--check"], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "up to date\n")
 
