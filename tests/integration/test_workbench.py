@@ -90,12 +90,15 @@ def test_a_paused_node_answers_when_it_goes_on(clock: str) -> None:
         ("""echo '{"src":"n0","dest":"n0","body":3}'""", "at `$.body`"),
         ("""echo '{"src":"n0","dest":"n7","body":{}}'""", "dest does not exist"),
         ("""echo '{"src":"","dest":"n0","body":{}}'""", "src does not exist"),
-        ("""echo '{"src":"n0","dest":"c0","body":{}}'""", "must answer init with type init_ok"),
+        ("""echo '{"src":"n0","dest":"c0","body":{}}'""", "must reply to init with type init_ok"),
         ("""echo '{"src":"lin-kv","dest":"seq-kv","body":{}}'""", "used the name of a service as src"),
         ("""printf '{"body":{"a":'; yes [ | head -90000 | tr -d '\\n'; echo""", "not a message"),
         ("cat /dev/zero", "a line of more than 100,000 bytes"),
         ("""yes '{"src":"n0","dest":"n0","body":{}}'""", "n0 flooded the network"),
-        ("""seq -f '{"src":"n0","dest":"lin-kv","body":{"type":"write","key":%g,"value":0}}' 9""", "filled"),
+        (
+            """seq -f '{"src":"n0","dest":"lin-kv","body":{"type":"write","key":%g,"value":0}}' 9""",
+            "capacity of lin-kv",
+        ),
     ],
 )
 def test_a_program_that_misbehaves_is_told_how(tmp_path: Path, text: str, words: str) -> None:

@@ -120,7 +120,7 @@ class _Demo:
         self.cluster.start()
         leader = self.cluster.wait_leader()
         served = ", ".join(node.endpoint.redis_address for node in self.cluster.nodes)
-        self._say(f"three nodes are up: {served}; the leader is {leader.name}")
+        self._say(f"three nodes are up: {served}; leader: {leader.name}")
         addresses = [(node.endpoint.host, node.endpoint.redis_port) for node in self.cluster.nodes]
         with Trial(
             addresses, clients=CLIENTS, rate=RATE, seed=1, history_file=self.history_file, timeouts_s=(2.0,)

@@ -38,4 +38,4 @@ def test_what_is_remembered_is_counted_with_all_that_it_holds() -> None:
     limits = Limits(memory_bytes=100_000, clock_ns=lambda: 0)
     verdict = sequential.check(unanswered(41), data_type_named("counter"), limits)
     assert verdict.status is Status.UNKNOWN
-    assert "remembered" in verdict.explanation
+    assert "cached states" in verdict.explanation
