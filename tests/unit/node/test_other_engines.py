@@ -167,7 +167,7 @@ def test_a_row_that_only_looks_like_a_hash_stops_no_node(far: Far, roots: list[A
     place = place_of(b"far:a")
     far.rows[place] = Row(place, b"\x02" + bytes(16) + msgspec.msgpack.encode([1, 1, roots, None, held]), 99)
     assert far.ask("DBSIZE") == b":1\r\n"
-    assert b"is not comity's" in far.ask("HSET far:a f v")
+    assert b"is not in comity's format" in far.ask("HSET far:a f v")
     assert "was not written by comity" in far.change("ALTER far REPLICATION gossip")["trouble"]
 
 
