@@ -178,7 +178,7 @@ def test_keyspaces_of_the_settings_are_there_when_the_store_is_open(tmp_path: Pa
         store.set("carts:1", "x")
     with comity.open(path, keyspace="carts=gossip:causal") as store:
         assert store.get("carts:1") == b"x"
-    with pytest.raises(SettingsError, match="keyspace 'carts' of the settings: it is gossip, not chain"):
+    with pytest.raises(SettingsError, match="configured keyspace 'carts': it is gossip, not chain"):
         comity.open(path, keyspace="carts=chain")
     with pytest.raises(SettingsError, match="cannot place 2 replicas in a cluster of 1 members"):
         comity.open(path, keyspace={"more": {"replicas": 2}})

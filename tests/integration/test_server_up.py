@@ -386,7 +386,7 @@ def test_keyspaces_are_created_at_the_start_and_said_with_ready(tmp_path: Path) 
         client.close()
         code, table = status(second)
         assert code == 0
-        assert "keyspace 'carts' of the settings: it is gossip, not chain; nothing was changed" in table
+        assert "configured keyspace 'carts': it is gossip, not chain; nothing was changed" in table
         _, _, err = second.end(signal.SIGINT)
         assert "comity up: keyspace 'carts': it is gossip, not chain; nothing was changed" in err
         assert "comity up: keyspace 'many': cannot place 4 replicas in a cluster of 3 members" in err

@@ -397,7 +397,7 @@ async def _keyspaces_of_settings(host: Host) -> None:
         settled = host.keyspaces.configured.status()
         for name, found in settled.items():
             if found["error"]:
-                raise SettingsError(f"keyspace {name!r} of the settings: {found['error']}")
+                raise SettingsError(f"configured keyspace {name!r}: {found['error']}")
         if all(found["state"] == ACTIVE for found in settled.values()):
             return
         await asyncio.sleep(0.002)
