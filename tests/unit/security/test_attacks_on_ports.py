@@ -81,8 +81,8 @@ def test_a_certificate_that_has_ended(node: Served) -> None:
 @pytest.mark.parametrize(
     ("who", "says"),
     [
-        (Identity("comity", NODE, "3"), "that is node 3"),
-        (Identity("comity", USER, "2"), "that is user 2"),
+        (Identity("comity", NODE, "3"), "the certificate is for node 3"),
+        (Identity("comity", USER, "2"), "the certificate is for user 2"),
         (Identity("other", NODE, "2"), "cluster 'other'"),
     ],
 )
