@@ -2,7 +2,7 @@
 
 Only linearizability is judged so: a history has it exactly where each of its objects has (Herlihy & Wing
 1990, locality). Operations keep their places in the whole, and the code that decides and explains is that of
-a check in memory. See docs/decisions/030-histories-are-split-by-key.md.
+a check in memory. See docs/decisions/030-histories-split-by-key.md.
 """
 
 from __future__ import annotations
