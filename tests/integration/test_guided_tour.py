@@ -81,7 +81,7 @@ def test_a_visitor_may_type_anything_and_no_node_outlives_the_tour(tmp_path: Pat
         "@4 PING": "unknown node '4'",
         "cut": "expected kill NODE",
         "comity up -d": "another terminal",
-        "comity trace GET city": "took ms\nGET ",
+        "comity trace GET city": "time ms\nGET ",
         "kill 3": "killed",
         "@3 PING": "node 3 is down",
         "ECHO enough": "enough",
