@@ -1,5 +1,7 @@
 """`comity grade`: judge a solution of a sheet of the course."""
 
+# ruff: noqa: D301
+
 from __future__ import annotations
 
 import hashlib
@@ -35,9 +37,13 @@ def grade(
     out: Annotated[Path, typer.Option(help="Where pictures of failed tasks go.")] = Path("comity-grade"),
     as_json: AsJson = False,
 ) -> None:
-    """Grade a solution of a sheet of the course, which `comity new sheet` begins.
+    """Grade a solution to a course exercise. `comity new exercise` creates the starter file.
 
     Exit code 0: every task passed. 1: one failed. 2: wrong option or no file. 3: time ran out.
+
+    \b
+    Example:
+      comity grade clocks
     """
     try:
         sheet = sheet_named(sheet)
