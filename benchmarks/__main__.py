@@ -239,7 +239,7 @@ def main() -> int:
     written[0].write_text(json.dumps(document, indent=2) + "\n")
     known = document["machine"]
     where = f"{known['processor']}, {known['cores']} cores, Linux {known['kernel']}, Python {known['python']}"
-    run = f"{VALUE_BYTES}-byte values, {KEYS:,} keys, {document['rounds']} rounds; load from there too"
+    run = f"{VALUE_BYTES}-byte values, {KEYS:,} keys, {document['rounds']} rounds; local load"
     if document.get("throughput"):
         facts = [", ".join(document["versions"].values()), f"{where}; {run}"]
         written.append(chosen.output / "benchmarks.svg")

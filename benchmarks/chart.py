@@ -17,10 +17,10 @@ def draw(
     titles: Mapping[str, str], throughput: Mapping[str, Mapping[str, Mapping[str, Any]]], facts: Sequence[str]
 ) -> str:
     """The SVG document. titles: row -> heading; throughput: row -> system -> summary; facts: below it all."""
-    title = "comity beside its peers"
+    title = "comity compared with other systems"
     parts = [
         text(LEFT, 34, title, "title"),
-        text(LEFT, 54, "bars: medians; dots: the single rounds", "small"),
+        text(LEFT, 54, "Bars are medians; dots are single rounds", "small"),
     ]
     y = TOP + 26
     for row, systems in throughput.items():
@@ -34,7 +34,7 @@ def draw(
 
 def draw_growth(busiest: Mapping[str, Sequence[float]], facts: Sequence[str]) -> str:
     """The SVG document of what the busiest node spends, by number of nodes."""
-    title = "What one node has to do, by how many there are"
+    title = "CPU load per node by cluster size"
     parts = [
         text(LEFT, 34, title, "title"),
         text(
@@ -58,7 +58,12 @@ def _panel(
 ) -> Iterable[Markup]:
     """The figures stand in a column of their own, where no dot can lie."""
     name = "p50_ms" if latency else "per_second"
-    yield text(LEFT, top, f"{title}: {'median latency (less is better)' if latency else 'a second'}", "head")
+    yield text(
+        LEFT,
+        top,
+        f"{title}: {'median latency (lower is better)' if latency else 'operations per second'}",
+        "head",
+    )
     bars = {
         system: (float(summary[name]), [float(each[name]) for each in summary.get("rounds", [])])
         for system, summary in systems.items()
