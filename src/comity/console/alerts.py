@@ -1,7 +1,5 @@
 """`comity alerts`: what somebody should see to, and of what nobody is told for a while."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity audit`: read an audit log, and see whether it is as it was written."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

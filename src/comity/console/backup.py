@@ -1,8 +1,6 @@
 """`comity backup`: start and stop a continuous back-up, see how it does, and verify that it can be
 restored."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -4,8 +4,6 @@ One process, one event loop, requests encoded once before the clock starts; on a
 the server it takes its own part of the processor, as every load generator does.
 """
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import asyncio

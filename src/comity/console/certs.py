@@ -1,7 +1,5 @@
 """`comity certs`: certificates of nodes and of people, after `comity init`."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

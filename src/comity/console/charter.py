@@ -1,7 +1,5 @@
 """`comity charter`: the operator's word on a Byzantine keyspace."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import os

@@ -1,7 +1,5 @@
 """`comity check`: what does a recorded history really guarantee?"""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity fix-clock`: recover after all clocks were ahead."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity config`: the settings of a running cluster, who has changed them, and the way back."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

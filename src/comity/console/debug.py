@@ -1,7 +1,5 @@
 """`comity debug bundle`: everything that a report of a fault needs, in one file."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import io

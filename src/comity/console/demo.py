@@ -1,7 +1,5 @@
 """`comity demo`: half a minute in which a cluster is broken and every promise is checked."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity down`: the end of a `comity up`, from any terminal."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import os

@@ -1,7 +1,5 @@
 """`comity explain`: what a keyspace promises, of a running cluster or of one that could be."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

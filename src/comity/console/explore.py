@@ -1,7 +1,5 @@
 """`comity explore`: every run of a small world."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import gc

@@ -1,7 +1,5 @@
 """`comity grade`: judge a solution of a sheet of the course."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import hashlib

@@ -1,7 +1,5 @@
 """`comity init`: what a cluster that is open to other machines needs to begin with."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 from pathlib import Path

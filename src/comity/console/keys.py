@@ -1,7 +1,5 @@
 """`comity keys`: the keys with which a node's data are sealed."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 from pathlib import Path

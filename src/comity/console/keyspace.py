@@ -1,7 +1,5 @@
 """`comity keyspace`: the KEYSPACE command of a running cluster, with the same words."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity kill`: the end of a node without warning, for whoever wants to see what the others do."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import os

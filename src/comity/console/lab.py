@@ -1,7 +1,5 @@
 """`comity lab`: what cannot be done, as experiments."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

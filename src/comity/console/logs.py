@@ -1,7 +1,5 @@
 """`comity logs`: what has happened at all nodes, as one story."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity measure`: what `comity explain` claims, tested in simulation over a topology."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity member`: membership changes and leader transfer, at the admin port of the node that leads."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity new`: something that runs, to begin with."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import shlex

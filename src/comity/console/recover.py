@@ -1,7 +1,5 @@
 """`comity recover`: most nodes are lost for good, and a new cluster is made of what the others have."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

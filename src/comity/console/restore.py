@@ -1,7 +1,5 @@
 """`comity restore`: a new cluster from a moment of a back-up, or one keyspace of it beside the live data."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

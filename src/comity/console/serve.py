@@ -1,7 +1,5 @@
 """`comity serve`: one node from flags, environment and a TOML file."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import sys

@@ -1,7 +1,5 @@
 """`comity shards`: which shards there are, who has them, what moves, and what has been moved and why."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity simulate`: clusters in virtual time, under every fault there is, judged."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 from pathlib import Path

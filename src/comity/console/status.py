@@ -1,7 +1,5 @@
 """`comity status`: what the nodes of a cluster say of themselves."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity token`: passwords that end by themselves."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 from typing import Annotated

@@ -1,7 +1,5 @@
 """`comity top`: what every node and keyspace has to do, live."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

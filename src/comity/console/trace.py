@@ -1,7 +1,5 @@
 """`comity trace`: one command, followed through all nodes."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity up`: a local cluster of real processes."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import os

@@ -1,7 +1,5 @@
 """`comity upgrade`: how far an upgrade is, and its end."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

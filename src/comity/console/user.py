@@ -1,7 +1,5 @@
 """`comity user`: users for people, whose passwords are kept as Argon2."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

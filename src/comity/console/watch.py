@@ -1,7 +1,5 @@
 """`comity watch`: does a running cluster keep its promises?"""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

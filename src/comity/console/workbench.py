@@ -1,7 +1,5 @@
 """`comity workbench`: programs in any language, under faults."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity chaos`: real processes, real faults, stock clients, and a verdict."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

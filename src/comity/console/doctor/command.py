@@ -1,7 +1,5 @@
 """`comity doctor`: which checks there are, and what they look at."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

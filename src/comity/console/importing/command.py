@@ -1,7 +1,5 @@
 """The command: what is copied, what it shows meanwhile, and what it says at the end."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import json

@@ -1,7 +1,5 @@
 """`comity rebuild`. Each step follows from how the cluster stands, so it goes on after an interruption."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import os

@@ -1,7 +1,5 @@
 """`comity tour`: says what comes, waits for Enter, runs it, and checks the answer."""
 
-# ruff: noqa: D301
-
 from __future__ import annotations
 
 import importlib
