@@ -137,7 +137,7 @@ def test_a_transaction_over_two_shards_relayed_by_a_third_node_is_one_tree_in_a_
 
         def whole() -> list[str] | None:
             names = [name for of, _, name in spans_of(told).values() if of == trace]
-            wanted = {"MSET": 3, "prepare": 6, "log write": 6}
+            wanted = {"MSET": 3, "prepare": 6, "WAL write": 6}
             return names if all(names.count(name) >= count for name, count in wanted.items()) else None
 
         names = until("all steps of three transactions", whole)
