@@ -51,7 +51,7 @@ STOPS = {
         "Tracing a write",
         "operating/monitoring.md",
         "A trace shows what each node does before the client receives OK. Time runs from left to right.",
-        Step("comity trace SET weather sunny", r"(?=.*log write +1)(?=.*log write +2).*log write +3.*"),
+        Step("comity trace SET weather sunny", r"(?=.*WAL write +1)(?=.*WAL write +2).*WAL write +3.*"),
         "The leader appended the write to its log, and every node wrote the entry to disk. The reply "
         "waited for two of the three nodes, so the write survives the loss of any one disk.",
     ),
