@@ -3,7 +3,7 @@
     python tools/docs/failure_detectors.py            # about 2.5 minutes on one core
     python tools/docs/failure_detectors.py --check    # exit 1 and say what is out of date, small sizes only
 
-The page is written by hand but for what lies between its markers.
+Only the table between the markers is generated.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def main(arguments: list[str]) -> int:
     if arguments == ["--check"]:
         lines = stale(measure(SMALL))
         for line in lines:
-            print(f"{PAGE} is out of date, run make docs: it should say\n{line}")
+            print(f"{PAGE} is out of date, run make docs: expected this line:\n{line}")
         return 1 if lines else 0
     # Millions of small objects and no cycles among them: looking for some takes a third of the time.
     gc.disable()
