@@ -22,10 +22,9 @@ TEXT = PAGE.read_text(encoding="utf-8")
 OPENING, *_parts = re.split(r"^### (\S+) .*", TEXT, flags=re.MULTILINE)
 SECTIONS = dict(zip(_parts[::2], _parts[1::2], strict=True))
 SECTIONS_BY_CHAPTER = (2, 3, 2, 3, 2, 2, 2, 1, 2, 2, 2, 3)
-SKETCHES = ["2.1", "3.1", "3.2", "4.1", "4.2", "5.2", "6.1", "7.2", "8.1", "9.2", "10.2", "11.2"]
 CHEAP = ("1.2", "3.1", "5.1", "9.2", "11.1")
 PORT = re.compile(r"\b7[012][012][123]\b")
-SOON_S = 60
+RETRY_S = 60
 PRELUDE = f"""
 python() {{ "{sys.executable}" "$@"; }}
 comity() {{ python -m comity.console.main "$@"; }}
@@ -76,7 +75,7 @@ class Reader:
     def check(self, command: str, *wanted: str) -> None:
         remark = command.partition("  # ")[2]
         status = int(remark.partition("exits with ")[2] or 0)
-        deadline_s = time.monotonic() + SOON_S * ("soon" in remark)
+        deadline_s = time.monotonic() + RETRY_S * ("retry" in remark)
         while True:
             done = self.run(command)
             if done.returncode == status and shows(done.stdout, list(map(self.moved, wanted))):
@@ -90,7 +89,7 @@ class Reader:
 def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
     if not (shutil.which("redis-cli") and shutil.which("curl")):
         pytest.skip("needs redis-cli and curl")
-    reader = Reader(tmp_path_factory.mktemp("brief"))
+    reader = Reader(tmp_path_factory.mktemp("concepts"))
     try:
         reader.check(*next(commands(OPENING)))
         yield reader
@@ -106,17 +105,17 @@ def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
 )
 def test_the_commands_of_a_section_show_what_the_page_says(reader: Reader, number: str) -> None:
     for port in (7201, 7202, 7203):
-        reader.check(f"curl -s http://127.0.0.1:{port}/health  # soon", "ready")
+        reader.check(f"curl -s http://127.0.0.1:{port}/health  # retry", "ready")
     for command in commands(SECTIONS[number]):
         reader.check(*command)
 
 
-def test_every_section_is_there_in_order_with_its_place_its_command_and_its_sketch() -> None:
+def test_every_section_is_there_in_order_with_its_place_its_command_and_its_common_mistake() -> None:
     chapters = enumerate(SECTIONS_BY_CHAPTER, 1)
     assert list(SECTIONS) == [f"{chapter}.{at + 1}" for chapter, count in chapters for at in range(count)]
-    assert [number for number, text in SECTIONS.items() if "**The sketch**" in text] == SKETCHES
     for number, text in SECTIONS.items():
-        assert "](../../src/comity/" in text, number
+        assert re.search(r"\]\(\S+\.md\)", text.partition("**In comity:**")[2]), number
+        assert "**Common mistake:**" in text, number
         assert any(wanted for _, *wanted in commands(text)), number
     assert TEXT.count("\n$ ") == 1 + sum(len(list(commands(text))) for text in SECTIONS.values())
 
@@ -124,7 +123,7 @@ def test_every_section_is_there_in_order_with_its_place_its_command_and_its_sket
 def test_every_path_that_is_named_exists() -> None:
     for label, path in re.findall(r"\[([^]]+)]\(([^)]+)\)", TEXT):
         assert (PAGE.parent / path).exists(), path
-        assert not label.startswith("`") or path.endswith(label.strip("`")), label
+        assert (PAGE.parent / path).resolve().is_relative_to((ROOT / "docs").resolve()), label
 
 
 def test_lines_count_only_whole_in_order_and_once() -> None:
