@@ -1,4 +1,4 @@
-"""`comity grade`: judge a solution of a sheet of the course."""
+"""`comity grade`: grade a solution to a course exercise."""
 
 from __future__ import annotations
 
@@ -24,24 +24,36 @@ SOURCE_BYTES = 200_000
 
 
 def grade(
-    sheet: Annotated[str, typer.Argument(help=f"Its number, or its name: {', '.join(SHEETS)}.")],
-    solution: Annotated[Path | None, typer.Argument(help="The file; SHEET.py unless given.")] = None,
-    task: Annotated[str, typer.Option(help="Only this task.")] = "",
-    seed: Annotated[int, typer.Option(min=0, help="Chooses the runs. For marks, keep one secret.")] = 0,
-    effort: Annotated[int, typer.Option(min=1, help="So many times the usual number of runs.")] = 1,
+    sheet: Annotated[
+        str, typer.Argument(metavar="exercise", help=f"Exercise number or name: {', '.join(SHEETS)}.")
+    ],
+    solution: Annotated[
+        Path | None, typer.Argument(help="Solution file. Default: the exercise name plus .py.")
+    ] = None,
+    task: Annotated[str, typer.Option(help="Grade only this task.")] = "",
+    seed: Annotated[
+        int, typer.Option(min=0, help="Random seed. Use a secret seed to grade submissions.")
+    ] = 0,
+    effort: Annotated[int, typer.Option(min=1, help="Multiplier for the number of runs.")] = 1,
     timeout: Annotated[
-        int, typer.Option(min=1, max=86_400, help="Seconds until the rest is undecided.")
+        int,
+        typer.Option(
+            min=1, max=86_400, help="Time limit in seconds. Unfinished tasks are reported as undecided."
+        ),
     ] = 300,
-    out: Annotated[Path, typer.Option(help="Where pictures of failed tasks go.")] = Path("comity-grade"),
+    out: Annotated[Path, typer.Option(help="Directory for diagrams of failed tasks.")] = Path("comity-grade"),
     as_json: AsJson = False,
 ) -> None:
-    """Grade a solution to a course exercise. `comity new exercise` creates the starter file.
+    """Grade a solution to a course exercise.
 
-    Exit code 0: every task passed. 1: one failed. 2: wrong option or no file. 3: time ran out.
+    Create the starter file with `comity new exercise`.
+
+    Exit codes: 0 if all tasks passed, 1 if a task failed, 2 for an invalid option or file, 3 on timeout.
 
     \b
     Example:
       comity grade clocks
+      comity grade paxos submission.py --seed 7 --json
     """
     try:
         sheet = sheet_named(sheet)
@@ -49,7 +61,7 @@ def grade(
         fail("grade", str(error), UNUSABLE)
     if not (tasks := [each for each in SHEETS[sheet] if task in ("", each.name)]):
         names = ", ".join(each.name for each in SHEETS[sheet])
-        fail("grade", f"{sheet} has no task {task!r}: choose from {names}", UNUSABLE)
+        fail("grade", f"exercise {sheet} has no task {task!r}; choose from {names}", UNUSABLE)
     source = _read(sheet, solution or Path(f"{sheet}.py"))
     results: list[dict[str, Any]] = []
     with closing(Seats(source, timeout)) as seats:
@@ -79,12 +91,12 @@ def grade(
 def _read(sheet: str, path: Path) -> bytes:
     try:
         if not path.is_file():
-            fail("grade", f"there is no file {path}: `comity new sheet {sheet}` writes one", UNUSABLE)
+            fail("grade", f"file {path} not found; create it with `comity new exercise {sheet}`", UNUSABLE)
         if path.stat().st_size > SOURCE_BYTES:
-            fail("grade", f"{path} is too long: a solution has at most {SOURCE_BYTES:,} bytes", UNUSABLE)
+            fail("grade", f"{path} exceeds the size limit of {SOURCE_BYTES:,} bytes", UNUSABLE)
         return path.read_bytes()
     except OSError as error:
-        fail("grade", f"{path}: {error.strerror}", UNUSABLE)
+        fail("grade", f"cannot read {path}: {error.strerror}", UNUSABLE)
 
 
 def _result(sheet: str, graded: grading.Grade, out: Path) -> dict[str, Any]:
@@ -97,7 +109,7 @@ def _result(sheet: str, graded: grading.Grade, out: Path) -> dict[str, Any]:
             path.write_text(draw(sheet, graded), encoding="utf-8")
             picture = str(path)
     except OSError as error:
-        typer.echo(f"comity grade: no picture at {path}: {error.strerror}; choose another --out", err=True)
+        typer.echo(f"comity grade: cannot write {path}: {error.strerror}; choose another --out", err=True)
     return {**graded._asdict(), "task": graded.task.name, "steps": tell(graded), "picture": picture}
 
 
@@ -109,6 +121,6 @@ def _say(result: dict[str, Any], with_steps: bool) -> None:
     for line in result["steps"] if with_steps else ():
         typer.echo(f"      {line}")
     if result["steps"] and not with_steps:
-        typer.echo(f"        --task {result['task']} shows its steps")
+        typer.echo(f"        run with --task {result['task']} to see the steps")
     if result["picture"]:
-        typer.echo(f"        picture: {result['picture']}")
+        typer.echo(f"        diagram: {result['picture']}")

@@ -87,7 +87,7 @@ def sheet(
         with path.open("x") as file:
             file.write((files("comity.course.skeletons") / path.name).read_text())
     except ValueError as error:
-        fail("new sheet", str(error), UNUSABLE)
+        fail("new exercise", str(error), UNUSABLE)
     except OSError as error:
-        fail("new sheet", f"{error.filename or out}: {error.strerror}; choose another --out", UNUSABLE)
+        fail("new exercise", f"{error.filename or out}: {error.strerror}; choose another --out", UNUSABLE)
     typer.echo(f"wrote {path}. Complete it, then run:\n  comity grade {name} {shlex.quote(str(path))}")

@@ -47,7 +47,7 @@ def grade(task: Task, seats: Seats, seed: int = 0, effort: int = 1) -> Grade:
                 twin = task.kind(task, seats)
                 failure = _play(twin, Stream(seed, f"{task.name} {runs}"))
                 if not failure and _story(twin) != _story(run):
-                    why = "the same run, played again in new processes, went another way"
+                    why = "the solution behaved differently when the run was replayed in new processes"
                     return Grade(task, "failed", runs, "determinism", why, run.steps)
         if not failure:
             return Grade(task, "passed", runs)
@@ -55,7 +55,7 @@ def grade(task: Task, seats: Seats, seed: int = 0, effort: int = 1) -> Grade:
     except TimeoutError:
         seats.close()
         if not failure:
-            return Grade(task, "undecided", runs, "timeout", "time ran out: see --timeout")
+            return Grade(task, "undecided", runs, "timeout", "grading timed out; increase --timeout")
     return Grade(task, "failed", runs, failure.flaw.rule, failure.flaw.why, failure.steps)
 
 

@@ -70,7 +70,7 @@ def _say(reply: dict[str, Any]) -> None:
 
 def _import(name: str, *more: Any, **named: Any) -> ModuleType:
     if name not in MODULES:
-        raise ImportError(f"a solution cannot import {name}, only {', '.join(MODULES[1:])}")
+        raise ImportError(f"a solution cannot import {name}; allowed modules: {', '.join(MODULES[1:])}")
     return __import__(name, *more, **named)
 
 
@@ -79,7 +79,7 @@ def _confine(refused: tuple[str, ...]) -> None:
 
     def audit(event: str, _: object, refused: tuple[str, ...] = refused) -> None:
         if event.startswith(refused):
-            raise PermissionError(f"a solution has no files, sockets, threads or processes ({event})")
+            raise PermissionError(f"a solution may use no files, sockets, threads or processes ({event})")
 
     for name in UNAUDITED:
         delattr(os, name)
@@ -89,7 +89,7 @@ def _confine(refused: tuple[str, ...]) -> None:
 
 
 def _too_long(_: int, frame: FrameType | None) -> None:
-    _say({"fatal": f"computes for more than {CALL_SECONDS} seconds in one call"})
+    _say({"fatal": f"uses more than {CALL_SECONDS} seconds of CPU time in one call"})
     os._exit(1)
 
 
@@ -161,9 +161,9 @@ def main() -> None:
         if signal.sigwait(awaited) == signal.SIGCHLD:
             reasons = {
                 os.EX_OSERR: f"needs more than {MEMORY_BYTES >> 20} MB of memory",
-                -signal.SIGKILL: f"is killed, as after {LIFE_SECONDS} seconds of computing in one task",
+                -signal.SIGKILL: f"was killed; the CPU time limit is {LIFE_SECONDS} seconds per task",
             }
-            _say({"fatal": reasons.get(os.waitstatus_to_exitcode(os.wait()[1]), "ends its process")})
+            _say({"fatal": reasons.get(os.waitstatus_to_exitcode(os.wait()[1]), "terminates its process")})
             return
         os.kill(child, signal.SIGKILL)
         signal.sigwait({signal.SIGCHLD})

@@ -77,7 +77,7 @@ class Network(Run):
             effects.append(f"saves {reply.saved[:SAVED_SHOWN]}{'...' * (len(reply.saved) > SAVED_SHOWN)}")
         for target, message in reply.sent:
             if type(target) is not int or target not in self.nodes:
-                raise Flaw("error", f"node {node} sends to {show(target)}; the nodes are {show(*self.nodes)}")
+                raise Flaw("error", f"node {node} sends to {show(target)}; valid IDs are {show(*self.nodes)}")
             if len(message) > MESSAGE_BYTES:
                 raise Flaw(LIMITS, f"node {node} sends a message of more than {MESSAGE_BYTES:,} bytes")
             if len(self.letters) >= STEPS:
@@ -166,7 +166,7 @@ class Network(Run):
             self.do("deliver", next(iter(self.flying)))
 
     def calm(self) -> None:
-        self.steps.append(Step(None, "from here on nothing fails, and every message arrives"))
+        self.steps.append(Step(None, "fault-free phase begins: every message is delivered"))
         self.drain()
 
     def tick_all(self) -> None:
@@ -192,13 +192,13 @@ class Network(Run):
         self.call(node, "tick")
 
     def lose(self) -> None:
-        self.steps.append(Step(None, f"all messages on their way are lost ({len(self.flying)})", "fault"))
+        self.steps.append(Step(None, f"all in-flight messages are dropped ({len(self.flying)})", "fault"))
         self.flying.clear()
 
     def stop(self, node: int) -> None:
         self.alive.remove(node)
-        self.steps.append(Step(node, "stops for good", "fault"))
+        self.steps.append(Step(node, "crashes permanently", "fault"))
 
     def restart(self, node: int) -> None:
         self.seats.kill(node)
-        self.boot(node, step=Step(node, f"crashes; restarts with {self.saved[node][:160]} saved", "fault"))
+        self.boot(node, step=Step(node, f"restarts with saved state {self.saved[node][:160]}", "fault"))

@@ -19,7 +19,7 @@ def _shown(grade: Grade) -> list[tuple[int, Step]]:
     steps = list(enumerate(grade.steps))
     if len(steps) > MOST:
         steps[MOST // 2 : -MOST // 2] = [
-            (MOST // 2, Step(None, f"... {len(steps) - MOST} steps left out ..."))
+            (MOST // 2, Step(None, f"... {len(steps) - MOST} steps omitted ..."))
         ]
     return steps
 

@@ -92,7 +92,7 @@ class Seats:
             )
         self._guests[node] = process, link
         if self._exchange(node).fatal:
-            raise RuntimeError("a process with limits could not be started; grading needs Linux")
+            raise RuntimeError("cannot start a process with resource limits; grading requires Linux")
         self._exchange(node, self._source.hex())
 
     def _exchange(self, node: int, request: object = None) -> Reply:
@@ -115,7 +115,7 @@ class Seats:
             ):
                 return Reply(fatal="nests values too deeply")
         except ConnectionError:
-            return Reply(fatal="ends its process")
+            return Reply(fatal="terminates its process")
         except (msgspec.DecodeError, ValueError, RecursionError):
-            return Reply(fatal="answers with something that is not plain JSON")
+            return Reply(fatal="returns data that is not plain JSON")
         return reply

@@ -89,18 +89,29 @@ def test_an_error_outside_the_class_is_blamed_on_the_file(
     comity("grade", "paxos")
     said = capfd.readouterr().out
     assert "loading the file raises ZeroDivisionError in line 1" in said
-    assert "--task restarts shows its steps" in said
+    assert "run with --task restarts to see the steps" in said
 
 
 @pytest.mark.parametrize("sheet", soak_but(SHEETS, "abd"))
 def test_a_skeleton_that_does_nothing_gets_no_point(grade: Grader, sheet: str) -> None:
-    assert comity("new", "sheet", sheet) == 0
+    assert comity("new", "exercise", sheet) == 0
     idle = Path(f"{sheet}.py").read_text().replace("raise NotImplementedError", "pass")
     report = grade(sheet, idle)
     assert report["points"] == 0
     assert not any("raises" in task["why"] for task in report["tasks"])
-    assert comity("new", "sheet", sheet) == 2
+    assert comity("new", "exercise", sheet) == 2
     assert Path(f"{sheet}.py").read_text() == idle
+
+
+def test_new_sheet_is_a_hidden_alias(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    for command in ("exercise", "sheet"):
+        assert comity("new", command, "1", "--out", str(tmp_path / command)) == 0
+    assert (tmp_path / "sheet/clocks.py").read_text() == (tmp_path / "exercise/clocks.py").read_text()
+    capfd.readouterr()
+    assert comity("new", "--help") == 0
+    shown = capfd.readouterr().out
+    assert "exercise" in shown
+    assert "sheet" not in shown
 
 
 def test_a_failure_is_short_and_the_same_each_time(grade: Grader) -> None:
@@ -114,7 +125,7 @@ def test_a_failure_is_short_and_the_same_each_time(grade: Grader) -> None:
     ("trick", "why"),
     [
         ("sys.exit(0)", "SystemExit in line 2"),
-        ("os._exit(0)", "ends its process"),
+        ("os._exit(0)", "terminates its process"),
         ("def (", "SyntaxError"),
         ("import comity.course.grading", "cannot import"),
         ("print('{}' * 10**6); os.write(1, b'{}'); os.write(2, b'{}')", "AttributeError"),

@@ -21,4 +21,4 @@ def sheet_named(word: str) -> str:
     for number, name in enumerate(SHEETS, 1):
         if word in (name, str(number)):
             return name
-    raise ValueError(f"there is no sheet {word!r}: choose 1 to {len(SHEETS)}, or {', '.join(SHEETS)}")
+    raise ValueError(f"unknown exercise {word!r}; choose 1 to {len(SHEETS)}, or {', '.join(SHEETS)}")

@@ -52,18 +52,18 @@ class Register(Network):
 
     def output(self, node: int, value: Any) -> None:
         if node not in self.open:
-            raise Flaw("one answer", f"node {node} outputs {show(value)} while no operation is open there")
+            raise Flaw("one answer", f"node {node} outputs {show(value)} with no operation in progress")
         asked, step = self.open.pop(node)
         if asked.f == "write":
             self.events.append(Event(node, EventType.OK, "write", None, asked.value))
             return
         if value is not None and not (isinstance(value, str) and value):
-            raise Flaw("linearizability", f"node {node} reads {show(value)}, which nobody has written")
+            raise Flaw("linearizability", f"node {node} reads {show(value)}, which was never written")
         if not self._may_read(node, value):
             values = dict.fromkeys([None, *(event.value for event in self.events)])
             right = " or ".join(repr(each) for each in values if self._may_read(node, each))
-            why = f"after the earlier answers it could only give {right}"
-            raise Flaw("linearizability", f"the read of step {step} gives {show(value)}, but {why}")
+            why = f"the earlier results allow only {right}"
+            raise Flaw("linearizability", f"the read started in step {step} returns {show(value)}, but {why}")
         self.events.append(Event(node, EventType.OK, "read", None, value))
 
     def _may_read(self, node: int, value: str | None) -> bool:
@@ -79,7 +79,9 @@ class Register(Network):
     def finish(self) -> None:
         for node, (asked, step) in self.open.items():
             if node in self.alive:
-                raise Flaw("progress", f"the {asked.f} of step {step} never ends, though a majority is alive")
+                raise Flaw(
+                    "progress", f"the {asked.f} in step {step} never completes, although a majority is up"
+                )
 
 
 TASKS = (

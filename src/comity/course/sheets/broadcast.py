@@ -30,17 +30,17 @@ class Broadcast(Network):
         self.causes[value] = set(self.seen[node])
         self.call(node, "broadcast", value)
         if value not in self.seen[node]:
-            raise Flaw("at once", f"node {node} does not output its own {value!r} in the call of broadcast")
+            raise Flaw("at once", f"node {node} does not output its own {value!r} during broadcast()")
 
     def observe(self, node: int, reply: Reply) -> None:
         super().observe(node, reply)
         if any(sum(f'"{value}"' in message for value in self.causes) > 1 for _, message in reply.sent):
-            raise Flaw("size", f"node {node} sends a message with more than one value in it")
+            raise Flaw("size", f"node {node} sends a message that contains more than one value")
 
     def output(self, node: int, value: Any) -> None:
         said = f"node {node} outputs {show(value)}"
         if not isinstance(value, str) or value not in self.causes:
-            raise Flaw("integrity", f"{said}, which nobody has broadcast")
+            raise Flaw("integrity", f"{said}, which was never broadcast")
         if value in self.seen[node]:
             raise Flaw("integrity", f"{said} for the second time")
         if missing := self.causes[value] - self.seen[node]:
@@ -60,7 +60,9 @@ class Broadcast(Network):
 
     def finish(self) -> None:
         if missing := self._missing():
-            raise Flaw("progress", "node {} has output {!r}, and node {} never does".format(*min(missing)))
+            raise Flaw(
+                "progress", "node {} has output {!r}, but node {} never outputs it".format(*min(missing))
+            )
 
 
 TASKS = (

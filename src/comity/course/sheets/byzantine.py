@@ -59,11 +59,11 @@ class Generals(Run):
             if faces := self.lies.get((round_, traitor)):
                 told[traitor] = faces, len(self.steps)
                 words = ", ".join(f"{bit} to node {node}" for node, bit in faces.items())
-                self.steps.append(Step(traitor, f"says {words}", "fault"))
+                self.steps.append(Step(traitor, f"sends {words}", "fault"))
         for node in self.bits:
             heard = [told[each][0].get(node) if each in told else said.get(each) for each in self.nodes]
             causes = [step for faces, step in told.values() if node in faces]
-            step = Step(node, f"has said {said[node]}; hear({round_}, {heard})", "receive", causes)
+            step = Step(node, f"sent {said[node]}; hear({round_}, {heard})", "receive", causes)
             self.call(node, "hear", round_, heard, step=step)
 
     def _bit(
@@ -79,18 +79,20 @@ class Generals(Run):
             if node in self.bits:
                 self.boot(node, self.most, self.bits[node], step=Step(node, f"starts with {self.bits[node]}"))
             else:
-                self.steps.append(Step(node, "is a traitor", "fault"))
+                self.steps.append(Step(node, "is Byzantine", "fault"))
         for round_ in range(self.rounds):
             self._round(round_)
         deciders = {self._bit(node, "decide"): node for node in self.bits}
         for bit, node in deciders.items():
             if bit not in self.bits.values():
-                raise Flaw("validity", f"all loyal nodes start with {1 - bit}, but node {node} decides {bit}")
+                raise Flaw(
+                    "validity", f"all correct nodes start with {1 - bit}, but node {node} decides {bit}"
+                )
         if len(deciders) > 1:
             for step in self.steps[-len(self.bits) :]:
                 step.guilty = step.node in deciders.values()
             raise Flaw(
-                "agreement", f"node {deciders[0]} decides 0 and node {deciders[1]} decides 1; both are loyal"
+                "agreement", f"correct node {deciders[0]} decides 0, but correct node {deciders[1]} decides 1"
             )
 
 

@@ -92,7 +92,7 @@ class Histories(Run):
                 self.steps.append(Step(client, f"{words} ends", "end", [began[number]], effects))
             else:
                 kind, began[number] = EventType.INVOKE, len(self.steps)
-                lost = Step(client, f"{words} starts, and is never answered", "fault")
+                lost = Step(client, f"{words} starts and never returns", "fault")
                 self.steps.append(Step(client, f"{words} starts") if o["end"] else lost)
             events.append(Event(number, kind, o["kind"], None, value))
         return History.of(events)
@@ -109,7 +109,7 @@ class Histories(Run):
                 state = after
             else:
                 told = (self.operations[each.index][1] for each in order)
-                return ", in the order " + ", ".join(f"{_named(o)} from {o['start']}" for o in told)
+                return ", in the order " + ", ".join(f"{_named(o)} started at {o['start']}" for o in told)
         return ""
 
     def finish(self) -> None:
@@ -118,13 +118,13 @@ class Histories(Run):
         assert status is not Status.UNKNOWN
         answer = self.call(0, "linearizable", given, step=Step(None, "linearizable(history)"))
         if not isinstance(answer, bool):
-            raise Flaw("error", f"linearizable returns {show(answer)}, and not True or False")
+            raise Flaw("error", f"linearizable returns {show(answer)} instead of True or False")
         if answer and status is Status.VIOLATION:
-            raise Flaw(
-                "missed", "a broken store gets away: no order explains this history, and you accept it"
-            )
+            raise Flaw("missed", "the solution accepts a history that is not linearizable")
         if not answer and status is not Status.VIOLATION:
-            raise Flaw("false alarm", f"you reject a history that is linearizable{self._order(history)}")
+            raise Flaw(
+                "false alarm", f"the solution rejects a history that is linearizable{self._order(history)}"
+            )
 
 
 TASKS = (

@@ -31,8 +31,8 @@ class Lamport(Clock):
     def judge(self, node: int, event: int, result: Any) -> None:
         due = self.stamps[event] = 1 + max((self.stamps[each] for each in self.past[event]), default=0)
         if not same(result, due):
-            why = f"the longest chain of events that ends there has {due}"
-            raise Flaw("stamp", f"step {event + 1} is stamped {show(result)}, but {why}")
+            why = f"the longest causal chain ending at this event has length {due}"
+            raise Flaw("stamp", f"step {event + 1} has timestamp {show(result)}, but {why}")
 
 
 class Vector(Clock):
@@ -44,14 +44,14 @@ class Vector(Clock):
         places = [self.steps[each].node for each in self.known[node]]
         due = self.stamps[event] = [places.count(each) for each in self.nodes]
         if not same(result, due):
-            why = f"it and the events before it, counted by node, are {due}"
-            raise Flaw("stamp", f"step {event + 1} is stamped {show(result)}, but {why}")
+            why = f"the per-node counts of this event and its causal past are {due}"
+            raise Flaw("stamp", f"step {event + 1} has timestamp {show(result)}, but {why}")
 
     def ask(self, method: str, arguments: list[Any], due: object, why: str) -> None:
         """Put a question, which stays in the story only if the answer is wrong."""
         answer = self.call(0, method, *arguments, step=Step(None, f"{method}({show(*arguments)})"))
         if not same(answer, due):
-            raise Flaw(method, f"{method} says {show(answer)} and not {due!r}: {why}")
+            raise Flaw(method, f"{method} returns {show(answer)} instead of {due!r}: {why}")
         self.steps.pop()
 
 
@@ -64,7 +64,7 @@ class Order(Vector):
         for a, b in ((a, b) for a in self.stamps for b in self.stamps):
             ways = {"same": a == b, "before": a in self.past[b], "after": b in self.past[a]}
             due = next((way for way in ways if ways[way]), "concurrent")
-            why = f"these are the stamps of steps {a + 1} and {b + 1}"
+            why = f"the arguments are the timestamps of steps {a + 1} and {b + 1}"
             self.ask("compare", [self.stamps[a], self.stamps[b]], due, why)
 
 
@@ -78,9 +78,9 @@ class Cuts(Vector):
             cut = [dice.pick(lane) for lane in lanes]
             inside = {each for lane, last in zip(lanes, cut, strict=True) for each in lane if each <= last}
             missing = [(cause, last) for last in cut for cause in sorted(self.past[last] - inside)]
-            why = "lacks no cause"
+            why = "is consistent"
             if missing:
-                why = f"lacks step {missing[0][0] + 1}, which happened before step {missing[0][1] + 1}"
+                why = f"omits step {missing[0][0] + 1}, which happened before step {missing[0][1] + 1}"
             why = f"the cut after steps {show(*(each + 1 for each in cut))} {why}"
             self.ask("consistent", [[self.stamps[each] for each in cut]], not missing, why)
 

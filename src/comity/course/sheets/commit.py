@@ -41,7 +41,7 @@ class Commit(Network):
         self.call(node, "timeout")
         if not self.votes.get(node) and node not in self.decided:
             raise Flaw(
-                "no needless wait", f"node {node} has promised nothing, yet goes on waiting after timeout"
+                "no needless wait", f"node {node} has not voted yes, but is still undecided after timeout()"
             )
 
     def restart(self, node: int) -> None:
@@ -51,7 +51,7 @@ class Commit(Network):
     def output(self, node: int, value: Any) -> None:
         said = f"node {node} outputs {show(value)}"
         if value not in ("commit", "abort"):
-            raise Flaw("validity", f"{said}, and not 'commit' or 'abort'")
+            raise Flaw("validity", f"{said} instead of 'commit' or 'abort'")
         for other, earlier in self.decided.items():
             if earlier != value:
                 self.blame(other, earlier)
@@ -59,7 +59,7 @@ class Commit(Network):
         if value == "commit" and (against := [each for each in self.nodes[1:] if not self.votes.get(each)]):
             raise Flaw("validity", f"{said}, but node {against[0]} has not voted yes")
         if value == "abort" and not self.excused:
-            raise Flaw("validity", f"{said}, though there was no vote against, no timeout and no restart")
+            raise Flaw("validity", f"{said}, but no node voted no, timed out or restarted")
         self.decided[node] = value
 
     def calm(self) -> None:
@@ -77,8 +77,8 @@ class Commit(Network):
         knowing = [node for node in self.alive if node in self.decided or self.votes.get(node) is False]
         for node in self.alive:
             if node not in self.decided and (knowing or 0 in self.alive):
-                why = f"node {knowing[0]} knows the outcome" if knowing else "all are alive and have voted"
-                raise Flaw("progress", f"node {node} never decides, though {why}")
+                why = f"node {knowing[0]} knows the outcome" if knowing else "all nodes are up and voted"
+                raise Flaw("progress", f"node {node} never decides, although {why}")
 
 
 TASKS = (

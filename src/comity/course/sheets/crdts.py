@@ -25,11 +25,11 @@ class Replicas(Gossip):
 
     def judge(self, node: int, event: int, result: Any) -> None:
         if (size := len(json.dumps(result, separators=(",", ":")))) > self.state_bytes:
-            raise Flaw("size", f"the state of node {node} has {size} bytes, and may have {self.state_bytes}")
+            raise Flaw("size", f"the state of node {node} is {size} bytes; the limit is {self.state_bytes}")
         value, due = self.call(node, "read", step=self.steps[-1]), self.due(node)
         if not same(sorted(value, key=str) if isinstance(value, list) else value, due):
             steps = [e + 1 for e in sorted(self.known[node]) if self.events[e][0] not in ("state", "merge")]
-            why = f"the updates that it has heard of (steps {steps}) make {due}"
+            why = f"the updates it has observed (steps {steps}) give {due}"
             raise Flaw("value", f"node {node} reads {show(value)}, but {why}")
 
 

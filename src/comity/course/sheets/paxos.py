@@ -40,7 +40,7 @@ class Consensus(Network):
     def output(self, node: int, value: Any) -> None:
         said = f"node {node} outputs {show(value)}"
         if value not in self.proposed:
-            raise Flaw("validity", f"{said}, which nobody has proposed")
+            raise Flaw("validity", f"{said}, which was never proposed")
         for other, (earlier, step) in self.decided.items():
             if earlier != value:
                 self.blame(other, earlier)
@@ -57,7 +57,7 @@ class Consensus(Network):
 
     def finish(self) -> None:
         if self.last not in self.decided:
-            why = "though it proposes again and again, without rivals, and a majority is alive"
+            why = "although it is the only proposer, retries repeatedly, and a majority is up"
             raise Flaw("progress", f"node {self.last} never decides, {why}")
 
 

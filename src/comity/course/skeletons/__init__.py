@@ -1,1 +1,1 @@
-"""What `comity new sheet` writes."""
+"""Starter files that `comity new exercise` writes."""

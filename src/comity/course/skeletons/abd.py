@@ -1,30 +1,30 @@
-"""Sheet 5: a register without a leader. The exercise is docs/course/5-abd.md.
+"""Exercise 5: a leaderless register (ABD). Instructions: docs/course/5-abd.md.
 
-    comity grade abd
+Run `comity grade abd` to test your solution.
 
-Nodes are numbered 0 to n - 1. All that leaves a node is JSON: a tuple comes back as a list.
+Nodes are numbered 0 to n - 1. Values are serialized as JSON, so a tuple arrives as a list.
 
-    world.send(to, message)   to any node, this one included
-    world.output(value)       what the judge looks at
+    world.send(to, message)   send a message to any node, including this one
+    world.output(value)       report a result to the grader
 """
 
 from typing import Any
 
 
 class Node:
-    """A replica, and the agent of one client, which asks one thing at a time."""
+    """A replica that also runs one client's operations, one at a time."""
 
     def __init__(self, me: int, n: int, world: Any) -> None:
         self.me, self.n, self.world = me, n, world
 
     def write(self, value: str) -> None:
-        """Begin a write. When it is done, output "ok", once."""
+        """Start a write. Output "ok" exactly once, when it completes."""
         raise NotImplementedError
 
     def read(self) -> None:
-        """Begin a read. When it is done, output the value, once; None if nothing was written."""
+        """Start a read. When it completes, output the value (initially None) exactly once."""
         raise NotImplementedError
 
     def receive(self, sender: int, message: Any) -> None:
-        """A message has arrived."""
+        """Handle a message from node `sender`."""
         raise NotImplementedError

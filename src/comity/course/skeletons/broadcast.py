@@ -1,29 +1,29 @@
-"""Sheet 2: causal broadcast. The exercise is docs/course/2-broadcast.md.
+"""Exercise 2: causal broadcast. Instructions: docs/course/2-broadcast.md.
 
-    comity grade broadcast
+Run `comity grade broadcast` to test your solution.
 
-Nodes are numbered 0 to n - 1. All that leaves a node is JSON: a tuple comes back as a list.
+Nodes are numbered 0 to n - 1. Values are serialized as JSON, so a tuple arrives as a list.
 
-    world.send(to, message)   to any node, this one included
-    world.output(value)       what the judge looks at
+    world.send(to, message)   send a message to any node, including this one
+    world.output(value)       report a result to the grader
 """
 
 from typing import Any
 
 
 class Node:
-    """Outputs every value once, after its causes."""
+    """Delivers (outputs) every value exactly once, in causal order."""
 
     def __init__(self, me: int, n: int, world: Any) -> None:
         self.me, self.n, self.world = me, n, world
 
     def broadcast(self, value: str) -> None:
-        """Output the value here and now, and see to it that all others do."""
+        """Output the value during this call, and send it to the other nodes."""
         raise NotImplementedError
 
     def tick(self) -> None:
-        """Some time has passed. Only called in tasks in which messages are lost."""
+        """Handle a timer tick. The grader calls this only in tasks with message loss."""
 
     def receive(self, sender: int, message: Any) -> None:
-        """A message has arrived."""
+        """Handle a message from node `sender`."""
         raise NotImplementedError

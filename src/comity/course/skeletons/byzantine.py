@@ -1,42 +1,42 @@
-"""Sheet 8: Byzantine agreement. The exercise is docs/course/8-byzantine.md.
+"""Exercise 8: Byzantine agreement. Instructions: docs/course/8-byzantine.md.
 
-comity grade byzantine
+Run `comity grade byzantine` to test your solution.
 """
 
 
 class Queen:
-    """For n > 4f, in 2(f + 1) rounds."""
+    """The phase queen algorithm. It requires n > 4f and takes 2(f + 1) rounds."""
 
     def __init__(self, me: int, n: int, f: int, bit: int) -> None:
         self.me, self.n, self.f, self.bit = me, n, f, bit
 
     def speak(self, number: int) -> int | None:
-        """What this node says to all in the round of this number, from 0: 0, 1 or None."""
+        """Return the bit to broadcast in round `number` (counted from 0), or None to send nothing."""
         raise NotImplementedError
 
     def hear(self, number: int, heard: list[int | None]) -> None:
-        """The round ends: heard[j] is what node j has said to this node."""
+        """Finish the round. heard[j] is the bit that node j sent to this node, or None."""
         raise NotImplementedError
 
     def decide(self) -> int:
-        """After the last round: 0 or 1."""
+        """Return the decision, 0 or 1. The grader calls this after the last round."""
         raise NotImplementedError
 
 
 class King:
-    """For n > 3f, in 3(f + 1) rounds."""
+    """The phase king algorithm. It requires n > 3f and takes 3(f + 1) rounds."""
 
     def __init__(self, me: int, n: int, f: int, bit: int) -> None:
         self.me, self.n, self.f, self.bit = me, n, f, bit
 
     def speak(self, number: int) -> int | None:
-        """What this node says to all in the round of this number, from 0: 0, 1 or None."""
+        """Return the bit to broadcast in round `number` (counted from 0), or None to send nothing."""
         raise NotImplementedError
 
     def hear(self, number: int, heard: list[int | None]) -> None:
-        """The round ends: heard[j] is what node j has said to this node."""
+        """Finish the round. heard[j] is the bit that node j sent to this node, or None."""
         raise NotImplementedError
 
     def decide(self) -> int:
-        """After the last round: 0 or 1."""
+        """Return the decision, 0 or 1. The grader calls this after the last round."""
         raise NotImplementedError

@@ -1,52 +1,52 @@
-"""Sheet 1: logical clocks. The exercise is docs/course/1-clocks.md.
+"""Exercise 1: logical clocks. Instructions: docs/course/1-clocks.md.
 
-comity grade clocks
+Run `comity grade clocks` to test your solution.
 """
 
 
 class Lamport:
-    """One number at each node."""
+    """A Lamport clock. A timestamp is one integer."""
 
     def __init__(self, me: int, n: int) -> None:
         self.me, self.n = me, n
 
     def local(self) -> int:
-        """Something happens at this node. Return its stamp."""
+        """Record a local event and return its timestamp."""
         raise NotImplementedError
 
     def send(self) -> int:
-        """A message leaves. Return the stamp of that, which travels with it."""
+        """Record a send event and return its timestamp, which the message carries."""
         raise NotImplementedError
 
     def receive(self, stamp: int) -> int:
-        """A message with this stamp arrives. Return the stamp of the arrival."""
+        """Record the receipt of a message that carries `stamp`. Return the new event's timestamp."""
         raise NotImplementedError
 
 
 class Vector:
-    """A list of n numbers at each node."""
+    """A vector clock. A timestamp is a list of n integers."""
 
     def __init__(self, me: int, n: int) -> None:
         self.me, self.n = me, n
 
     def local(self) -> list[int]:
-        """Something happens at this node. Return its stamp."""
+        """Record a local event and return its timestamp."""
         raise NotImplementedError
 
     def send(self) -> list[int]:
-        """A message leaves. Return the stamp of that, which travels with it."""
+        """Record a send event and return its timestamp, which the message carries."""
         raise NotImplementedError
 
     def receive(self, stamp: list[int]) -> list[int]:
-        """A message with this stamp arrives. Return the stamp of the arrival."""
+        """Record the receipt of a message that carries `stamp`. Return the new event's timestamp."""
         raise NotImplementedError
 
     @staticmethod
     def compare(a: list[int], b: list[int]) -> str:
-        """Whether a is "before", "after", the "same" as, or "concurrent" with b."""
+        """Return how a relates to b: "before", "after", "same" or "concurrent"."""
         raise NotImplementedError
 
     @staticmethod
     def consistent(cut: list[list[int]]) -> bool:
-        """Whether a cut lacks no cause. cut[j] is the stamp of its last event at node j."""
+        """Return whether the cut is consistent. cut[j] is the timestamp of its last event at node j."""
         raise NotImplementedError

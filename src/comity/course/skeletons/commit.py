@@ -1,35 +1,35 @@
-"""Sheet 6: atomic commit. The exercise is docs/course/6-commit.md.
+"""Exercise 6: atomic commit. Instructions: docs/course/6-commit.md.
 
-    comity grade commit
+Run `comity grade commit` to test your solution.
 
-Nodes are numbered 0 to n - 1. All that leaves a node is JSON: a tuple comes back as a list.
+Nodes are numbered 0 to n - 1. Values are serialized as JSON, so a tuple arrives as a list.
 
-    world.send(to, message)   to any node, this one included
-    world.output(value)       what the judge looks at
-    world.save(value)         replaces what is on the disk
-    world.saved               what is on the disk; None at first
+    world.send(to, message)   send a message to any node, including this one
+    world.output(value)       report a result to the grader
+    world.save(value)         replace this node's durable state
+    world.saved               the durable state, initially None
 """
 
 from typing import Any
 
 
 class Node:
-    """Node 0 coordinates, and the others vote. Each outputs "commit" or "abort"."""
+    """The coordinator (node 0) or a participant. Every node outputs "commit" or "abort"."""
 
     def __init__(self, me: int, n: int, world: Any) -> None:
         self.me, self.n, self.world = me, n, world
 
     def vote(self, yes: bool) -> None:
-        """Whether this participant can commit. Called once, and not again after a restart."""
+        """Cast this participant's vote. The grader calls this once, and not again after a restart."""
         raise NotImplementedError
 
     def timeout(self) -> None:
-        """Patience is at its end: abort now, if this node still may."""
+        """Handle a timeout. Abort now if it is still safe for this node to do so."""
         raise NotImplementedError
 
     def tick(self) -> None:
-        """Some time has passed: repeat what may have been lost."""
+        """Handle a timer tick. Resend messages that may have been lost."""
 
     def receive(self, sender: int, message: Any) -> None:
-        """A message has arrived."""
+        """Handle a message from node `sender`."""
         raise NotImplementedError

@@ -1,79 +1,79 @@
-"""Sheet 3: replicas that never wait. The exercise is docs/course/3-crdts.md.
+"""Exercise 3: CRDTs. Instructions: docs/course/3-crdts.md.
 
-comity grade crdts
+Run `comity grade crdts` to test your solution.
 """
 
 from typing import Any
 
 
 class Counter:
-    """Counts up and down."""
+    """A counter that supports increments and decrements (PN-counter)."""
 
     def __init__(self, me: int, n: int) -> None:
         self.me, self.n = me, n
 
     def add(self, amount: int) -> None:
-        """The amount may be negative."""
+        """Add the amount, which may be negative."""
         raise NotImplementedError
 
     def read(self) -> int:
-        """The sum of all amounts that this replica has heard of."""
+        """Return the sum of all amounts that this replica has observed."""
         raise NotImplementedError
 
     def state(self) -> Any:
-        """What another replica needs, made of what JSON can carry."""
+        """Return the JSON-serializable state to send to another replica."""
         raise NotImplementedError
 
     def merge(self, state: Any) -> None:
-        """Take in what `state` has returned at any replica, at any earlier time."""
+        """Merge a state from any replica. It may be stale or a duplicate."""
         raise NotImplementedError
 
 
 class Register:
-    """Keeps concurrent writes side by side."""
+    """A multi-value register, which keeps all concurrent writes."""
 
     def __init__(self, me: int, n: int) -> None:
         self.me, self.n = me, n
 
     def write(self, value: str) -> None:
-        """Replace all values that this replica has heard of."""
+        """Replace all values that this replica has observed."""
         raise NotImplementedError
 
     def read(self) -> list[str]:
-        """The values that were not replaced, each once, in any order."""
+        """Return the values that have not been overwritten, without duplicates, in any order."""
         raise NotImplementedError
 
     def state(self) -> Any:
-        """What another replica needs, made of what JSON can carry."""
+        """Return the JSON-serializable state to send to another replica."""
         raise NotImplementedError
 
     def merge(self, state: Any) -> None:
-        """Take in what `state` has returned at any replica, at any earlier time."""
+        """Merge a state from any replica. It may be stale or a duplicate."""
         raise NotImplementedError
 
 
 class Set:
-    """An addition wins over a concurrent removal."""
+    """An observed-remove set (OR-Set). An add wins over a concurrent remove."""
 
     def __init__(self, me: int, n: int) -> None:
         self.me, self.n = me, n
 
     def add(self, item: str) -> None:
-        """A new addition, even if the item is there."""
+        """Add the item. This counts as a new add even if the item is already present."""
         raise NotImplementedError
 
     def remove(self, item: str) -> None:
-        """Undo the additions of the item that this replica has heard of, if any."""
+        """Cancel the adds of the item that this replica has observed, if any."""
         raise NotImplementedError
 
     def read(self) -> list[str]:
-        """The items, each once, in any order."""
+        """Return the items, without duplicates, in any order."""
         raise NotImplementedError
 
     def state(self) -> Any:
-        """What another replica needs, made of what JSON can carry."""
+        """Return the JSON-serializable state to send to another replica."""
         raise NotImplementedError
 
     def merge(self, state: Any) -> None:
-        """Take in what `state` has returned at any replica, at any earlier time."""
+        """Merge a state from any replica. It may be stale or a duplicate."""
         raise NotImplementedError

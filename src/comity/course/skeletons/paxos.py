@@ -1,28 +1,28 @@
-"""Sheet 7: Paxos. The exercise is docs/course/7-paxos.md.
+"""Exercise 7: Paxos. Instructions: docs/course/7-paxos.md.
 
-    comity grade paxos
+Run `comity grade paxos` to test your solution.
 
-Nodes are numbered 0 to n - 1. All that leaves a node is JSON: a tuple comes back as a list.
+Nodes are numbered 0 to n - 1. Values are serialized as JSON, so a tuple arrives as a list.
 
-    world.send(to, message)   to any node, this one included
-    world.output(value)       what the judge looks at
-    world.save(value)         replaces what is on the disk
-    world.saved               what is on the disk; None at first
+    world.send(to, message)   send a message to any node, including this one
+    world.output(value)       report a result to the grader
+    world.save(value)         replace this node's durable state
+    world.saved               the durable state, initially None
 """
 
 from typing import Any
 
 
 class Node:
-    """Proposer, acceptor and learner. It outputs the value that was chosen."""
+    """A proposer, acceptor and learner that outputs the chosen value."""
 
     def __init__(self, me: int, n: int, world: Any) -> None:
         self.me, self.n, self.world = me, n, world
 
     def propose(self, value: str) -> None:
-        """Give up any earlier attempt, and begin one with a higher ballot."""
+        """Abandon any earlier attempt and start a new one with a higher ballot."""
         raise NotImplementedError
 
     def receive(self, sender: int, message: Any) -> None:
-        """A message has arrived."""
+        """Handle a message from node `sender`."""
         raise NotImplementedError
