@@ -1,5 +1,6 @@
 # Every target sets up what it needs by itself; nothing but Python 3.11 to 3.14 and make is assumed.
 MAKEFLAGS += --no-print-directory
+export NO_MKDOCS_2_WARNING := 1
 # Nodes and tests are many processes, which start twice as fast from bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 PYTHON ?= python3

@@ -12,7 +12,7 @@ import pytest
 from tests.integration import browsers
 from tests.integration.nodes import until
 
-pytestmark = browsers.NEEDED
+pytestmark = list(browsers.NEEDED)
 
 ROOT = Path(__file__).parents[2]
 FIRST_RESULTS = {

@@ -105,6 +105,8 @@ class EventLog:
             fields["exception"] = "".join(traceback.format_exception(error)).rstrip()
         when = datetime.now(UTC).isoformat().replace("+00:00", "Z")
         own = {"event": event, "message": message_of(event, fields), "level": level, "timestamp": when}
+        if self._render is _json and "message_type" in fields:
+            own["message"] = fields["message_type"]  # The released meaning of this key in `*.dropped` events.
         line = self._render({**self._bound, **fields, **own})
         self._stream.write(line + "\n")
         self._stream.flush()
