@@ -12,7 +12,7 @@ from tests.attacks.watch import unharmed
 from tests.integration.nodes import Nodes, ServedNode, served, until
 
 from comity.formats.frames import encode_frame
-from comity.node.messages import KIND_CORE
+from comity.node.runtime.messages import KIND_CORE
 from comity.protocols import load
 
 MOST_MB = 400

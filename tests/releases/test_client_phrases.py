@@ -5,7 +5,7 @@ from tests.releases import sources
 
 from comity.formats.versions import ONCE_FINAL
 from comity.node.clients.wording import reworded
-from comity.node.commands import across, transactions
+from comity.node.txn import coordinator, multi
 from comity.store import clients
 
 
@@ -14,9 +14,9 @@ from comity.store import clients
     [
         (b"this client id is not known", b"-%b\r\n" % clients.UNKNOWN_CLIENT),
         (b"clients that number their requests", b"-%b\r\n" % clients.TOO_MANY_FORGOTTEN),
-        (b"in no transaction", across.NO_LOG),
-        (b"in no transaction", across.LOSES),
-        (b"CLIENT ", transactions.NOT_ONCE),
+        (b"in no transaction", coordinator.NO_LOG),
+        (b"in no transaction", coordinator.LOSES),
+        (b"CLIENT ", multi.NOT_ONCE),
         (b"once every node", ONCE_FINAL.encode()),
     ],
 )
@@ -31,9 +31,9 @@ def test_the_error_that_a_client_receives_has_the_phrase(phrase, error):
         ("invalid session token", "node/commands/sessions.py"),
         ("the session token belongs to another cluster", "node/commands/sessions.py"),
         ("a session token is at most", "node/commands/sessions.py"),
-        ("cannot be used with CLIENT ONCE", "node/clients/gate.py"),
-        ("'client|once'", "node/clients/gate.py"),
-        ("in no transaction", "node/commands/transactions.py"),
+        ("cannot be used with CLIENT ONCE", "node/dispatch/dispatcher.py"),
+        ("'client|once'", "node/dispatch/dispatcher.py"),
+        ("in no transaction", "node/txn/multi.py"),
     ],
 )
 def test_an_error_that_is_built_in_place_has_the_phrase(phrase, module):

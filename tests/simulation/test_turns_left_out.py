@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from comity.node import Host
-from comity.node.served.log import ReplicatedLog
+from comity.node.groups.log.replica import LogReplica
 from comity.replica import NEVER
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.process import Process
@@ -32,7 +32,7 @@ def audit(host: Host) -> None:
     A key may have come due since the deadline was computed: stamps are whole milliseconds. What gathers
     may leave at any time, and what the core refused may be proposed again.
     """
-    logs = [group for group in host.directory.replicas.values() if isinstance(group, ReplicatedLog)]
+    logs = [group for group in host.directory.replicas.values() if isinstance(group, LogReplica)]
     gathering = [each.gathering for group in logs for each in (group.writes, group.reads)]
     refused = any(batch.refused for group in logs for batch in group.writes.pending.values())
     due = any(group.writes.expiry_due() for group in logs)

@@ -13,10 +13,10 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
-from comity.node import Host, HostConfig, Journal
-from comity.node.alerts.alarm import LEADERLESS
-from comity.node.alerts.rules import RULES
-from comity.node.sight import Resources
+from comity.node import Host, HostConfig, WriteAheadLog
+from comity.node.status.alert_manager import LEADERLESS
+from comity.node.status.alert_rules import RULES
+from comity.node.status.cluster import Resources
 from comity.observe.metrics import described
 from comity.protocols import load
 from comity.replica import Member
@@ -77,7 +77,9 @@ def page() -> str:
 
 def metrics() -> str:
     """The page of metrics, with the table as nodes have them."""
-    host = Host(HostConfig(node=1, members=(Member(1, ""),)), Journal.recover([]), MemoryEngine(), load(), 1)
+    host = Host(
+        HostConfig(node=1, members=(Member(1, ""),)), WriteAheadLog.recover([]), MemoryEngine(), load(), 1
+    )
     host.sights.resources = lambda: Resources(certificate_ends_s=1)
     rows = [
         f"| `{name}` | {kind} | {', '.join(f'`{label}`' for label in labels)} | {text} |"

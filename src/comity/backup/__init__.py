@@ -4,5 +4,5 @@
                           data directories -> survivors -^       `-> beside: a keyspace of a live one
 
 `service` is the process that takes a back-up. `packs` is what it writes, `targets` where to. What nodes do
-for it is in `comity.node.backup`.
+for it is in `comity.node.dispatch`.
 """

@@ -23,9 +23,9 @@ from comity.formats.versions import READ
 from comity.keyspaces import definition
 from comity.keyspaces.choices import is_lattice
 from comity.keyspaces.definition import Catalogue, Wanted, decided, with_groups
-from comity.node.backup.messages import OF, RUN
-from comity.node.served.importing import asker, bring
-from comity.node.served.served import Served
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.internal_requests import asker, bring
+from comity.node.runtime.backup_messages import OF, RUN
 from comity.protocols import load
 from comity.replica import LINEARIZABLE, View
 from comity.security.chain import Line
@@ -165,7 +165,7 @@ def _portions(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[byte
         yield keys, commands
 
 
-async def _bring(shell: Shell, served: Served, commands: list[list[bytes]]) -> None:
+async def _bring(shell: Shell, served: GroupHandle, commands: list[list[bytes]]) -> None:
     if is_lattice(served.protocol):
         commands = [each for args in commands for each in element_by_element(args)]
     replies: list[bytes] = []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from comity.backup.packs import Share
-from comity.node.backup.messages import Greeting, Group
+from comity.node.runtime.backup_messages import Greeting, Group
 from comity.replica import LINEARIZABLE
 
 

@@ -8,8 +8,8 @@ from functools import cached_property
 
 from comity.keyspaces.definition import DEFAULT, Catalogue, Reader
 from comity.keyspaces.moves import CONTROL
-from comity.node.backup.messages import Group
-from comity.node.served.chartered import contents_of
+from comity.node.groups.log.byzantine import contents_of
+from comity.node.runtime.backup_messages import Group
 from comity.placement import WHOLE, Shards
 from comity.replica import Committed, EntryKind
 from comity.store.batches import encode_batch, encode_proposal

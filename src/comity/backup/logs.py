@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from comity.backup.nodes import Nodes
 from comity.backup.packs import Base, Chunk, Entries, Packer, Sampled
-from comity.node.backup.messages import Group, Lend, Position, Sample, Standing
+from comity.node.runtime.backup_messages import Group, LogPosition, Position, ReadSnapshot, Sample
 from comity.replica import Committed
 from comity.store.snapshots import SnapshotChunkData
 
@@ -17,7 +17,7 @@ SAMPLE_S = 10.0
 STUCK_S = 5.0
 
 
-def instant(group: Group, standings: Mapping[int, Standing], *, alone: bool) -> Position | None:
+def instant(group: Group, standings: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
     """Where a log ended at a barrier, by what nodes say that stood at it; None where that cannot be told.
 
     They must be so many that one has whatever was committed before, and the longest log among them must have
@@ -71,7 +71,7 @@ class LogCopy:
         """Whether it is as of the last barrier."""
         return self.base is not None and self.position == self._instant
 
-    def aim(self, end: Position | None, standings: Mapping[str, Standing]) -> None:
+    def aim(self, end: Position | None, standings: Mapping[str, LogPosition]) -> None:
         """Follow it up to that entry; without one, as far as anybody has applied it."""
         # Former replicas keep their logs, and never get any further.
         recent = [at for at, each in standings.items() if each.end >= self.position]
@@ -154,7 +154,9 @@ class LogCopy:
         elif renewal.stuck_s and now_s >= renewal.stuck_s + STUCK_S:
             renewal.lender = min([at for at in holders if at > renewal.lender] or holders)
             renewal.cursor, renewal.stuck_s = b"", 0.0
-        request = Lend(self.number, renewal.cursor, renewal.index if renewal.cursor else renewal.least)
+        request = ReadSnapshot(
+            self.number, renewal.cursor, renewal.index if renewal.cursor else renewal.least
+        )
         answers = self.nodes.ask({renewal.lender: request}, SnapshotChunkData | None)
         chunk = answers.get(renewal.lender)
         if chunk is None:

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import msgspec
 import redis
 
-from comity.node.backup.messages import Request, encode
+from comity.node.runtime.backup_messages import Request, encode
 
 ANSWER_S = 1.0
 GIVEN_UP_S = 10.0

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from comity.formats.versions import READ
-from comity.node.backup.messages import Group, Position, Values
+from comity.node.runtime.backup_messages import Group, Position, Values
 from comity.replica import Committed
 from comity.store.snapshots import SnapshotChunkData
 

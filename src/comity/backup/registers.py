@@ -10,7 +10,7 @@ from itertools import islice
 
 from comity.backup.nodes import Nodes, alike
 from comity.backup.packs import Base, Keys, Packer
-from comity.node.backup.messages import MOST_KEYS, Changed, Group, Read, Values, Walk, Walked
+from comity.node.runtime.backup_messages import MOST_KEYS, Changed, Group, Read, ScanKeys, Values, Walked
 from comity.replica import LINEARIZABLE
 
 MOST_WANTED = 1_000_000
@@ -132,7 +132,7 @@ class RegisterCopy:
         if self._wanted:
             return self._read()
         assert self.renewal is not None
-        request = Walk(self.number, self.renewal.position or bytes(8))
+        request = ScanKeys(self.number, self.renewal.position or bytes(8))
         told: list[Walked] = list(self.nodes.ask(alike(self._holders, request), Walked).values())
         if len(told) < self._needed:
             self._holders = []

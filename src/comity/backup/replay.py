@@ -12,7 +12,7 @@ from comity.backup.archive import Archive, passing_cipher
 from comity.backup.errors import DamageError
 from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
 from comity.backup.packs import AnyPiece, Chunk, Entries, Keys, Moment, Name, Sampled
-from comity.node.backup.messages import Position
+from comity.node.runtime.backup_messages import Position
 from comity.store.changes import UNWATCHED
 from comity.store.digest import sample_of
 from comity.store.engines import Engine

@@ -15,7 +15,7 @@ from comity.backup.nodes import Nodes
 from comity.backup.packs import PACK_BYTES, Packer
 from comity.backup.spool import Spool
 from comity.backup.taker import PAUSE_S, Taker
-from comity.node.backup.messages import Progress
+from comity.node.runtime.backup_messages import Progress
 
 EARLY_MS = 100
 """So long before each full second a moment is begun: `--at` takes the last one before its time."""

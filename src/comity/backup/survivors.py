@@ -16,8 +16,8 @@ from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, fl
 from comity.keyspaces.definition import DEFAULT, FIRST_NUMBER
 from comity.keyspaces.moves import SEALED
 from comity.node import Host
-from comity.node.served.registers import Registers
-from comity.node.served.served import Served
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.keyed.replica import KeyedReplica
 from comity.replica import Committed
 from comity.replica.logged.log import Log
 from comity.server.node import Node
@@ -59,7 +59,7 @@ def opened(settings: Settings) -> Iterator[Host]:
         asyncio.run(node.close())
 
 
-def _apply_all(served: Served) -> None:
+def _apply_all(served: GroupHandle) -> None:
     log, machine = getattr(served.core, "log", None), served.machine
     if served.logged and not isinstance(log, Log):
         raise BackupError(
@@ -72,7 +72,7 @@ def _apply_all(served: Served) -> None:
                 apply(machine, Committed(index, entry.term, entry.kind, entry.payload))
 
 
-def _length(served: Served) -> tuple[int, int]:
+def _length(served: GroupHandle) -> tuple[int, int]:
     return served.machine.applied_term, served.machine.applied
 
 
@@ -127,9 +127,9 @@ def _may_be_cleared(image: Image, machine: StateMachine) -> bool:
     return sealed or (ahead and machine.group in image.placed[DEFAULT].groups)
 
 
-def _registers(number: int, replicas: Sequence[Served], engine: Engine) -> StateMachine:
+def _registers(number: int, replicas: Sequence[GroupHandle], engine: Engine) -> StateMachine:
     machine = StateMachine(number, engine, answers_for=NOBODY)
-    for served in cast("list[Registers]", list(reversed(replicas))):
+    for served in cast("list[KeyedReplica]", list(reversed(replicas))):
         semantics = served.semantics
         for _, name, cell in served.machine.look():
             if name[:1] == CLIENT:

@@ -10,17 +10,17 @@ from comity.backup.logs import LogCopy, instant
 from comity.backup.nodes import Nodes, alike
 from comity.backup.packs import Moment, Packer, Share
 from comity.backup.registers import RegisterCopy
-from comity.node.backup.messages import (
+from comity.node.runtime.backup_messages import (
     Fetch,
     Fetched,
-    Greet,
+    GetCatalogue,
     Greeting,
     Group,
-    Hold,
+    LogPosition,
+    PauseWrites,
     Position,
     Progress,
-    Release,
-    Standing,
+    ResumeWrites,
 )
 
 GREETING_S = 0.3
@@ -69,7 +69,7 @@ class Taker:
             *(at for node, at in self._addresses.items() if at and node not in seeded),
         }
         fetched = {number: log.position[1] for number, log in self._logs.items()}
-        request = Greet(self.packer.run, self._news, fetched, self.progress())
+        request = GetCatalogue(self.packer.run, self._news, fetched, self.progress())
         told: dict[str, Greeting] = self.nodes.ask(
             alike(self.nodes.reach(addresses), request), Greeting, GREETING_S
         )
@@ -138,11 +138,11 @@ class Taker:
         }
         return self._pack(Moment(since_ms, cut_ms, at_ms, shares))
 
-    def _barrier(self, present: Collection[str]) -> dict[str, dict[int, Standing]]:
+    def _barrier(self, present: Collection[str]) -> dict[str, dict[int, LogPosition]]:
         held = dict.fromkeys(present, True)
         if len(self._logs) > 1:
-            held = self.nodes.ask(alike(present, Hold()), bool, HOLD_S)
-        told = self.nodes.ask(alike(present, Release()), dict[int, Standing], GREETING_S)
+            held = self.nodes.ask(alike(present, PauseWrites()), bool, HOLD_S)
+        told = self.nodes.ask(alike(present, ResumeWrites()), dict[int, LogPosition], GREETING_S)
         return {at: standings for at, standings in told.items() if held.get(at)}
 
     def _fetch(self) -> None:

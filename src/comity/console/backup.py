@@ -27,9 +27,9 @@ from comity.console.detached import detach
 from comity.console.options import AsJson, Url, seconds_of
 from comity.console.port import ask, connect, fail, nodes_at
 from comity.console.restoring import At, Key, Place, archive_at, bar, chosen, record_of, scratch, told
-from comity.node.alerts.rules import BACKUP_S
-from comity.node.backup.messages import OF, RUN, Progress
-from comity.node.settings import SettingError, memory
+from comity.node.runtime.backup_messages import OF, RUN, Progress
+from comity.node.runtime.dynamic_config import SettingError, memory
+from comity.node.status.alert_rules import BACKUP_S
 
 FIRST_S = 20.0
 """So long `start` waits for the first moment, and `stop` for the last."""

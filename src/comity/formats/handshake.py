@@ -55,7 +55,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     formats: Formats = UNTOLD
     """Which the dialler reads."""
     invitation: str = ""
-    """With which a node joins, see `comity.node.control.invitations`."""
+    """With which a node joins, see `comity.node.control.join_tokens`."""
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -15,20 +15,20 @@ in a circle, which `make lint` checks. Who is told something that it must not kn
 host.
 """
 
-from comity.node.config import Bounds, ConfigError, HostConfig, KeyspaceConfig
-from comity.node.disk.journal import Journal
 from comity.node.host import Host
-from comity.node.turn import Envelope, Job, JournalWrite, Turn
+from comity.node.runtime.config import ConfigError, HostConfig, KeyspaceConfig, NodeLimits
+from comity.node.runtime.turn import Envelope, Job, JournalWrite, Turn
+from comity.node.storage.wal import WriteAheadLog
 
 __all__ = [
-    "Bounds",
     "ConfigError",
     "Envelope",
     "Host",
     "HostConfig",
     "Job",
-    "Journal",
     "JournalWrite",
     "KeyspaceConfig",
+    "NodeLimits",
     "Turn",
+    "WriteAheadLog",
 ]

@@ -15,65 +15,65 @@ import msgspec
 
 from comity.formats.frames import MAX_MESSAGES
 from comity.keyspaces.choices import AnyProtocol
-from comity.node import messages
-from comity.node.alerts.alarm import Alarm
-from comity.node.backup.commands import BackupCommands
-from comity.node.clients.access import Access
-from comity.node.clients.audit import Audit
-from comity.node.clients.caches import Caches
-from comity.node.clients.clients import Clients
-from comity.node.clients.farewell import Farewell
-from comity.node.clients.gate import Gate
-from comity.node.clients.logins import Logins
-from comity.node.clients.relays import Relays
-from comity.node.clients.slots import Slots
-from comity.node.clients.waiting import Waiting
-from comity.node.clock import ClusterClock
-from comity.node.commands.across import Across
+from comity.node.auth.acl import AccessControl
+from comity.node.clients.audit import AuditTrail
+from comity.node.clients.drain import ClientDrain
+from comity.node.clients.manager import ClientManager
+from comity.node.commands.authentication import Authenticator
+from comity.node.commands.backup import BackupCommands
 from comity.node.commands.caching import CachingCommands
+from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.clients import ClientCommands
 from comity.node.commands.clock import ClockCommands
 from comity.node.commands.cluster import ClusterCommands
-from comity.node.commands.collects import Collects
 from comity.node.commands.config import ConfigCommands
 from comity.node.commands.connection import ConnectionCommands
-from comity.node.commands.decisions import Decisions
+from comity.node.commands.diagnostics import DiagnosticCommands
 from comity.node.commands.functions import FunctionCommands
-from comity.node.commands.gathering import Gathering
-from comity.node.commands.information import Information
+from comity.node.commands.info import InfoCommand
 from comity.node.commands.keyspaces import KeyspaceCommands
-from comity.node.commands.looking import LookingCommands
 from comity.node.commands.node import NodeCommands
-from comity.node.commands.own import OwnCommands
-from comity.node.commands.publishing import Publishing
+from comity.node.commands.pubsub import PubSub
 from comity.node.commands.routes import RouteCommands
-from comity.node.commands.scripts import Scripts
 from comity.node.commands.sentinel import SentinelCommands
 from comity.node.commands.server import ServerCommands
 from comity.node.commands.sessions import SessionCommands
 from comity.node.commands.signed import SignedCommands
 from comity.node.commands.tracing import TraceCommands
-from comity.node.commands.transactions import Transactions
 from comity.node.commands.upgrade import UpgradeCommands
 from comity.node.commands.users import UserCommands
-from comity.node.config import HostConfig
-from comity.node.context import Context
-from comity.node.control.group import ControlGroup
-from comity.node.control.keyspaces import Keyspaces
-from comity.node.disk.disk import Disk
-from comity.node.disk.jobs import StateJobs
-from comity.node.disk.journal import Journal
-from comity.node.disk.reclaimer import Reclaimer
-from comity.node.inside import Inside
-from comity.node.peers import Peers
-from comity.node.places import Places
-from comity.node.served.directory import Directory
-from comity.node.served.holdings import Holdings
-from comity.node.served.scattered import Scattered, in_parts
-from comity.node.served.served import Served
-from comity.node.sight import Sights
-from comity.node.traces.together import Together
-from comity.node.turn import Envelope, Turn
+from comity.node.control.clock import ClusterClock
+from comity.node.control.cluster_slots import SlotMap
+from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.reconciler import CatalogueReconciler
+from comity.node.control.topology import NodeLocator
+from comity.node.dispatch.blocking import BlockedClients
+from comity.node.dispatch.dispatcher import Dispatcher
+from comity.node.dispatch.local import LocalCommands
+from comity.node.dispatch.proxy_server import ProxyServer
+from comity.node.dispatch.scatter_gather import ScatterGather, in_parts
+from comity.node.dispatch.tracking import TrackingTable
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.factory import ReplicaFactory
+from comity.node.groups.peers import Peers
+from comity.node.groups.router import KeyRouter
+from comity.node.groups.space_reclaimer import Reclaimer
+from comity.node.runtime import messages
+from comity.node.runtime.config import HostConfig
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.turn import Envelope, Turn
+from comity.node.status.alert_manager import AlertManager
+from comity.node.status.cluster import ClusterStatus
+from comity.node.status.local import LocalStatus
+from comity.node.status.trace_collector import TraceCollector
+from comity.node.storage.health import DiskHealth
+from comity.node.storage.wal import WriteAheadLog
+from comity.node.txn.coordinator import TxnCoordinator
+from comity.node.txn.cross_shard import CrossShardExecutor
+from comity.node.txn.multi import MultiExec
+from comity.node.txn.read_only import ReadOnlyTxns
+from comity.node.txn.scripts import ScriptExecutor
 from comity.replica import NEVER, REASON_INVALID, Operation, Outcome, Record, Refused, TransferLeadership
 from comity.store.engines import Engine
 from comity.store.errors import StateError
@@ -94,7 +94,7 @@ class Host:
     def __init__(
         self,
         config: HostConfig,
-        journal: Journal,
+        journal: WriteAheadLog,
         engine: Engine,
         protocols: Mapping[str, AnyProtocol],
         seed: int,
@@ -108,7 +108,7 @@ class Host:
         self.config = config
         self.journal = journal
         self.protocols = protocols
-        self.context = context = Context(config, journal.incarnation, note or (lambda *_, **__: None))
+        self.context = context = NodeContext(config, journal.incarnation, note or (lambda *_, **__: None))
         context.format = journal.format
         self.metrics = context.metrics
         self.incarnation = context.incarnation
@@ -121,24 +121,24 @@ class Host:
         self._behind = 0
         """How many groups had more to apply than they did in the last turn."""
         self._stop_deadline_ns = NEVER
-        self.directory = directory = Directory()
-        self.audit = Audit(context, config.audit, lambda: sorted(self.peers.up))
-        self.clients = clients = Clients(context, self.audit)
-        self.farewell = Farewell(context, clients)
-        self.disk = Disk(context, journal, directory.hand_over)
-        self.jobs = StateJobs(context, self.disk, journal, engine, directory.replicas, self._fail)
+        self.directory = directory = KeyRouter()
+        self.audit = AuditTrail(context, config.audit, lambda: sorted(self.peers.up))
+        self.clients = clients = ClientManager(context, self.audit)
+        self.farewell = ClientDrain(context, clients)
+        self.disk = DiskHealth(context, journal, directory.hand_over)
+        self.jobs = StorageJobs(context, self.disk, journal, engine, directory.replicas, self._fail)
         self.disk.room_found = self.jobs.try_now
         self.reclaimer = Reclaimer(self.jobs)
         self.jobs.flush_begins = self.reclaimer.flush_begins
         self.peers = peers = Peers(context, config, directory, self.jobs)
         self.clock = ClusterClock(context, peers)
         self._system_ms = 0
-        self.access = access = Access(context, clients, directory, config.users)
-        self.gate = gate = Gate(context, clients, directory, self.disk, access)
+        self.access = access = AccessControl(context, clients, directory, config.users)
+        self.gate = gate = Dispatcher(context, clients, directory, self.disk, access)
         clients.admit, clients.find = gate.admit, gate.routes.find
         clients.traced.keys.weigh = lambda key: directory.of_key(key).weight(key)
         limits = msgspec.structs.replace(limits or StoreLimits(), turn_bytes=2 * config.bounds.register_bytes)
-        self.holdings = Holdings(
+        self.holdings = ReplicaFactory(
             context, config, protocols, directory, clients, peers, self.jobs, journal, engine, limits, seed
         )
         logs = [self.holdings.hold_from_settings(keyspace) for keyspace in config.keyspaces]
@@ -146,7 +146,7 @@ class Host:
         self.chartered = [self.holdings.hold_from_charter(charter) for charter in config.charters]
         self.control = ControlGroup(context, directory, config.users)
         self.control.refusal = partial(gate.refusal, self.default, write=True)
-        self.keyspaces = Keyspaces(
+        self.keyspaces = CatalogueReconciler(
             context,
             config,
             protocols,
@@ -158,18 +158,18 @@ class Host:
             seed,
             self._fail,
         )
-        self.slots = Slots(context, config, self.control, peers)
+        self.slots = SlotMap(context, config, self.control, peers)
         access.elsewhere = self.slots.denial
         peers.stirred, peers.members_told = self.stirred, self.keyspaces.members_changed
-        gate.scattered = scattered = Scattered(context, clients, directory, gate)
+        gate.scattered = scattered = ScatterGather(context, clients, directory, gate)
         gate.in_parts, gate.at_once = in_parts, scattered.at_once
-        self.waiting = gate.waiting = Waiting(context, clients, directory, gate)
-        peers.handlers[messages.KIND_RELAY] = Relays(context, clients, directory, gate).on_relay
+        self.waiting = gate.waiting = BlockedClients(context, clients, directory, gate)
+        peers.handlers[messages.KIND_RELAY] = ProxyServer(context, clients, directory, gate).on_relay
         peers.handlers[messages.KIND_AUDIT] = self.audit.on_head
         peers.handlers[messages.KIND_REPORT] = self.keyspaces.governor.on_report
-        self.caches = Caches(context, clients, directory)
+        self.caches = TrackingTable(context, clients, directory)
         clients.keep = self.caches.answered
-        inside = Inside(
+        inside = LocalStatus(
             context,
             config,
             journal,
@@ -183,17 +183,17 @@ class Host:
             lambda: self.fatal,
         )
         self.health, self.status = inside.health, inside.status
-        self.sights = sights = Sights(
+        self.sights = sights = ClusterStatus(
             context, config.version, directory, clients, peers, self.control, self.health
         )
         peers.handlers[messages.KIND_TIME] = context.events.on_time
         peers.handlers[messages.KIND_LOOK] = sights.on_look
         peers.handlers[messages.KIND_SIGHT] = sights.on_sight
-        self.together = Together(context, peers.up)
+        self.together = TraceCollector(context, peers.up)
         peers.handlers[messages.KIND_SPANS_ASKED] = self.together.on_asked
         peers.handlers[messages.KIND_SPANS_TOLD] = self.together.on_told
         self._answer_commands()
-        self.alarm = Alarm(context, self.control, sights)
+        self.alarm = AlertManager(context, self.control, sights)
         self._timed = (
             self.keyspaces,
             self.sentinel,
@@ -213,24 +213,26 @@ class Host:
     def _answer_commands(self) -> None:
         """Bring together what this node answers itself."""
         given = (self.context, self.clients, self.directory, self.gate)
-        self.gate.own = own = OwnCommands(self.clients)
-        self.gate.transactions = transactions = Transactions(*given, own.reply)
+        self.gate.own = own = LocalCommands(self.clients)
+        self.gate.transactions = transactions = MultiExec(*given, own.reply)
         config, peers, keyspaces = self.config, self.peers, self.keyspaces
-        self.gate.scripts = transactions.scripts = self.scripts = scripts = Scripts(*given, peers, own.reply)
-        self.across = across = transactions.across = Across(*given, self.control.was_dropped)
-        transactions.collects = collects = Collects(*given, across)
-        self.gate.gathering = transactions.gathering = scripts.gathering = Gathering(
+        self.gate.scripts = transactions.scripts = self.scripts = scripts = ScriptExecutor(
+            *given, peers, own.reply
+        )
+        self.across = across = transactions.across = TxnCoordinator(*given, self.control.was_dropped)
+        transactions.collects = collects = ReadOnlyTxns(*given, across)
+        self.gate.gathering = transactions.gathering = scripts.gathering = CrossShardExecutor(
             *given, across, collects, scripts.publish
         )
         self.gate.together = lambda: across.possible
         peers.handlers[messages.KIND_SCRIPT] = scripts.on_script
         keyspaces.recalled = scripts.recall
-        self.gate.listening = publishing = Publishing(*given, peers, own.take)
+        self.gate.listening = publishing = PubSub(*given, peers, own.take)
         peers.handlers[messages.KIND_PUBLICATION] = publishing.on_publication
-        places = Places(self.context, self.directory, peers, self.control)
+        places = NodeLocator(self.context, self.directory, peers, self.control)
         self.sentinel = SentinelCommands(*given, places, self.slots, publishing)
-        decisions = Decisions(*given, self.control)
-        self.logins = logins = Logins(self.context, self.clients, self.gate, self.access, self.control)
+        decisions = CatalogueUpdates(*given, self.control)
+        self.logins = logins = Authenticator(self.context, self.clients, self.gate, self.access, self.control)
         users = UserCommands(*given, decisions, logins)
         clients = ClientCommands(*given, self.waiting)
         self.access.denials.describe = clients.describe
@@ -243,7 +245,7 @@ class Host:
             users,
             clients,
             CachingCommands(*given, self.caches),
-            LookingCommands(*given),
+            DiagnosticCommands(*given),
             ConfigCommands(*given, decisions, users.require),
             UpgradeCommands(*given, decisions, keyspaces.format),
             FunctionCommands(*given, decisions, scripts),
@@ -254,7 +256,7 @@ class Host:
             KeyspaceCommands(
                 *given, peers, self.control, decisions, keyspaces, self.protocols, config.keyspaces
             ),
-            Information(
+            InfoCommand(
                 *given, config, peers, self.disk, self.waiting, self.caches, publishing, scripts, self.health
             ),
             NodeCommands(*given, self.status, self.sights),
@@ -327,7 +329,7 @@ class Host:
         self.deadline_ns = self._next_deadline()
         return False
 
-    def stirred(self, served: Served) -> None:
+    def stirred(self, served: GroupHandle) -> None:
         """A peer or the disk told a core something: often that leads to nothing."""
         if served.key in self.context.stirred:
             return
@@ -337,7 +339,7 @@ class Host:
         elif core.deadline_ns < served.scheduled_ns:
             self._schedule(served)
 
-    def _schedule(self, served: Served) -> None:
+    def _schedule(self, served: GroupHandle) -> None:
         """Keep the heap's entry of a group at or before its deadline; entries too early are harmless."""
         due = served.deadline_ns()
         if due < served.scheduled_ns:
@@ -510,7 +512,7 @@ class Host:
             deadline = min(deadline, self._stop_deadline_ns, self.farewell.due_ns)
         return min(deadline, self._deadlines[0][0]) if self._deadlines else deadline
 
-    def _carry_out(self, served: Served, now: int) -> None:
+    def _carry_out(self, served: GroupHandle, now: int) -> None:
         """The effects of one core, under the duties of their lanes."""
         effects = served.core.take(now)
         records = served.records()

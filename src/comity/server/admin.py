@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import hiredis
 import msgspec
 
-from comity.node.clients.access import DEFAULT
+from comity.node.auth.acl import DEFAULT
 from comity.node.clients.audit import ADMINISTRATION, DENIED, LOGIN
-from comity.node.traces.spans import is_trace
+from comity.node.runtime.spans import is_trace
 from comity.observe.metrics import render
 from comity.replica import (
     AddMember,

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from comity.node import Bounds
+from comity.node import NodeLimits
 from comity.server.errors import CorruptDataError, DataDirectoryError
 from comity.server.successor import successor_in, sync_directory
 from comity.store.errors import REPLACE
@@ -223,7 +223,7 @@ class DataDirectory:
             f"single-node cluster, remove {self.written_path} and restart",
         )
 
-    def fit(self, bounds: Bounds) -> Bounds:
+    def fit(self, bounds: NodeLimits) -> NodeLimits:
         """The bounds of a log that never fills this disk alone."""
         disk = os.statvfs(self.path)
         size = disk.f_blocks * disk.f_frsize

@@ -10,7 +10,7 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any
 
-from comity.node.turn import Errand
+from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import PATIENCE_S, Engine, EngineError, Unavailable
 from comity.server.engines import connect
 from comity.server.host_loop import HostLoop
@@ -27,11 +27,11 @@ class Line:
         self.shell, self.url = shell, url
         self.waiting = self.threads = 0
         self.used_s = 0.0
-        self._queue: SimpleQueue[tuple[float, Errand] | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[float, EngineCall] | None] = SimpleQueue()
         self._engine: Engine | None = None
         self._connecting = threading.Lock()
 
-    def submit(self, errand: Errand) -> None:
+    def submit(self, errand: EngineCall) -> None:
         """Begin a call."""
         self.waiting += 1
         self.used_s = time.monotonic()
@@ -45,7 +45,7 @@ class Line:
             with suppress(RuntimeError):  # The loop is closed.
                 self.shell.loop.call_soon_threadsafe(self._tell, *self._call(*found))
 
-    def _call(self, since_s: float, errand: Errand) -> tuple[Callable[[Any], None], Any]:
+    def _call(self, since_s: float, errand: EngineCall) -> tuple[Callable[[Any], None], Any]:
         if time.monotonic() - since_s > PATIENCE_S:
             return errand.failed, Unavailable("too many pending calls to the external backend")
         try:
@@ -78,7 +78,7 @@ class Errands:
         self.shell = shell
         self._lines: dict[str, Line] = {}
 
-    def submit(self, errand: Errand) -> None:
+    def submit(self, errand: EngineCall) -> None:
         """Begin a call."""
         lines, loop = self._lines, self.shell.loop
         if errand.url not in lines:

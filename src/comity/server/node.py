@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from comity.formats.errors import CorruptLog, CutLog
-from comity.node import Host, HostConfig, Journal
+from comity.node import Host, HostConfig, WriteAheadLog
 from comity.protocols.outside import with_outside
 from comity.replica import ReplicaError, UnusableRecord
 from comity.security.ciphers import Cipher
@@ -142,7 +142,7 @@ class Node:
             self._watching = asyncio.get_running_loop().create_task(self._keys.watch(self.note))
         return shell
 
-    def _build(self, config: HostConfig, journal: Journal, files: SegmentFiles | NoFiles) -> Host:
+    def _build(self, config: HostConfig, journal: WriteAheadLog, files: SegmentFiles | NoFiles) -> Host:
         settings = self.settings
         self._engine = self._open_engine(files)
         protocols, troubles = with_outside(settings.protocol)
@@ -233,9 +233,9 @@ class Node:
 
     def _recover(
         self, config: HostConfig, began: Beginning, reserve_bytes: int
-    ) -> tuple[SegmentFiles | NoFiles, Journal]:
+    ) -> tuple[SegmentFiles | NoFiles, WriteAheadLog]:
         if self.settings.engine == "memory":
-            journal = Journal.recover([])
+            journal = WriteAheadLog.recover([])
             # Nothing remembers how often this node was started; batches of two starts must not be confused.
             journal.incarnation = time.time_ns() // 1_000_000
             return NoFiles(), journal
@@ -246,7 +246,7 @@ class Node:
             raise DataDirectoryError(f"{directory.path} is encrypted", "pass its key with --encryption-key")
         try:
             segments = directory.segments()
-            journal = Journal.recover(segments, directory.written(), self.cipher())
+            journal = WriteAheadLog.recover(segments, directory.written(), self.cipher())
         except CutLog as error:
             raise directory.cut_short(error.name, error.reason) from error
         except CorruptLog as error:

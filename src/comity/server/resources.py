@@ -6,7 +6,7 @@ import shutil
 import time
 from collections.abc import Callable
 
-from comity.node.sight import Resources
+from comity.node.status.cluster import Resources
 from comity.observe.process import resident_bytes
 
 

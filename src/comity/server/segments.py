@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Sequence
 
-from comity.node.turn import JournalWrite
+from comity.node.runtime.turn import JournalWrite
 from comity.server.reserve import Reserve
 
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})

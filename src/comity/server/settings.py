@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from comity.node import Bounds, ConfigError, HostConfig, KeyspaceConfig
+from comity.node import ConfigError, HostConfig, KeyspaceConfig, NodeLimits
 from comity.placement import Machine
 from comity.protocols.raft import RaftOptions
 from comity.replica import Member
@@ -111,7 +111,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
                 joining=self.joining,
                 keyspaces=self._keyspaces(),
                 wanted=tuple(wish(name, table, self.protocol) for name, table in self.keyspace.items()),
-                bounds=msgspec.convert(self.bounds, Bounds),
+                bounds=msgspec.convert(self.bounds, NodeLimits),
                 version=version,
                 admin=self.admin,
                 users=self._users(),
@@ -294,7 +294,7 @@ def load(
     for name in ("protocol", "admin_hosts"):
         if isinstance(values.get(name), str):
             values[name] = [part.strip() for part in values[name].split(",") if part.strip()]
-    for table, options in (("bounds", Bounds), ("raft", RaftOptions)):
+    for table, options in (("bounds", NodeLimits), ("raft", RaftOptions)):
         values[table] = _table(table, values.get(table, {}), options, sources.get(table, ""))
     for name in ("cache_bytes", "block_cache_bytes", "reserve_bytes"):
         if name in values:

@@ -11,8 +11,8 @@ from http.client import HTTPException
 from typing import Any
 from urllib.parse import urlsplit
 
-from comity.node.messages import Span
-from comity.node.traces.spans import read_mark
+from comity.node.runtime.messages import Span
+from comity.node.runtime.spans import read_mark
 from comity.server.host_loop import HostLoop
 from comity.server.http_client import post_json
 from comity.server.threads import Worker

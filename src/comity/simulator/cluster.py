@@ -8,7 +8,7 @@ from comity.checkers import History, Recorder
 from comity.checkers.models import LEVELS
 from comity.keyspaces.definition import Keyspace
 from comity.node import Host
-from comity.node.served.log import ReplicatedLog
+from comity.node.groups.log.replica import LogReplica
 from comity.replica import Protocol
 from comity.simulator.elements import Elements
 from comity.simulator.environment import CLIENT_DELAY_NS, Environment, Protocols
@@ -49,7 +49,7 @@ class Cluster(Environment):
                 continue
             for group in process.host.directory.replicas.values():
                 wanted = group.name.partition(":")[0] == name if name == NAME else not group.number
-                if not isinstance(group, ReplicatedLog) or not wanted:
+                if not isinstance(group, LogReplica) or not wanted:
                     continue
                 core: Any = group.core
                 if core.leader == process.number and getattr(core, "term", 0) > best:

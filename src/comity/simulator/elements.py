@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from comity.node.served.directory import Directory
+from comity.node.groups.router import KeyRouter
 from comity.replica import Stream
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Operation
@@ -158,7 +158,7 @@ class Elements:
                     "elements", f"field {field[1]} of {field[0]} reappeared after it expired"
                 )
 
-    def account(self, directories: Sequence[Directory]) -> None:
+    def account(self, directories: Sequence[KeyRouter]) -> None:
         """All is quiet: what came into a queue is there, or somebody has it. Raises `ViolationFound`."""
         for key, pushed in self._pushed.items():
             having = [directory.of_key(key.encode()) for directory in directories]

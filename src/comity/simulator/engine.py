@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from comity.node.turn import Errand
+from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import (
     ABSENT,
     ANY,
@@ -87,7 +87,7 @@ class SimulatedEngine:
         """It has nothing open."""
 
 
-def carry_out(engine: Engine, errand: Errand) -> tuple[Callable[[Any], None], Any]:
+def carry_out(engine: Engine, errand: EngineCall) -> tuple[Callable[[Any], None], Any]:
     """Who is to be told, and what."""
     try:
         return errand.done, errand.call(engine)
@@ -105,7 +105,7 @@ class Way:
         self.often = stream.pick((0.003, 0.02, 0.06))
         self._down_ns = 0
 
-    def send(self, errand: Errand, tell: Callable[..., None], *, faulty: bool) -> None:
+    def send(self, errand: EngineCall, tell: Callable[..., None], *, faulty: bool) -> None:
         """A call leaves a node; `tell` gives that a stimulus."""
         stream, world = self.stream, self.world
         way = stream.pick(self.ways) if faulty and stream.chance(self.often) else ""

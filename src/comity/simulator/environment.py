@@ -9,8 +9,8 @@ from typing import Protocol as Interface
 from comity.formats.frames import FrameParser, encode_frame
 from comity.formats.versions import Formats
 from comity.node import Envelope, Host
-from comity.node.served.log import ReplicatedLog
-from comity.node.served.served import Served
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.log.replica import LogReplica
 from comity.protocols import load
 from comity.protocols.outside import read
 from comity.replica import Codec, KeyedProtocol, Member, Protocol
@@ -81,7 +81,7 @@ class Environment(ABC):
         """At which delicate moments processes crash -> how many faults ask for it."""
         self.codecs: dict[int, Codec] = {}
         """Of the groups under trial, by their numbers."""
-        self.watchers: list[Callable[[int, Served], None]] = []
+        self.watchers: list[Callable[[int, GroupHandle], None]] = []
         """Are told of each replica of these groups that a node starts."""
         self.move_failure = ""
         """Why the control group last restarted or abandoned a move of keys, such as a keyspace's creation."""
@@ -101,9 +101,9 @@ class Environment(ABC):
         if event in ("move begins anew", "move given up"):
             self.move_failure = str(fields["reason"])
 
-    def watch(self, node: int, group: Served) -> None:
+    def watch(self, node: int, group: GroupHandle) -> None:
         """A node has started a replica."""
-        if isinstance(group, ReplicatedLog) and not (self.trial.loses and group.number != 0):
+        if isinstance(group, LogReplica) and not (self.trial.loses and group.number != 0):
             self.oracle.watch(node, group)
         tried = not self.trial.prefix or self.trial.transactions or group.name.partition(":")[0] == NAME
         if tried and (group.logged or group.keyed):

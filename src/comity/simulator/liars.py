@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from comity.node import Host, Turn
-from comity.node.messages import KIND_CORE
+from comity.node.runtime.messages import KIND_CORE
 from comity.replica import NodeId, Stream
 
 LIES = {

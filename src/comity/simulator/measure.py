@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from comity.keyspaces.definition import Catalogue
-from comity.node import Bounds
+from comity.node import NodeLimits
 from comity.protocols import load
 from comity.replica import KeyedProtocol, Protocol
 from comity.replica.promises import Promise
@@ -185,7 +185,7 @@ class Measuring(Cluster):
 def settings_for(topology: Topology, deadline_ms: int, **more: Any) -> Settings:
     """Machines as they are, with the product's own bounds rather than the simulator's small ones, and this
     deadline."""
-    bounds: dict[str, int] = msgspec.structs.asdict(Bounds())
+    bounds: dict[str, int] = msgspec.structs.asdict(NodeLimits())
     usual: dict[str, Any] = {
         "latencies_us": topology.latencies_us(),
         "jitter_us": 20,

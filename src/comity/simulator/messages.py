@@ -7,13 +7,14 @@ from typing import Any
 
 import msgspec
 
-from comity.node import Envelope, messages
+from comity.node import Envelope
+from comity.node.runtime import messages
 from comity.protocols.paxos.core import PaxosCore
 from comity.replica import Codec
 
 OF_HOSTS: dict[int, Any] = {
     messages.KIND_FORWARD: messages.Forward,
-    messages.KIND_DECLINE: messages.Decline,
+    messages.KIND_DECLINE: messages.NotLeader,
     messages.KIND_RELAY: messages.Relay,
     messages.KIND_RELAYED: messages.Relayed,
 }

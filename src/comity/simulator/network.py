@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from comity.node.turn import Envelope
+from comity.node.runtime.turn import Envelope
 from comity.replica import Stream
 from comity.simulator.settings import Delay, DelayKind, Settings
 from comity.simulator.timing import Timing

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Any
 
-from comity.node.served.log import ReplicatedLog
+from comity.node.groups.log.replica import LogReplica
 from comity.replica import Effects
 from comity.simulator.errors import ViolationFound
 
@@ -22,7 +22,7 @@ class Oracle:
         self.elections = 0
         self.entries = 0
 
-    def watch(self, node: int, group: ReplicatedLog) -> None:
+    def watch(self, node: int, group: LogReplica) -> None:
         """See every turn's effects of one replica."""
         core: Any = group.core
         take = core.take

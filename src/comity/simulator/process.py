@@ -11,8 +11,8 @@ import msgspec
 from comity.formats import resp
 from comity.formats.errors import CorruptLog
 from comity.formats.versions import READ, Formats
-from comity.node import Bounds, Host, HostConfig, Journal, JournalWrite, KeyspaceConfig
-from comity.node.turn import Envelope, Job, Turn
+from comity.node import Host, HostConfig, JournalWrite, KeyspaceConfig, NodeLimits, WriteAheadLog
+from comity.node.runtime.turn import Envelope, Job, Turn
 from comity.placement import NOWHERE, Machine
 from comity.protocols.byzantine.charter import write_charters
 from comity.replica import InvariantBroken, Stream
@@ -122,7 +122,7 @@ class Process:
         self.life += 1
         damaged = set(self.disk.damaged)
         try:
-            journal = Journal.recover(self.disk.segments(), self.disk.written)
+            journal = WriteAheadLog.recover(self.disk.segments(), self.disk.written)
         except CorruptLog as error:
             if error.name not in damaged and not damaged:
                 raise ViolationFound(
@@ -143,7 +143,7 @@ class Process:
                 del self.disk.files[name]
         self._build(journal)
 
-    def _build(self, journal: Journal) -> None:
+    def _build(self, journal: WriteAheadLog) -> None:
         case = self.case
         own = case.settings.options if not self.environment.trial.prefix else {}
         options = {**SMALL_OPTIONS, **own, "lease_reads": case.settings.lease}
@@ -157,7 +157,7 @@ class Process:
             keyspaces=tuple(
                 KeyspaceConfig(name=name, replication=first, options=options) for name in keyspaces
             ),
-            bounds=msgspec.convert({**SMALL_BOUNDS, **case.settings.bounds}, Bounds),
+            bounds=msgspec.convert({**SMALL_BOUNDS, **case.settings.bounds}, NodeLimits),
             directory=self.directory,
             checks_clock=case.checks_clocks,
             formats=self.formats,

@@ -6,7 +6,7 @@ registers every command that it is given. While the processor is busy no turn be
 
 from __future__ import annotations
 
-from comity.node.served.directory import Directory
+from comity.node.groups.router import KeyRouter
 
 TURN_NS = 10_000
 COMMAND_NS = 2_500_000
@@ -26,7 +26,7 @@ class Processor:
         self._done: dict[int, int] = {}
         """By group, what is paid for."""
 
-    def turned(self, now_ns: int, directory: Directory) -> None:
+    def turned(self, now_ns: int, directory: KeyRouter) -> None:
         """A turn is over: it has taken so long."""
         count = 0
         for number, served in directory.replicas.items():

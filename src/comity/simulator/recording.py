@@ -9,7 +9,7 @@ import msgspec
 
 from comity.checkers import History
 from comity.node import Envelope
-from comity.node.served.served import Served
+from comity.node.groups.base import GroupHandle
 from comity.replica.trials import Drawn
 from comity.simulator.clients import Request, SimulatedClient
 from comity.simulator.cluster import Cluster
@@ -238,7 +238,7 @@ class _Watch:
                 self.drawn.insert(-1, Drawn(name, COLOURS[len(self.drawn) % len(COLOURS)], ()))
         return self._kinds[name]
 
-    def _follow(self, node: int, group: Served) -> None:
+    def _follow(self, node: int, group: GroupHandle) -> None:
         if group.name.startswith("group") and not self.cluster.trial.prefix:
             return  # A second keyspace beside `default`.
         core: Any = group.core

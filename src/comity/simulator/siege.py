@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from comity.keyspaces import definition
 from comity.keyspaces.definition import Catalogue, Keyspace
 from comity.node import Host
-from comity.node.served.chartered import CharteredLog
+from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.protocols.byzantine.messages import AMENDMENT
 from comity.replica import RemoveMember, Stream, TransferLeadership, View
 from comity.simulator.charters import secret_of
@@ -71,7 +71,7 @@ class Siege(Simulation):
     def _prepare(self) -> None:
         vars(self.nemesis).update(_amend=self._amend, _usurp=self._usurp)
 
-    def _logs(self) -> dict[int, CharteredLog]:
+    def _logs(self) -> dict[int, ByzantineReplica]:
         """Those of honest nodes that run."""
         hosts = {node: self.cluster.processes[node].host for node in self.cluster.honest}
         return {node: host.chartered[0] for node, host in hosts.items() if host is not None}

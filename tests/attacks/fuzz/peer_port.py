@@ -31,8 +31,8 @@ from comity.formats.handshake import (
     prove,
 )
 from comity.keyspaces.definition import FIRST_NUMBER
-from comity.node.messages import KIND_CORE
-from comity.node.turn import Envelope
+from comity.node.runtime.messages import KIND_CORE
+from comity.node.runtime.turn import Envelope
 from comity.protocols import load
 from comity.protocols.primary_backup.reigns import reign_of
 from comity.replica import Stream

@@ -17,7 +17,7 @@ from comity.backup.packs import WHOLE, Name, Pack, Packer
 from comity.backup.replay import replay
 from comity.backup.taker import Taker
 from comity.node import Host
-from comity.node.backup.messages import RUN, Progress, Request, encode
+from comity.node.runtime.backup_messages import RUN, Progress, Request, encode
 from comity.replica import NEVER
 from comity.store.engines.memory import MemoryEngine
 

@@ -18,8 +18,8 @@ from comity.backup.errors import DamageError
 from comity.backup.image import Image
 from comity.backup.packs import PARTIAL, WHOLE
 from comity.backup.replay import moment_in
-from comity.node import Bounds, Turn
-from comity.node.backup.messages import Fetch, Hold, Lend, Release, encode
+from comity.node import NodeLimits, Turn
+from comity.node.runtime.backup_messages import Fetch, PauseWrites, ReadSnapshot, ResumeWrites, encode
 from comity.replica import TransferLeadership
 
 KINDS = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
@@ -75,11 +75,11 @@ def test_followers_are_asked_and_the_death_of_one_takes_no_new_snapshot() -> Non
     backup.do("SET", "a", 2)
     backup.cluster.kill(source)
     assert held(backup.image(backup.moment())) == {b"a": b"2"}
-    assert not any(isinstance(request, Lend) for _, request in backup.asked)
+    assert not any(isinstance(request, ReadSnapshot) for _, request in backup.asked)
 
 
 def test_nodes_keep_a_bounded_tail_and_who_comes_too_late_gets_a_snapshot() -> None:
-    backup = started(bounds=Bounds(backup_bytes=4000, snapshot_chunk_bytes=300))
+    backup = started(bounds=NodeLimits(backup_bytes=4000, snapshot_chunk_bytes=300))
     backup.moment()
     for number in range(30):
         backup.do("SET", number, b"x" * 500)
@@ -106,21 +106,25 @@ def test_a_barrier_that_nobody_ends_is_given_up_after_50_ms_and_cannot_be_prolon
     backup = started()
     backup.taker.greet()
     cluster, leader = backup.cluster, backup.cluster.elect()
-    assert backup.ask({str(leader): Hold()}, bool) == {str(leader): True}
+    assert backup.ask({str(leader): PauseWrites()}, bool) == {str(leader): True}
     client = cluster.connect(leader)
     cluster.send(leader, client, ("SET", "a", 1))
     cluster.run(49)
-    assert backup.ask({str(leader): Hold()}, bool) == {str(leader): False}
+    assert backup.ask({str(leader): PauseWrites()}, bool) == {str(leader): False}
     assert not cluster.received(leader, client)
     cluster.run(2)
     assert cluster.received(leader, client) == b"+OK\r\n"
-    assert b"does not own the running backup" in cluster.call(leader, ("COMITY.BACKUP", encode(Hold())))
+    assert b"does not own the running backup" in cluster.call(
+        leader, ("COMITY.BACKUP", encode(PauseWrites()))
+    )
 
 
 def test_who_may_do_nothing_dangerous_cannot_fetch_the_keys_of_the_cluster() -> None:
     backup = started(count=1)
     backup.do("ACL", "SETUSER", "app", "on", "nopass", "~*", "+@all", "-@dangerous")
-    assert b"-NOPERM" in backup.cluster.call(1, ("AUTH", "app", "any"), ("COMITY.BACKUP", encode(Hold())))
+    assert b"-NOPERM" in backup.cluster.call(
+        1, ("AUTH", "app", "any"), ("COMITY.BACKUP", encode(PauseWrites()))
+    )
 
 
 def test_a_client_that_goes_from_leader_to_leader_as_they_are_released_gets_no_write_into_the_moment() -> (
@@ -134,7 +138,7 @@ def test_a_client_that_goes_from_leader_to_leader_as_they_are_released_gets_no_w
     backup.asked.clear()
 
     def between() -> None:
-        released = [node for node, request in backup.asked if isinstance(request, Release)]
+        released = [node for node, request in backup.asked if isinstance(request, ResumeWrites)]
         for node in dict.fromkeys([*released, *cluster.hosts]) if len(released) == 1 else ():
             cluster.call(node, ("SET", f"n{node}:a", 1), within_ms=5)
 

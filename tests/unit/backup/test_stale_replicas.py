@@ -8,7 +8,7 @@ from tests.unit.backup.backed_up import BackedUp, held
 from tests.unit.backup.test_moments import started
 from tests.unit.node.chartered_cluster import Chartered
 
-from comity.node import Bounds, HostConfig
+from comity.node import HostConfig, NodeLimits
 
 
 def cut_off(backup: BackedUp, node: int) -> None:
@@ -61,7 +61,7 @@ def test_a_charter_that_nodes_are_given_later_is_backed_up() -> None:
 
 @pytest.mark.parametrize("way", [(2,), (2, 3)], ids=["no entries", "no snapshot"])
 def test_former_replicas_are_not_waited_for(way: tuple[int, ...]) -> None:
-    backup = started(bounds=Bounds(backup_bytes=4000))
+    backup = started(bounds=NodeLimits(backup_bytes=4000))
     backup.do("KEYSPACE", "CREATE", "k", "REPLICAS", 1, "NODES", 1)
     for node in way:
         backup.do("KEYSPACE", "ALTER", "k", "NODES", node)
@@ -146,7 +146,7 @@ def test_registers_on_their_way_to_other_nodes_are_in_every_whole_moment(kind: s
 
 
 def test_a_replica_that_is_cut_off_is_not_waited_for_where_the_others_have_dropped_their_tails() -> None:
-    backup = started(bounds=Bounds(backup_bytes=4000))
+    backup = started(bounds=NodeLimits(backup_bytes=4000))
     backup.moment()
     cut_off(backup, max({2, 3} - {backup.cluster.elect()}))
     backup.do("SET", "a", b"x" * 5000)

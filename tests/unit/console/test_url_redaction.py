@@ -6,7 +6,7 @@ from comity.backup.errors import BackupError
 from comity.backup.targets import target_at
 from comity.console import login
 from comity.console.port import again, nodes_at
-from comity.node.settings import SettingError, where_to_tell
+from comity.node.runtime.dynamic_config import SettingError, where_to_tell
 from comity.security.redaction import redact_url
 
 

@@ -12,7 +12,7 @@ from comity.keyspaces.choices import LEVELS, checked_options, chosen_level, find
 from comity.keyspaces.definition import KeyspaceError
 from comity.keyspaces.explain import as_text, explain
 from comity.keyspaces.possible import KEY_BY_KEY, possible_commands
-from comity.node.served.registers import SEVERAL
+from comity.node.groups.keyed.replica import SEVERAL
 from comity.protocols import load
 from comity.store.lattices import refusal
 from comity.store.table import TABLE

@@ -9,8 +9,8 @@ import msgspec
 from msgspec.structs import replace
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node import Bounds, HostConfig
-from comity.node.served.chartered import CharteredLog
+from comity.node import HostConfig, NodeLimits
+from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.protocols.byzantine.asking import Asking
 from comity.protocols.byzantine.charter import Charter, Replica, write_charters
 from comity.protocols.byzantine.signatures import key_of
@@ -38,13 +38,13 @@ class Chartered(Cluster):
         self.versions = [first.signed(OPERATOR)]
         self.charters_only = False
         self.asking = self.session(b"first")
-        super().__init__(count, bounds=Bounds(log_bytes=16 << 10, segment_bytes=8 << 10), **more)
+        super().__init__(count, bounds=NodeLimits(log_bytes=16 << 10, segment_bytes=8 << 10), **more)
 
     def configured(self, config: HostConfig) -> HostConfig:
         charters, key = (write_charters(self.versions),), secret_of(config.node)
         return replace(config, charters=charters, signing_key=key, charters_only=self.charters_only)
 
-    def log(self, node: int) -> CharteredLog:
+    def log(self, node: int) -> ByzantineReplica:
         return self.hosts[node].chartered[0]
 
     def session(self, name: bytes, secret: bytes = CLIENT) -> Asking:

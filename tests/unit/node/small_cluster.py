@@ -6,8 +6,8 @@ from collections import deque
 
 from comity.formats.versions import READ, Formats
 from comity.keyspaces.creation import Wish
-from comity.node import Bounds, Host, HostConfig, Job, Journal, KeyspaceConfig, Turn
-from comity.node.turn import Errand
+from comity.node import Host, HostConfig, Job, KeyspaceConfig, NodeLimits, Turn, WriteAheadLog
+from comity.node.runtime.turn import EngineCall
 from comity.placement import NOWHERE, Machine
 from comity.protocols import load
 from comity.replica import Member
@@ -26,7 +26,7 @@ class Cluster:
         self,
         count: int = 3,
         keyspaces: tuple[str, ...] = ("default",),
-        bounds: Bounds | None = None,
+        bounds: NodeLimits | None = None,
         wanted: dict[int, tuple[Wish, ...]] | None = None,
         proposals: dict[int, str] | None = None,
         formats: Formats = READ,
@@ -50,7 +50,7 @@ class Cluster:
         self.now_ns = 0
         self.wall_ms = 1_700_000_000_000
         self.count = count
-        self.bounds = bounds or Bounds()
+        self.bounds = bounds or NodeLimits()
         self.keyspaces = tuple(KeyspaceConfig(name=name) for name in keyspaces)
         self.members = tuple(Member(node, f"host{node}:1") for node in range(1, count + 1))
         self.segments: dict[int, dict[str, bytes]] = {node: {} for node in range(1, count + 1)}
@@ -66,7 +66,7 @@ class Cluster:
             self.start(node)
 
     def start(self, node: int) -> None:
-        journal = Journal.recover(self.segments[node].items())
+        journal = WriteAheadLog.recover(self.segments[node].items())
         for name, valid in journal.truncations:
             self.segments[node][name] = self.segments[node][name][:valid]
             if not valid:
@@ -160,7 +160,7 @@ class Cluster:
                     self.hosts[peer].peers.frame(at, envelopes)
                     pending.append(peer)
 
-    def errand(self, node: int, errand: Errand) -> None:
+    def errand(self, node: int, errand: EngineCall) -> None:
         """A call of the other engine, answered at once."""
         then, result = carry_out(self.foreign, errand)
         then(result)

@@ -10,13 +10,13 @@ import msgspec
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node.alerts.rules import RULES, Picture
-from comity.node.messages import GroupSight, KeySight, Sight, Verdict
-from comity.node.metrics import BUCKETS_NS
+from comity.node.runtime.messages import GroupStatus, HotKey, NodeStatus, Verdict
+from comity.node.runtime.metrics import BUCKETS_NS
+from comity.node.status.alert_rules import RULES, AlertInput
 
 QUIET = (0,) * (len(BUCKETS_NS) + 2)
-LED = GroupSight(0, "leader")
-WELL = Sight(
+LED = GroupStatus(0, "leader")
+WELL = NodeStatus(
     node=1,
     version="1",
     incarnation=1,
@@ -35,7 +35,7 @@ WELL = Sight(
     errors={},
     latency={},
     sync=QUIET,
-    groups=(LED, GroupSight(7, "leader")),
+    groups=(LED, GroupStatus(7, "leader")),
     slow=(),
     events=(),
 )
@@ -45,7 +45,7 @@ BROKEN = Verdict(
 )
 
 
-def found(now: Sight, before: Sight = WELL, **others: Any) -> set[str]:
+def found(now: NodeStatus, before: NodeStatus = WELL, **others: Any) -> set[str]:
     """What is wrong, with which subject, 10 s after all was well."""
     given: dict[str, Any] = {"members": (1,), "sights": {1: now}, "before": {1: before}, "ahead_ms": {1: 0}}
     rest = {
@@ -54,7 +54,7 @@ def found(now: Sight, before: Sight = WELL, **others: Any) -> set[str]:
         "names": {0: "default", 7: "orders"},
         "commands_waiting": 1000,
     }
-    picture = Picture(**{**given, **rest, **others})
+    picture = AlertInput(**{**given, **rest, **others})
     return {f"{rule.name} {subject}" for rule in RULES for subject in rule.find(picture)}
 
 
@@ -71,18 +71,21 @@ def found(now: Sight, before: Sight = WELL, **others: Any) -> set[str]:
         ({"verdicts": (BROKEN,)}, {"promise-broken keyspace orders"}),
         ({"groups": (LED,)}, {"keyspace-unserved keyspace orders"}),
         ({"resent": 100}, {"messages-lost node 1"}),
-        ({"groups": (LED, GroupSight(7, "leader", waiting=900))}, {"queue-full-soon keyspace orders"}),
+        ({"groups": (LED, GroupStatus(7, "leader", waiting=900))}, {"queue-full-soon keyspace orders"}),
         (
-            {"groups": (LED, GroupSight(7, "follower", trouble="no leader"))},
+            {"groups": (LED, GroupStatus(7, "follower", trouble="no leader"))},
             {"keyspace-unserved keyspace orders"},
         ),
         (
-            {"groups": (GroupSight(0, "leader"), GroupSight(7, "leader", commands=9000)), "spent_ns": 10**10},
+            {
+                "groups": (GroupStatus(0, "leader"), GroupStatus(7, "leader", commands=9000)),
+                "spent_ns": 10**10,
+            },
             {"hot-shard keyspace orders"},
         ),
         ({"spent_ns": 10**10}, set()),
-        ({"keys": (KeySight("a", 0.4),), "spent_ns": 4 * 10**9, "lacked_ns": 6 * 10**9}, {"hot-key node 1"}),
-        ({"keys": (KeySight("a", 0.4),), "spent_ns": 4 * 10**9}, set()),
+        ({"keys": (HotKey("a", 0.4),), "spent_ns": 4 * 10**9, "lacked_ns": 6 * 10**9}, {"hot-key node 1"}),
+        ({"keys": (HotKey("a", 0.4),), "spent_ns": 4 * 10**9}, set()),
     ],
 )
 def test_each_rule_finds_what_it_is_for_and_nothing_else(changes: dict[str, Any], expected: set[str]) -> None:

@@ -7,11 +7,11 @@ from typing import cast
 import msgspec
 from tests.unit.node.small_cluster import Cluster, encode
 
-from comity.node import Bounds
-from comity.node.config import MILLISECOND_NS
-from comity.node.served.gathering import MOST_NS
-from comity.node.served.log import PUT_OFF_TURNS, ReplicatedLog
-from comity.node.turn import Turn
+from comity.node import NodeLimits
+from comity.node.groups.log.linger import MOST_NS
+from comity.node.groups.log.replica import PUT_OFF_TURNS, LogReplica
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.turn import Turn
 from comity.protocols.raft.core import RaftCore
 from comity.replica import Committed, EntryKind
 from comity.store.batches import encode_batch, encode_proposal
@@ -33,7 +33,7 @@ def watched(cluster: Cluster, node: int, seen: list[tuple[bool, bool, bool]]) ->
 
 
 def test_what_a_turn_sends_and_writes_leaves_before_large_entries_are_applied() -> None:
-    cluster = Cluster(3, bounds=Bounds(apply_later_bytes=1))
+    cluster = Cluster(3, bounds=NodeLimits(apply_later_bytes=1))
     leader = cluster.elect()
     seen: list[tuple[bool, bool, bool]] = []
     watched(cluster, leader, seen)
@@ -65,7 +65,7 @@ def test_groups_with_much_to_apply_share_a_turn() -> None:
     for name in "abcd":
         assert cluster.call(1, ("KEYSPACE", "CREATE", name), within_ms=3000) == b"+OK\r\n"
     cluster.run(100)
-    logs = [cast("ReplicatedLog", host.directory.by_name[name.encode()]) for name in "abcd"]
+    logs = [cast("LogReplica", host.directory.by_name[name.encode()]) for name in "abcd"]
     for log in logs:
         first = log.machine.applied + 1
         batch = [encode_batch(1, host.incarnation, 99, 0, 2, [[b"SET", b"x", b"y" * 4000]])]
@@ -83,7 +83,7 @@ def test_groups_with_much_to_apply_share_a_turn() -> None:
 
 def test_a_second_batch_is_sent_ahead_only_when_it_is_large() -> None:
     for ahead, most in ((1, 2), (100, 1)):
-        cluster = Cluster(3, bounds=Bounds(batch_ahead_commands=ahead))
+        cluster = Cluster(3, bounds=NodeLimits(batch_ahead_commands=ahead))
         leader = cluster.elect()
         host = cluster.hosts[leader]
         cluster.cut.update((leader, peer) for peer in (1, 2, 3))
@@ -117,7 +117,7 @@ def test_a_command_that_waited_for_the_batch_in_flight_leaves_soon_after_that_is
 
 
 def test_a_batch_that_went_ahead_of_a_refused_one_is_sent_again_behind_it() -> None:
-    bounds = Bounds(batches_in_flight=3, batch_commands=1, frame_bytes=1000)
+    bounds = NodeLimits(batches_in_flight=3, batch_commands=1, frame_bytes=1000)
     cluster = Cluster(3, bounds=bounds)
     leader = cluster.elect()
     host = cluster.hosts[leader]
@@ -139,7 +139,7 @@ def test_a_batch_that_went_ahead_of_a_refused_one_is_sent_again_behind_it() -> N
 
 
 def test_a_second_batch_is_forwarded_without_the_first_and_both_again_where_one_was_lost() -> None:
-    cluster = Cluster(3, bounds=Bounds(batch_ahead_commands=1))
+    cluster = Cluster(3, bounds=NodeLimits(batch_ahead_commands=1))
     leader = cluster.elect()
     node = 1 + leader % 3
     host = cluster.hosts[node]

@@ -11,10 +11,10 @@ import pytest
 from tests.unit.node.small_cluster import Cluster
 
 from comity.keyspaces.definition import Catalogue
-from comity.node.control.balancing import REST_NS
-from comity.node.messages import KIND_RELAY
-from comity.node.served.remote import Remote
-from comity.node.turn import Turn
+from comity.node.control.rebalancer import REST_NS
+from comity.node.groups.proxy import GroupProxy
+from comity.node.runtime.messages import KIND_RELAY
+from comity.node.runtime.turn import Turn
 
 
 def sharded(nodes: int, *words: str) -> Cluster:
@@ -155,7 +155,7 @@ def test_a_session_reads_in_its_own_zone_what_it_has_written_elsewhere() -> None
     remotes = {
         node: found
         for node, host in cluster.hosts.items()
-        if isinstance(found := host.directory.by_name[b"k"], Remote)
+        if isinstance(found := host.directory.by_name[b"k"], GroupProxy)
     }
     assert {cluster.zones[holder - 1] for holder in next(iter(remotes.values())).holders} == {"a", "b"}
     leader = next(iter(remotes.values())).first

@@ -8,10 +8,10 @@ import hiredis
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node import Bounds, Turn
-from comity.node.clients.clients import Clients
-from comity.node.commands.transactions import ALL_KEYS
-from comity.node.served import scattered
+from comity.node import NodeLimits, Turn
+from comity.node.clients.manager import ClientManager
+from comity.node.dispatch import scatter_gather
+from comity.node.txn.multi import ALL_KEYS
 from comity.replica import NEVER
 
 OK = b"+OK\r\n"
@@ -28,7 +28,7 @@ def ask(cluster: Cluster, *words: str | bytes | int, node: int = 1) -> Any:
     return value(cluster.call(node, words, within_ms=2000))
 
 
-def sharded(kind: str, replicas: int = 3, bounds: Bounds | None = None) -> Cluster:
+def sharded(kind: str, replicas: int = 3, bounds: NodeLimits | None = None) -> Cluster:
     """A cluster with a keyspace in four shards, and some keys beside it."""
     cluster = Cluster(3, bounds=bounds)
     cluster.elect()
@@ -109,7 +109,7 @@ def test_flushall_empties_all_shards_of_default_and_no_other_keyspace() -> None:
 
 
 def test_answers_that_are_too_long_together_are_not_gathered() -> None:
-    cluster = sharded("raft", bounds=Bounds(connection_output_bytes=100_000))
+    cluster = sharded("raft", bounds=NodeLimits(connection_output_bytes=100_000))
     for key in keys(0, 20):
         assert ask(cluster, "SET", key, "x" * 10_000) == b"OK"
     said = cluster.call(1, ("MGET", *keys(0, 20)), within_ms=500)
@@ -132,13 +132,13 @@ def test_long_answers_of_several_shards_are_made_in_several_turns(
     for key in found.values():
         assert ask(cluster, "SET", key, "x" * 9_000_000) == b"OK"
     read: list[int] = []
-    collect = Clients.collect
+    collect = ClientManager.collect
 
-    def collected(clients: Clients, turn: Turn) -> None:
+    def collected(clients: ClientManager, turn: Turn) -> None:
         read.append(clients.read_bytes)
         collect(clients, turn)
 
-    monkeypatch.setattr(Clients, "collect", collected)
+    monkeypatch.setattr(ClientManager, "collect", collected)
     values = ask(cluster, "COMITY.AT", level, "MGET", *found.values())
     assert [len(each) for each in values] == [9_000_000] * 6
     assert sum(read) > 54_000_000
@@ -194,7 +194,7 @@ def test_reads_of_a_pipeline_go_to_all_shards_at_once_and_are_answered_in_order(
 
 
 def test_reads_whose_answers_are_too_long_to_wait_for_one_another_are_all_answered() -> None:
-    cluster = sharded("raft", bounds=Bounds(connection_output_bytes=3000))
+    cluster = sharded("raft", bounds=NodeLimits(connection_output_bytes=3000))
     for key in keys(0, 10):
         assert ask(cluster, "SET", key, key[-1] * 1000) == b"OK"
     connection = cluster.connect(1)
@@ -214,7 +214,7 @@ def test_a_client_that_is_closed_while_its_long_reads_are_under_way_is_closed(
 ) -> None:
     closed: list[int] = []
     monkeypatch.setattr(Cluster, "turned", lambda _, node, turn: closed.extend(turn.close))
-    monkeypatch.setattr(scattered, "READ_BYTES_PER_TURN", 3000)
+    monkeypatch.setattr(scatter_gather, "READ_BYTES_PER_TURN", 3000)
     cluster = sharded("raft")
     for key in keys(0, 10):
         assert ask(cluster, "SET", key, "x" * 10_000) == b"OK"

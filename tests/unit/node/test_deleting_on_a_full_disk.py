@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node.clients.removals import REMOVALS
+from comity.node.dispatch.removals import REMOVALS
 from comity.store.table import TABLE
 
 OK = b"+OK\r\n"

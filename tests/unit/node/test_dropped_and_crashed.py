@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node import Bounds
+from comity.node import NodeLimits
 
-BOUNDS = Bounds(segment_bytes=4 << 10, log_bytes=64 << 10, flush_interval_ns=50_000_000)
+BOUNDS = NodeLimits(segment_bytes=4 << 10, log_bytes=64 << 10, flush_interval_ns=50_000_000)
 
 
 @pytest.mark.parametrize("kind", ["raft", "chain", "primary-backup"])

@@ -7,9 +7,9 @@ import re
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node import errors
-from comity.node.clients import relays
 from comity.node.clients.wording import REWORDED, reworded, reworded_within
+from comity.node.dispatch import proxy_server
+from comity.node.runtime import errors
 from comity.store.table import INTERNAL
 
 OK = b"+OK\r\n"
@@ -28,7 +28,7 @@ def test_rewording_keeps_the_error_code_and_fills_every_placeholder(frozen: byte
 
 
 def test_a_proxied_reply_that_is_too_large_is_reworded() -> None:
-    assert b"too large to proxy" in reworded(relays.TOO_MUCH)
+    assert b"too large to proxy" in reworded(proxy_server.TOO_MUCH)
 
 
 def test_a_group_name_becomes_the_name_of_its_keyspace() -> None:

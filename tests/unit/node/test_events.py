@@ -9,19 +9,19 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.node.events import AHEAD, KEPT, MOST_CHARACTERS, Events
-from comity.node.messages import KIND_TIME, EventTime, encode
-from comity.node.turn import Envelope
+from comity.node.runtime.event_log import AHEAD, KEPT, MOST_CHARACTERS, EventRecorder
+from comity.node.runtime.messages import KIND_TIME, EventTime, encode
+from comity.node.runtime.turn import Envelope
 
 SECOND_MS = 1000
 
 
-def node(number: int, wall_ms: int) -> tuple[Events, Any]:
+def node(number: int, wall_ms: int) -> tuple[EventRecorder, Any]:
     clocks = SimpleNamespace(now_ns=0, wall_ms=wall_ms)
-    return Events(number, clocks, lambda event, **fields: None), clocks
+    return EventRecorder(number, clocks, lambda event, **fields: None), clocks
 
 
-def send(sender: Events, receiver: Events) -> None:
+def send(sender: EventRecorder, receiver: EventRecorder) -> None:
     """A frame with a message in it."""
     frames: dict[int, list[Envelope]] = {receiver.node: [(0, 0, b"anything")]}
     if sender.untold:

@@ -8,7 +8,7 @@ from tests.unit.node.small_cluster import Cluster
 
 from comity.formats import wal
 from comity.formats.versions import FIRST, READ, Formats
-from comity.node.disk.journal import HOST_GROUP
+from comity.node.storage.wal import HOST_GROUP
 from comity.replica import TransferLeadership
 from comity.store import layout
 from comity.store.limits import MAX_STRING_BYTES, ReplicatedLimits, StoreLimits

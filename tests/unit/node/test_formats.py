@@ -6,9 +6,9 @@ import pytest
 from tests.unit.node.small_cluster import Cluster
 
 from comity.formats.versions import ONCE_FINAL, READ, WITH_ELEMENTS, WITH_REVISIONS, Formats
-from comity.node import Bounds
-from comity.node.disk.journal import Journal
-from comity.node.settings import SETTINGS, Setting, anything
+from comity.node import NodeLimits
+from comity.node.runtime.dynamic_config import SETTINGS, Setting, anything
+from comity.node.storage.wal import WriteAheadLog
 from comity.store import layout
 from comity.store.errors import StateError
 from comity.store.meta import decode_meta
@@ -41,14 +41,14 @@ def written(cluster: Cluster) -> set[tuple[int, int]]:
     for node, host in cluster.hosts.items():
         meta = cluster.engines[node].get(layout.meta_key(0))
         assert meta is not None
-        journal = Journal.recover(cluster.segments[node].items())
+        journal = WriteAheadLog.recover(cluster.segments[node].items())
         found.add((journal.format, decode_meta(meta, 0).version))
         assert host.status()["format"] == journal.format
     return found
 
 
 def test_a_new_format_is_written_once_the_upgrade_is_finalized_and_what_was_there_stays() -> None:
-    cluster = Cluster(3, bounds=Bounds(flush_interval_ns=1), formats=BEFORE)
+    cluster = Cluster(3, bounds=NodeLimits(flush_interval_ns=1), formats=BEFORE)
     cluster.elect()
     assert cluster.call(1, ("SET", "old", "1")) == b"+OK\r\n"
     for node, formats in ((1, READ), (2, READ), (3, READ), (2, BEFORE), (2, READ)):
@@ -98,7 +98,7 @@ def test_settings_keep_to_what_the_version_before_knows_until_then(monkeypatch: 
 
 
 def test_a_new_cluster_needs_no_format_that_its_version_does_not_read() -> None:
-    cluster = Cluster(1, bounds=Bounds(flush_interval_ns=1), formats=Formats(2, 2))
+    cluster = Cluster(1, bounds=NodeLimits(flush_interval_ns=1), formats=Formats(2, 2))
     cluster.elect()
     assert cluster.call(1, ("SET", "a", "1")) == b"+OK\r\n"
     cluster.run(100)

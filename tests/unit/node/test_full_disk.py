@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node import Bounds
+from comity.node import NodeLimits
 
 
 def test_a_leader_that_cannot_write_its_log_hands_over_and_does_not_gather_the_log_in_memory() -> None:
@@ -22,7 +22,7 @@ def test_a_leader_that_cannot_write_its_log_hands_over_and_does_not_gather_the_l
     assert core["role"] == "follower"
 
 
-SMALL = Bounds(log_bytes=40_000, flush_bytes=5_000, flush_interval_ns=100_000_000)
+SMALL = NodeLimits(log_bytes=40_000, flush_bytes=5_000, flush_interval_ns=100_000_000)
 
 
 def test_a_state_engine_that_cannot_write_is_tried_until_it_can_and_the_log_waits_for_it() -> None:

@@ -7,17 +7,17 @@ from collections import Counter
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node.clients.routes import Route
+from comity.node.clients.command_info import CommandInfo
 
 
-class Looks(dict[bytes, Route]):
+class Looks(dict[bytes, CommandInfo]):
     """Counts how often the route of a name is looked up."""
 
-    def __init__(self, routes: dict[bytes, Route]) -> None:
+    def __init__(self, routes: dict[bytes, CommandInfo]) -> None:
         super().__init__(routes)
         self.seen: Counter[bytes] = Counter()
 
-    def get(self, name: bytes, default: Route | None = None) -> Route | None:  # type: ignore[override]
+    def get(self, name: bytes, default: CommandInfo | None = None) -> CommandInfo | None:  # type: ignore[override]
         self.seen[name] += 1
         return super().get(name, default)
 

@@ -9,7 +9,7 @@ import msgspec
 from tests.unit.node.small_cluster import Cluster as SmallCluster
 
 from comity.keyspaces.definition import Keyspace
-from comity.node.messages import Position, Report
+from comity.node.runtime.messages import NodeReport, Position
 from comity.replica import TransferLeadership
 from comity.simulator.cluster import Cluster
 from comity.simulator.settings import Case
@@ -17,8 +17,8 @@ from comity.simulator.settings import Case
 SECOND_NS = 1_000_000_000
 
 
-def _report(incarnation: int, sequence: int, version: int = 0) -> Report:
-    return Report(version, {}, incarnation, sequence, 0, {})
+def _report(incarnation: int, sequence: int, version: int = 0) -> NodeReport:
+    return NodeReport(version, {}, incarnation, sequence, 0, {})
 
 
 def _cluster() -> Cluster:
@@ -48,7 +48,7 @@ def test_who_joins_has_caught_up_once_it_says_that_it_has_applied_what_its_leade
     assert leader.host is not None
     governor, keyspace = leader.host.keyspaces.governor, cast("Keyspace", SimpleNamespace(number=7))
 
-    def heard(node: int, report: Report) -> list[int]:
+    def heard(node: int, report: NodeReport) -> list[int]:
         governor.heard(node, report)
         return list(governor._caught_up(keyspace, 2))
 

@@ -12,7 +12,7 @@ from tests.unit.security.users import Guarded
 
 from comity.keyspaces.definition import encode
 from comity.keyspaces.revisions import MOST_REVISIONS, REVISION_BYTES
-from comity.node.settings import SETTINGS, Setting, anything
+from comity.node.runtime.dynamic_config import SETTINGS, Setting, anything
 
 OK = b"+OK\r\n"
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from tests.unit.node.small_cluster import Cluster, encode
 
-from comity.node import Bounds, Host
-from comity.node.clients.clients import QUEUE_BYTES, READ_BYTES_PER_TURN
-from comity.node.errors import OVERLOADED
+from comity.node import Host, NodeLimits
+from comity.node.clients.manager import QUEUE_BYTES, READ_BYTES_PER_TURN
+from comity.node.runtime.errors import OVERLOADED
 
 LARGE_NUMBER = b"9" * 5000
 """More digits than int() takes."""
@@ -34,7 +34,7 @@ def send_in_pieces(cluster: Cluster, node: int, connection: int, data: bytes, pi
 
 @pytest.mark.parametrize("through_leader", [True, False])
 def test_large_requests_travel_one_by_one(through_leader: bool) -> None:
-    bounds = Bounds(batch_bytes=1000, frame_bytes=4000, forwarded_bytes=4000)
+    bounds = NodeLimits(batch_bytes=1000, frame_bytes=4000, forwarded_bytes=4000)
     cluster = Cluster(3, bounds=bounds)
     leader = cluster.elect()
     node = leader if through_leader else leader % 3 + 1
@@ -94,7 +94,7 @@ def test_answered_commands_do_not_count_as_waiting() -> None:
 
 
 def test_watched_keys_are_bounded_by_their_bytes_too() -> None:
-    cluster = Cluster(1, bounds=Bounds(transaction_bytes=1000))
+    cluster = Cluster(1, bounds=NodeLimits(transaction_bytes=1000))
     cluster.elect()
     connection = cluster.connect(1)
     cluster.send(1, connection, ("WATCH", b"a" * 600), ("WATCH", b"b" * 600))
@@ -104,7 +104,7 @@ def test_watched_keys_are_bounded_by_their_bytes_too() -> None:
 
 @pytest.mark.parametrize("waits", ["half a request", "behind a read"])
 def test_what_many_clients_have_sent_that_nothing_is_done_with_is_bounded(waits: str) -> None:
-    cluster = Cluster(3, bounds=Bounds(waiting_bytes=4 << 20))
+    cluster = Cluster(3, bounds=NodeLimits(waiting_bytes=4 << 20))
     leader = cluster.elect()
     host = cluster.hosts[leader]
     cluster.cut = {(leader, node) for node in cluster.hosts}
@@ -124,7 +124,7 @@ def test_what_many_clients_have_sent_that_nothing_is_done_with_is_bounded(waits:
 
 
 def test_watched_keys_of_many_clients_are_bounded_together() -> None:
-    cluster = Cluster(1, bounds=Bounds(waiting_bytes=4 << 20))
+    cluster = Cluster(1, bounds=NodeLimits(waiting_bytes=4 << 20))
     cluster.elect()
     clients = [cluster.connect(1) for _ in range(20)]
     for client in clients:

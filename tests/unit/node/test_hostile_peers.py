@@ -10,18 +10,18 @@ from tests.unit.node.small_cluster import Cluster
 
 from comity.formats.errors import FrameError
 from comity.formats.handshake import HELLO_KIND, Hello, decode_hello
-from comity.node import Bounds
-from comity.node.messages import (
+from comity.node import NodeLimits
+from comity.node.runtime.messages import (
     KIND_CORE,
     KIND_FORWARD,
     KIND_LEAVING_ASKED,
     KIND_RELAY,
+    DirtyKeysRequest,
     Forward,
-    LeavingAsked,
     Relay,
     encode,
 )
-from comity.node.turn import Job, Turn
+from comity.node.runtime.turn import Job, Turn
 from comity.protocols.chain import messages as chain
 from comity.protocols.primary_backup import messages as primary_backup
 from comity.protocols.raft import messages as raft
@@ -89,7 +89,7 @@ def test_a_snapshot_that_comes_faster_than_the_disk_takes_it_is_held_up_and_goes
 
 
 def test_a_snapshot_that_cannot_be_read_is_refused_and_a_good_one_taken_later() -> None:
-    cluster = Cluster(3, bounds=Bounds(log_bytes=1000, segment_bytes=1000, flush_bytes=1000))
+    cluster = Cluster(3, bounds=NodeLimits(log_bytes=1000, segment_bytes=1000, flush_bytes=1000))
     leader = cluster.elect()
     late = leader % 3 + 1
     host = cluster.hosts[late]
@@ -199,7 +199,7 @@ def test_keys_that_are_brought_by_commands_that_there_are_not_are_refused(
 def test_who_asks_for_keys_that_do_not_leave_has_nothing_remembered() -> None:
     cluster, number = _with_keyspace("gossip")
     host = cluster.hosts[1]
-    host.peers.frame(2, [(number, KIND_LEAVING_ASKED, encode(LeavingAsked(7, 1, 0)))])
+    host.peers.frame(2, [(number, KIND_LEAVING_ASKED, encode(DirtyKeysRequest(7, 1, 0)))])
     cluster.turn(1)
     assert cluster.call(1, ("SET", "o:1", "b"), within_ms=500) == b"+OK\r\n"
     assert host.directory.replicas[number].machine.written is None

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from comity.formats.errors import CorruptLog, CutLog
-from comity.node.disk.journal import Journal
-from comity.node.turn import JournalWrite
+from comity.node.runtime.turn import JournalWrite
+from comity.node.storage.wal import WriteAheadLog
 from comity.replica import Record
 
 SEGMENT_BYTES = 1 << 20
@@ -25,12 +25,14 @@ class Disk:
             del self.segments[name]
 
 
-def write(journal: Journal, segment_bytes: int = SEGMENT_BYTES, compacted: int = 0) -> JournalWrite | None:
+def write(
+    journal: WriteAheadLog, segment_bytes: int = SEGMENT_BYTES, compacted: int = 0
+) -> JournalWrite | None:
     return journal.write(segment_bytes, lambda: [(5, Record(0, b"checkpoint"))], lambda group: compacted)
 
 
-def begun() -> tuple[Journal, Disk]:
-    journal, disk = Journal.recover([]), Disk()
+def begun() -> tuple[WriteAheadLog, Disk]:
+    journal, disk = WriteAheadLog.recover([]), Disk()
     journal.begin()
     first = write(journal)
     assert first is not None
@@ -50,7 +52,7 @@ def test_records_of_all_groups_are_one_write_and_come_back_in_order() -> None:
     written = journal.written(only.sequence)
     assert written is not None
     assert written.counts == {5: 3, 6: 1}
-    again = Journal.recover(disk.segments.items())
+    again = WriteAheadLog.recover(disk.segments.items())
     assert again.recovered(5) == [Record(0, b"checkpoint"), Record(1, b"a"), Record(2, b"b"), Record(3, b"d")]
     assert again.recovered(6) == [Record(1, b"c")]
 
@@ -93,7 +95,7 @@ def test_each_start_has_a_higher_incarnation() -> None:
     journal, disk = begun()
     assert journal.incarnation == 1
     for expected in (2, 3):
-        journal = Journal.recover(disk.segments.items())
+        journal = WriteAheadLog.recover(disk.segments.items())
         journal.begin()
         assert journal.incarnation == expected
         first = write(journal)
@@ -115,7 +117,9 @@ def test_segments_go_once_every_group_has_compacted_what_they_hold() -> None:
     assert at is not None
     assert len(at.removes) == 3
     disk.carry_out(at)
-    kept = [record.index for record in Journal.recover(disk.segments.items()).recovered(5) if record.index]
+    kept = [
+        record.index for record in WriteAheadLog.recover(disk.segments.items()).recovered(5) if record.index
+    ]
     assert kept == [4, 5, 6]
 
 
@@ -132,7 +136,7 @@ def test_a_torn_end_is_cut_and_the_next_start_writes_behind_it() -> None:
     whole = dict(disk.segments)
     for cut in range(1, len(at.data)):
         segments = {at.segment: whole[at.segment] + at.data[:cut]}
-        again = Journal.recover(segments.items())
+        again = WriteAheadLog.recover(segments.items())
         assert again.truncations == [(at.segment, len(whole[at.segment]))]
         assert [record.data for record in again.recovered(5)] == [b"checkpoint", b"kept"]
 
@@ -148,7 +152,7 @@ def test_damage_before_the_end_is_refused_by_name_and_offset() -> None:
     name, data = next(iter(disk.segments.items()))
     damaged = data[:40] + bytes([data[40] ^ 1]) + data[41:]
     with pytest.raises(CorruptLog) as caught:
-        Journal.recover([(name, damaged)])
+        WriteAheadLog.recover([(name, damaged)])
     assert caught.value.name == name
     assert caught.value.offset == 0
 
@@ -165,11 +169,11 @@ def test_a_log_that_ends_before_what_was_durable_is_refused_wherever_it_was_cut(
         ends[at.sequence] = len(disk.segments[at.segment])
     name, data = next(iter(disk.segments.items()))
     last = max(ends)
-    assert Journal.recover([(name, data)], durable=last).frames_recovered == last
+    assert WriteAheadLog.recover([(name, data)], durable=last).frames_recovered == last
     for cut in range(len(data)):
         with pytest.raises(CutLog, match=f"frames up to {last} were durable"):
-            Journal.recover([(name, data[:cut])], durable=last)
+            WriteAheadLog.recover([(name, data[:cut])], durable=last)
     torn = data[: ends[last - 1] + 5]
-    assert Journal.recover([(name, torn)], durable=last - 1).frames_recovered == last - 1
+    assert WriteAheadLog.recover([(name, torn)], durable=last - 1).frames_recovered == last - 1
     with pytest.raises(CutLog):
-        Journal.recover([], durable=last)
+        WriteAheadLog.recover([], durable=last)

@@ -7,8 +7,8 @@ from tests.unit.node.small_cluster import Cluster
 
 from comity.formats.versions import READ
 from comity.keyspaces.definition import Keyspace
-from comity.node import messages
-from comity.node.errors import NO_MEMBER
+from comity.node.runtime import messages
+from comity.node.runtime.errors import NO_MEMBER
 from comity.replica import Done, Operation, Outcome, Refused
 from comity.replica.members import AddMember, PromoteMember, RemoveMember, ReplaceMembers
 
@@ -205,8 +205,8 @@ def test_a_member_that_lags_behind_tells_nobody_that_he_is_removed() -> None:
     cluster = Cluster(3)
     cluster.elect()
     host = cluster.hosts[3]
-    ahead = messages.encode(messages.Stranger(host.default.machine.applied + 1))
-    level = messages.encode(messages.Stranger(host.default.machine.applied))
+    ahead = messages.encode(messages.NotAMember(host.default.machine.applied + 1))
+    level = messages.encode(messages.NotAMember(host.default.machine.applied))
     for body in (level, ahead):  # While a leader is heard, nobody else is believed.
         host.peers.frame(1, [(0, messages.KIND_STRANGER, body)])
         assert host.health() == (True, "ready")

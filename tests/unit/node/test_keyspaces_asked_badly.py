@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from tests.unit.node.small_cluster import Cluster, encode
 
-from comity.node import Bounds
-from comity.node.commands.transactions import ALL_KEYS
-from comity.node.errors import INDETERMINATE, NO_QUORUM, OVERLOADED, PARTLY
-from comity.node.served import reads
-from comity.node.served.registers import Registers
+from comity.node import NodeLimits
+from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.groups.log import reads
+from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED, PARTLY
+from comity.node.txn.multi import ALL_KEYS
 from comity.store.lattices.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.registers import MAX_REGISTER_BYTES, TOO_LARGE
 from comity.store.semantics import KEY_TOO_LONG, MAX_KEY_BYTES
@@ -18,7 +18,7 @@ CREATE = ("KEYSPACE", "CREATE")
 EVENTUAL = ("REPLICATION", "quorum", "CONSISTENCY", "eventual", "OPTION", "r", "1", "OPTION", "w", "1")
 
 
-def cluster_with(*keyspaces: tuple[str, ...], nodes: int = 3, bounds: Bounds | None = None) -> Cluster:
+def cluster_with(*keyspaces: tuple[str, ...], nodes: int = 3, bounds: NodeLimits | None = None) -> Cluster:
     cluster = Cluster(nodes, bounds=bounds)
     cluster.elect()
     for words in keyspaces:
@@ -56,9 +56,9 @@ def test_mset_without_the_last_value_is_refused(kind: tuple[str, ...]) -> None:
     assert cluster.call(1, ("MSET", "k:a", 1, "k:b", 2)) == b"+OK\r\n"
 
 
-def _group(cluster: Cluster, name: bytes = b"k") -> Registers:
+def _group(cluster: Cluster, name: bytes = b"k") -> KeyedReplica:
     group = cluster.hosts[1].directory.by_name[name]
-    assert isinstance(group, Registers)
+    assert isinstance(group, KeyedReplica)
     return group
 
 
@@ -138,7 +138,7 @@ def test_no_value_becomes_too_large_to_be_sent() -> None:
 
 @pytest.mark.parametrize("replicas", [3, 1])
 def test_what_waits_for_registers_is_bounded_by_its_bytes(replicas: int) -> None:
-    cluster = Cluster(3, bounds=Bounds(waiting_bytes=10_000))
+    cluster = Cluster(3, bounds=NodeLimits(waiting_bytes=10_000))
     cluster.elect()
     words = (*CREATE, "k", "REPLICATION", "quorum", "REPLICAS", replicas)
     assert cluster.call(1, words, within_ms=3000) == b"+OK\r\n"
@@ -180,7 +180,7 @@ def test_flushall_in_a_transaction_on_another_keyspace_does_not_empty_that() -> 
 def test_a_value_too_large_to_be_sent_is_refused_wherever_keys_travel_as_a_whole(
     kind: tuple[str, ...], most: int, error: bytes
 ) -> None:
-    cluster = cluster_with(("k", *kind), bounds=Bounds(request_bytes=2 * most))
+    cluster = cluster_with(("k", *kind), bounds=NodeLimits(request_bytes=2 * most))
     assert cluster.call(1, ("SET", "k:a", b"x" * (most + 1)), within_ms=500) == error
     assert cluster.call(1, ("SET", "k:" + "a" * MAX_KEY_BYTES, "x"), within_ms=500) == KEY_TOO_LONG
     assert cluster.call(1, ("GET", "k:a"), within_ms=500) == b"$-1\r\n"

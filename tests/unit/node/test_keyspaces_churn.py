@@ -10,13 +10,13 @@ import pytest
 from tests.unit.node import small_cluster
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node import Bounds, KeyspaceConfig
+from comity.node import KeyspaceConfig, NodeLimits
 
 KINDS = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
 LEVELS = ["linearizable", "session", "eventual", "causal"]
 NODES = (1, 2, 3)
 DEADLINE_NS = 1_000_000_000
-BOUNDS = Bounds(
+BOUNDS = NodeLimits(
     segment_bytes=8 << 10,
     log_bytes=32 << 10,
     flush_bytes=4 << 10,

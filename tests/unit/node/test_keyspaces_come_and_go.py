@@ -9,14 +9,14 @@ import pytest
 from tests.unit.node.small_cluster import Cluster
 
 from comity.keyspaces.definition import FIRST_NUMBER
-from comity.node import Bounds
-from comity.node.served.log import ReplicatedLog
-from comity.node.served.remote import Remote
+from comity.node import NodeLimits
+from comity.node.groups.log.replica import LogReplica
+from comity.node.groups.proxy import GroupProxy
 from comity.replica import Record
 from comity.store import layout
 
 OK = b"+OK\r\n"
-SMALL = Bounds(segment_bytes=4 << 10, log_bytes=16 << 10, flush_interval_ns=50_000_000)
+SMALL = NodeLimits(segment_bytes=4 << 10, log_bytes=16 << 10, flush_interval_ns=50_000_000)
 KINDS = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
 
 
@@ -120,7 +120,7 @@ def test_replicas_down_and_up_again_and_every_node_serves_all_the_time(kind: str
         assert not view["joining"]
         assert not view["outgoing"]
         for node, host in cluster.hosts.items():
-            assert isinstance(host.directory.by_name[b"k"], Remote) == (node not in view["nodes"])
+            assert isinstance(host.directory.by_name[b"k"], GroupProxy) == (node not in view["nodes"])
             assert cluster.call(node, ("GET", "k:a"), within_ms=500) == b"$1\r\n%d\r\n" % 1, node
             assert cluster.call(node, ("SET", f"k:{replicas}{node}", 1), within_ms=500) == OK
             assert host.health()[0]
@@ -141,7 +141,7 @@ def test_a_node_that_left_a_keyspace_restarts_without_it_and_comes_back_to_it(ki
     cluster.start(left)
     cluster.run(1500)
     host = cluster.hosts[left]
-    assert isinstance(host.directory.by_name[b"k"], Remote)
+    assert isinstance(host.directory.by_name[b"k"], GroupProxy)
     write_much(cluster)
     write_much(cluster)
     # Its old records do not keep the log for ever.
@@ -169,7 +169,7 @@ def test_a_session_that_loses_its_replica_reads_its_writes_from_the_others() -> 
     cluster.run(50)
     assert cluster.received(nodes[-1], connection) == OK
     group = cluster.hosts[nodes[-1]].directory.by_name[b"k"]
-    assert isinstance(group, ReplicatedLog)
+    assert isinstance(group, LogReplica)
     assert ask(cluster, "ALTER", "k", "REPLICAS", 2) == OK
     cluster.run(3000)
     tokens = cluster.hosts[nodes[-1]].clients.connections[connection].tokens

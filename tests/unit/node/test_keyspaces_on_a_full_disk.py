@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node import Bounds
+from comity.node import NodeLimits
 
 OK = b"+OK\r\n"
 
 
-def cluster_with(kind: str, bounds: Bounds | None = None) -> tuple[Cluster, int, int]:
+def cluster_with(kind: str, bounds: NodeLimits | None = None) -> tuple[Cluster, int, int]:
     """A cluster; a node with a full disk that does not lead it; another node."""
     cluster = Cluster(3, bounds=bounds)
     leader = cluster.elect()
@@ -23,7 +23,7 @@ def cluster_with(kind: str, bounds: Bounds | None = None) -> tuple[Cluster, int,
 
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_what_peers_say_of_registers_does_not_pile_up(kind: str) -> None:
-    cluster, victim, other = cluster_with(kind, Bounds(unwritten_bytes=50_000))
+    cluster, victim, other = cluster_with(kind, NodeLimits(unwritten_bytes=50_000))
     for number in range(300):
         assert cluster.call(other, ("SET", f"k:{number}", "x" * 1000), within_ms=500) == OK
     assert cluster.hosts[victim].journal.waiting_bytes < 500_000

@@ -9,9 +9,9 @@ import pytest
 from tests.unit.node.small_cluster import Cluster
 
 from comity.node import Host
-from comity.node.config import MILLISECOND_NS
-from comity.node.control import client_export, drivers
-from comity.node.control.drivers import Driver, Sent
+from comity.node.control.migration import client_export, worker
+from comity.node.control.migration.worker import InflightCopy, MigrationWorker
+from comity.node.runtime.config import MILLISECOND_NS
 from comity.store.commands.moving import REMEMBER
 from comity.store.departures import Departure
 
@@ -41,15 +41,15 @@ def test_live_keys_go_into_a_keyspace_of_their_name_and_others_stay(kind: str) -
 
 def test_no_numbered_request_is_forgotten_where_a_target_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is told of clients goes on where it has stopped, after each pause."""
-    told = Driver._told
+    told = MigrationWorker._told
 
-    def slowly(driver: Driver, sent: Sent, replies: list[bytes]) -> None:
+    def slowly(driver: MigrationWorker, sent: InflightCopy, replies: list[bytes]) -> None:
         told(driver, sent, replies)
         driver.rests_ns = driver.context.now_ns + 30 * MILLISECOND_NS
 
-    monkeypatch.setattr(Driver, "_told", slowly)
+    monkeypatch.setattr(MigrationWorker, "_told", slowly)
     monkeypatch.setattr(client_export, "CLIENTS_PER_COMMAND", 10)
-    monkeypatch.setattr(drivers, "FEW", -1)  # It is copied for a while.
+    monkeypatch.setattr(worker, "FEW", -1)  # It is copied for a while.
     cluster = Cluster(3)
     leader = cluster.elect()
     keys = [f"k:{number}" for number in range(600)]
@@ -70,7 +70,7 @@ def test_no_numbered_request_is_forgotten_where_a_target_is_slow(monkeypatch: py
     assert cluster.received(leader, client) == b":0\r\n" * 600
 
 
-def _drivers(host: Host) -> Iterable[Driver]:
+def _drivers(host: Host) -> Iterable[MigrationWorker]:
     return host.keyspaces.drivers.drivers.values()
 
 
@@ -130,16 +130,18 @@ def test_a_target_that_cannot_be_told_of_clients_yet_is_told_again(monkeypatch: 
     once = ("CLIENT", "ONCE", "somebody", 1, "INCR", "k:a")
     assert cluster.call(1, once, within_ms=500) == b":1\r\n"
     refused: list[int] = []
-    send = Driver._send
+    send = MigrationWorker._send
 
-    def refuse_first(driver: Driver, number: int, commands: Any, keys: Any = None, then: Any = None) -> None:
+    def refuse_first(
+        driver: MigrationWorker, number: int, commands: Any, keys: Any = None, then: Any = None
+    ) -> None:
         if commands[0][0] == REMEMBER and len(refused) < 3:
             refused.append(number)
             then([b"-TRYAGAIN there is no leader\r\n"])
         else:
             send(driver, number, commands, keys, then)
 
-    monkeypatch.setattr(Driver, "_send", refuse_first)
+    monkeypatch.setattr(MigrationWorker, "_send", refuse_first)
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "SHARDS", 2), within_ms=3000) == OK
     cluster.run(500)
     assert len(refused) == 3

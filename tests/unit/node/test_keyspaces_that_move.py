@@ -10,8 +10,8 @@ from tests.unit.node.small_cluster import Cluster
 
 from comity.keyspaces import definition
 from comity.keyspaces.definition import Keyspace
-from comity.node.served.log import ReplicatedLog
-from comity.node.served.served import Served
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.log.replica import LogReplica
 from comity.replica import NEVER, Done, Outcome, TransferLeadership
 from comity.replica.members import RemoveMember
 
@@ -39,13 +39,13 @@ def keyspace(cluster: Cluster) -> Keyspace:
     return cluster.hosts[governor(cluster)].control.catalogue.keyspaces["k"]
 
 
-def group(cluster: Cluster, node: int) -> Served:
+def group(cluster: Cluster, node: int) -> GroupHandle:
     return cluster.hosts[node].directory.replicas[keyspace(cluster).number]
 
 
-def log(cluster: Cluster, node: int) -> ReplicatedLog:
+def log(cluster: Cluster, node: int) -> LogReplica:
     found = group(cluster, node)
-    assert isinstance(found, ReplicatedLog)
+    assert isinstance(found, LogReplica)
     return found
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from tests.unit.node.small_cluster import Cluster, encode
 
-from comity.node import Bounds
-from comity.node.clients.clients import READ_BYTES_PER_TURN
+from comity.node import NodeLimits
+from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.store.limits import ReplicatedLimits, StoreLimits
 
 MEBIBYTE = 1 << 20
@@ -20,7 +20,7 @@ def bulk(data: bytes) -> bytes:
 
 
 def cluster_with(values: dict[str, bytes], limits: StoreLimits | None = None) -> tuple[Cluster, int]:
-    cluster = Cluster(3, bounds=Bounds(request_bytes=64 * MEBIBYTE), limits=limits)
+    cluster = Cluster(3, bounds=NodeLimits(request_bytes=64 * MEBIBYTE), limits=limits)
     leader = cluster.elect()
     for key, value in values.items():
         assert cluster.call(leader, ("SET", key, value), within_ms=500) == b"+OK\r\n"
@@ -119,7 +119,7 @@ def test_small_changes_of_a_long_value_are_refused_before_they_take_seconds(chan
 
 
 def test_no_more_is_applied_than_the_engine_can_take_over() -> None:
-    cluster = Cluster(1, bounds=Bounds(unflushed_bytes=1 << 20, flush_bytes=1 << 30, log_bytes=1 << 40))
+    cluster = Cluster(1, bounds=NodeLimits(unflushed_bytes=1 << 20, flush_bytes=1 << 30, log_bytes=1 << 40))
     cluster.elect()
     host = cluster.hosts[1]
     jobs, run = [], cluster._run

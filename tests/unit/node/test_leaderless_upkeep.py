@@ -7,8 +7,9 @@ import pytest
 from tests.unit.node.small_cluster import Cluster
 
 from comity.formats.versions import READ, WITH_ENTRY_FORMATS, Formats
-from comity.node import clock, messages
-from comity.node.served import key_walks
+from comity.node.control import clock
+from comity.node.groups.keyed import key_walks
+from comity.node.runtime import messages
 
 MODES = ("paxos", "quorum", "gossip")
 DAY_MS = 86_400_000

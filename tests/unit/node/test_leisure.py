@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node.disk import jobs
-from comity.node.leisure import LONGEST_NS, REST, Leisure
+from comity.node.groups import disk_jobs
+from comity.node.runtime.throttle import LONGEST_NS, REST, CatchUpThrottle
 from comity.replica import SnapshotRead
 
 FIRST_NS = 1_000_000_000
 
 
 def test_one_works_in_a_turn_and_then_all_rest_longer_than_it_has_worked() -> None:
-    leisure = Leisure()
+    leisure = CatchUpThrottle()
     assert leisure.take(FIRST_NS)
     assert not leisure.take(FIRST_NS), "another had this turn"
     worked_ns = 5_000_000
@@ -37,7 +37,7 @@ def test_snapshots_rest_between_pieces_unless_a_voter_needs_them_or_the_log_pres
         return count
 
     assert read(SnapshotRead(8, 1, b"k"), SnapshotRead(9, 1, b"k")) == 1
-    rested_ns = host.context.now_ns + jobs.REST * took_ns
+    rested_ns = host.context.now_ns + disk_jobs.REST * took_ns
     assert read(SnapshotRead(2, 1, b"k"), SnapshotRead(8, 1, b"l", pressing=True)) == 2
     assert host.jobs.deadline_ns() == rested_ns
     host.context.now_ns = rested_ns
@@ -45,7 +45,7 @@ def test_snapshots_rest_between_pieces_unless_a_voter_needs_them_or_the_log_pres
 
 
 def test_a_time_without_work_is_no_work() -> None:
-    leisure = Leisure()
+    leisure = CatchUpThrottle()
     assert leisure.take(FIRST_NS)
     later_ns = 60 * FIRST_NS
     leisure.take(later_ns)

@@ -7,8 +7,8 @@ from tests.unit.security.users import Guarded
 
 from comity.formats import wal
 from comity.formats.versions import FIRST, READ, Formats
-from comity.node import Bounds, Journal
-from comity.node.disk.journal import HOST_GROUP, Boot
+from comity.node import NodeLimits, WriteAheadLog
+from comity.node.storage.wal import HOST_GROUP, Boot
 from comity.replica import AddMember, Member
 from comity.store.engines.memory import MemoryEngine
 
@@ -63,7 +63,7 @@ def formed(**options):
 
 @pytest.mark.parametrize("formats", [READ, FORMAT_7], ids=["finalized", "not finalized"])
 def test_empty_member_forms_no_quorum_after_full_restart_and_rejoins_with_its_directory(formats):
-    cluster = formed(formats=formats, bounds=Bounds(segment_bytes=500, log_bytes=1000, flush_bytes=200))
+    cluster = formed(formats=formats, bounds=NodeLimits(segment_bytes=500, log_bytes=1000, flush_bytes=200))
     for number in range(30):  # Enough to remove the segment of the first contact.
         assert cluster.call(1, ("SET", "before", number)) == OK
     cluster.kill(3)
@@ -163,7 +163,7 @@ def test_node_that_is_not_a_member_may_change_its_directory():
 
 @pytest.mark.parametrize("unnumbered", [False, True])
 def test_recorded_directories_are_recovered_and_readable_as_plain_boot_records(unnumbered):
-    journal, segments = Journal(), {}
+    journal, segments = WriteAheadLog(), {}
     journal.begin()
     journal.change_format(FIRST, unnumbered)
     for node in (2, 3):
@@ -171,7 +171,7 @@ def test_recorded_directories_are_recovered_and_readable_as_plain_boot_records(u
         write = journal.write(1 << 20, list, lambda _: 0)
         segments[write.segment] = segments.get(write.segment, b"") + write.data
         journal.written(write.sequence)
-    recovered = Journal.recover(segments.items())
+    recovered = WriteAheadLog.recover(segments.items())
     assert (recovered.directories, recovered.unnumbered) == ({2: "disk 2", 3: "disk 3"}, unnumbered)
     ((name, data),) = segments.items()
     records = [record for frame in wal.scan(name, data, None, True, None).frames for record in frame.records]

@@ -12,7 +12,7 @@ from tests.conformance.tables import WORKS
 
 from comity.console.doctor import cluster as doctor
 from comity.console.doctor.findings import WARNING
-from comity.node.served.memory_budget import EMPTY_BYTES, MemoryBudget
+from comity.node.groups.memory_budget import EMPTY_BYTES, MemoryBudget
 
 VALUE = "v" * 10_000
 

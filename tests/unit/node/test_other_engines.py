@@ -13,7 +13,7 @@ from tests.unit.node.small_cluster import Cluster
 from comity.backup.founding import successor
 from comity.backup.survivors import salvage
 from comity.formats.versions import Formats
-from comity.node.turn import Errand
+from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import ERASED, EngineError, Fenced, Row, Space, Unavailable, place_of
 from comity.store.engines.memory import MemoryEngine
 
@@ -22,10 +22,10 @@ OK = b"+OK\r\n"
 
 
 class Far(Cluster):
-    held: list[Errand] | None = None
+    held: list[EngineCall] | None = None
     """The calls of node 3, while they are held back."""
 
-    def errand(self, node: int, errand: Errand) -> None:
+    def errand(self, node: int, errand: EngineCall) -> None:
         if node == 3 and self.held is not None:
             self.held.append(errand)
         else:

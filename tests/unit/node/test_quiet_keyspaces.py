@@ -9,7 +9,7 @@ import pytest
 from tests.unit.node.small_cluster import Cluster
 
 from comity.node import Turn
-from comity.node.messages import KIND_ALIVE
+from comity.node.runtime.messages import KIND_ALIVE
 from comity.replica import TransferLeadership
 
 QUIET_MS = 1500

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.unit.node.small_cluster import Cluster, encode
 
-from comity.node import Bounds, Host, HostConfig, Journal
+from comity.node import Host, HostConfig, NodeLimits, WriteAheadLog
 from comity.protocols import load
 from comity.replica import Member, RemoveMember
 from comity.store.engines.memory import MemoryEngine
@@ -19,7 +19,7 @@ def answers_of(host: Host, *commands: tuple[str, ...]) -> bytes:
 
 def test_a_node_whose_journal_is_not_open_yet_is_loading() -> None:
     config = HostConfig(node=1, members=(Member(1, "host1:1"),))
-    host = Host(config, Journal.recover(()), MemoryEngine(), load(), seed=1)
+    host = Host(config, WriteAheadLog.recover(()), MemoryEngine(), load(), seed=1)
     host.start()
     said = answers_of(host, ("SET", "key", "value"), ("PING",))
     assert said == b"-LOADING comity is starting: its write-ahead log is not open yet\r\n+PONG\r\n"
@@ -49,7 +49,7 @@ def test_a_keyspace_that_can_vote_on_nothing_is_refused_by_name_and_nothing_is_d
 
 
 def test_a_node_with_too_many_commands_waiting_says_try_again_and_does_not_do_them_later() -> None:
-    cluster = Cluster(3, bounds=Bounds(commands_waiting=5, batches_in_flight=1))
+    cluster = Cluster(3, bounds=NodeLimits(commands_waiting=5, batches_in_flight=1))
     leader = cluster.elect()
     cluster.cut.update((leader, peer) for peer in (1, 2, 3))
     connections = [cluster.connect(leader) for _ in range(9)]

@@ -11,7 +11,7 @@ import pytest
 from tests.unit.node.small_cluster import Cluster
 
 from comity.node import Envelope, Turn
-from comity.node.messages import KIND_CORE
+from comity.node.runtime.messages import KIND_CORE
 
 LIES = (1 << 60, (1 << 62) - 2, (1 << 62), (1 << 63) - 1, (1 << 64) - 1)
 KEYS = ("k:a", "k:b", "k:c")

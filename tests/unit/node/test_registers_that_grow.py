@@ -12,14 +12,14 @@ import hiredis
 import pytest
 from tests.unit.node.small_cluster import Cluster, encode
 
-from comity.node import Bounds
-from comity.node.errors import OVERLOADED
-from comity.node.served.registers import Registers
-from comity.node.turn import Turn
+from comity.node import NodeLimits
+from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.runtime.errors import OVERLOADED
+from comity.node.runtime.turn import Turn
 
 VALUE = 100_000
 MAKING = 300_000
-BOUNDS = Bounds(
+BOUNDS = NodeLimits(
     register_bytes=MAKING,
     unwritten_bytes=MAKING,
     waiting_bytes=40 * VALUE,
@@ -34,7 +34,7 @@ COUNT = 60
 class Watched(Cluster):
     """A cluster that remembers the largest of everything."""
 
-    def __init__(self, nodes: int = 3, bounds: Bounds = BOUNDS) -> None:
+    def __init__(self, nodes: int = 3, bounds: NodeLimits = BOUNDS) -> None:
         self.largest = {"frame": 0, "write": 0, "made": 0, "replies": 0, "unsynced": 0}
         super().__init__(nodes, bounds=bounds)
 
@@ -50,7 +50,7 @@ class Watched(Cluster):
         self.largest = {name: max(size, seen[name]) for name, size in self.largest.items()}
 
 
-def cluster_with(*words: str, nodes: int = 3, bounds: Bounds = BOUNDS) -> Watched:
+def cluster_with(*words: str, nodes: int = 3, bounds: NodeLimits = BOUNDS) -> Watched:
     cluster = Watched(nodes, bounds)
     cluster.elect()
     create = ("KEYSPACE", "CREATE", "k", "REPLICATION", *words)
@@ -128,7 +128,7 @@ def test_small_changes_of_a_long_value_write_it_a_few_times_at_once(kind: str) -
 
 
 def test_copies_of_a_turn_that_are_too_much_for_one_message_leave_in_several() -> None:
-    bounds = Bounds(frame_bytes=1 << 20)
+    bounds = NodeLimits(frame_bytes=1 << 20)
     cluster = cluster_with("quorum", bounds=bounds)
     connections = [cluster.connect(1) for _ in range(8)]
     for number, connection in enumerate(connections):
@@ -165,13 +165,13 @@ def test_an_answer_of_many_long_values_is_refused_before_it_is_made() -> None:
 
 
 def test_what_waits_longer_than_the_deadline_was_not_begun() -> None:
-    cluster = cluster_with("paxos", bounds=Bounds(register_bytes=1))
+    cluster = cluster_with("paxos", bounds=NodeLimits(register_bytes=1))
     cluster.cut = {(1, 2), (1, 3), (2, 1), (3, 1)}
     first, second = cluster.connect(1), cluster.connect(1)
     cluster.send(1, first, ("SET", "k:a", "x" * VALUE))
     cluster.send(1, second, ("SET", "k:b", "x" * VALUE))
     group = cluster.hosts[1].directory.by_name[b"k"]
-    assert isinstance(group, Registers)
+    assert isinstance(group, KeyedReplica)
     assert len(group.held) == 1
     cluster.run(6000)
     assert cluster.received(1, second) == OVERLOADED

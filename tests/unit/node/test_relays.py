@@ -8,13 +8,13 @@ import msgspec
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node import messages
-from comity.node.clients.relays import TOO_MUCH
 from comity.node.clients.wording import reworded
-from comity.node.errors import MOVED
-from comity.node.messages import KIND_RELAY, KIND_RELAYED, Relay, Relayed
-from comity.node.served.remote import Remote
-from comity.node.turn import Turn
+from comity.node.dispatch.proxy_server import TOO_MUCH
+from comity.node.groups.proxy import GroupProxy
+from comity.node.runtime import messages
+from comity.node.runtime.errors import MOVED
+from comity.node.runtime.messages import KIND_RELAY, KIND_RELAYED, Relay, Relayed
+from comity.node.runtime.turn import Turn
 
 
 def cluster_with(*words: str, nodes: int = 3) -> Cluster:
@@ -25,11 +25,11 @@ def cluster_with(*words: str, nodes: int = 3) -> Cluster:
     return cluster
 
 
-def away(cluster: Cluster) -> tuple[int, Remote]:
+def away(cluster: Cluster) -> tuple[int, GroupProxy]:
     """A node that does not hold the keyspace, and what it knows of it."""
     for node, host in cluster.hosts.items():
         group = host.directory.by_name[b"k"]
-        if isinstance(group, Remote):
+        if isinstance(group, GroupProxy):
             return node, group
     raise AssertionError("every node holds the keyspace")
 
@@ -50,7 +50,7 @@ def test_an_answer_to_what_was_asked_before_a_restart_answers_nothing_asked_sinc
     cluster.start(node)
     cluster.run(1000)
     group = cluster.hosts[node].directory.by_name[b"k"]
-    assert isinstance(group, Remote)
+    assert isinstance(group, GroupProxy)
     holder = group.holders[0]
     cluster.cut.add((holder, node))
     connection = cluster.connect(node)

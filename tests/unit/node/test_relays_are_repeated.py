@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node.clients.connection import Run
-from comity.node.clients.routes import LOG
-from comity.node.errors import INDETERMINATE, MOVED, STOPPING
-from comity.node.served.log import ReplicatedLog
-from comity.node.served.numbering import BY_A_NODE, Asked
+from comity.node.clients.command_info import LOG
+from comity.node.clients.connection import CommandGroup
+from comity.node.groups.idempotency import BY_A_NODE, InflightRequest
+from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime.errors import INDETERMINATE, MOVED, STOPPING
 
 
 @pytest.mark.parametrize("replication", ["raft", "chain"])
@@ -61,7 +61,7 @@ def test_commands_that_fail_elsewhere_do_not_fill_the_memory_of_clients_there() 
     for _ in range(50):
         assert cluster.call(1, ("LPUSH", "o:text", "y"), within_ms=1000).startswith(b"-WRONGTYPE")
     served = cluster.hosts[3].directory.of_key(b"o:text")
-    assert isinstance(served, ReplicatedLog)
+    assert isinstance(served, LogReplica)
     assert len(served.machine.context.clients) <= 2
 
 
@@ -85,8 +85,8 @@ def test_a_refusal_of_what_another_node_was_given_before_says_nothing_of_that() 
     once = [b"CLIENT", b"ONCE", b"somebody", b"1", b"INCR", b"a"]
     commands, routes = [[b"INCR", b"a"], [b"GET", b"a"], once], host.gate.routes.by_name
     looked = [(routes[args[0]], args, [b"a"]) for args in commands]
-    run = Run(connection, host.default, looked[0][0], LOG, "", commands, 0, count=3, looked=looked)
-    asked = Asked(run, 2, commands, repeatable=True)
+    run = CommandGroup(connection, host.default, looked[0][0], LOG, "", commands, 0, count=3, looked=looked)
+    asked = InflightRequest(run, 2, commands, repeatable=True)
     assert asked.certain([STOPPING] * 3) == [STOPPING] * 3
     asked.repeated = True
     assert asked.certain([STOPPING] * 3) == [INDETERMINATE, STOPPING, INDETERMINATE]

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node import messages
+from comity.node.runtime import messages
 
 VERDICT = {"keyspace": "a", "level": "causal", "holds": True, "operations": 1, "since_s": 1, "at_s": 1}
 

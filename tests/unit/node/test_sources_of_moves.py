@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.node.control.register_sources import RegisterSource
-from comity.node.control.sources import LogSource
-from comity.node.messages import LeavingAsked, LeavingTold
-from comity.node.served.registers import Registers
+from comity.node.control.migration.keyed_source import RegisterSource
+from comity.node.control.migration.log_source import LogSource
+from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.runtime.messages import DirtyKeysRequest, DirtyKeysResponse
 from comity.store import departures
 
 OK = b"+OK\r\n"
@@ -34,12 +34,12 @@ def test_what_was_over_at_a_register_under_a_broken_seal_is_asked_again() -> Non
     cluster.run(500)
     host = cluster.hosts[1]
     served = host.directory.of_key(b"k:1")
-    assert isinstance(served, Registers)
+    assert isinstance(served, KeyedReplica)
     source = RegisterSource(served, b"k:", 7, host.keyspaces.drivers.givers)
     source.seal(5, ())
     for _ in range(2):
         for node, holder in source.holders.items():
-            source.told(node, LeavingTold(7, holder.number, [], more=False, over=True))
+            source.told(node, DirtyKeysResponse(7, holder.number, [], more=False, over=True))
         source.look()
     assert source.sealed
     source.open()
@@ -75,11 +75,11 @@ def test_who_tells_of_changed_keys_of_a_lattice_says_what_has_to_be_received_to_
     cluster.run(1000)
     host = cluster.hosts[3]
     number = host.directory.of_key(b"k:1").number
-    givers, told = host.keyspaces.drivers.givers, list[LeavingTold]()
+    givers, told = host.keyspaces.drivers.givers, list[DirtyKeysResponse]()
     givers._leaving.add(number)
-    givers.ask(number, LeavingAsked(7, 1, 1 << 40), told.append)
+    givers.ask(number, DirtyKeysRequest(7, 1, 1 << 40), told.append)
     assert cluster.call(3, ("INCR", "k:1")) == b":1\r\n"
-    givers.ask(number, LeavingAsked(7, 2, 1 << 40), told.append)
+    givers.ask(number, DirtyKeysRequest(7, 2, 1 << 40), told.append)
     cluster.turn(3)
     assert [(each.keys, each.over) for each in told] == [([], False), ([b"k:1"], False)]
     assert told[1].token

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from tests.unit.node.small_cluster import MILLISECOND_NS, Cluster, encode
 
-from comity.node.clients.farewell import PATIENCE_NS
-from comity.node.errors import STOPPING
+from comity.node.clients.drain import PATIENCE_NS
 from comity.node.host import STOP_GRACE_NS
+from comity.node.runtime.errors import STOPPING
 
 
 def test_a_host_that_waits_for_its_last_job_does_not_ask_to_be_woken_at_once() -> None:

@@ -142,7 +142,7 @@ def test_a_context_that_is_not_sampled_or_no_context_is_not_traced(cluster: Clus
 
 @pytest.mark.slow
 def test_hot_and_large_keys_are_told(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.node.traces.requests.LOOK_AT", 61)
+    monkeypatch.setattr("comity.node.clients.trace_sampler.LOOK_AT", 61)
     cluster.call(1, ("CONFIG", "SET", "comity-trace-one-in", "61"))
     cluster.call(2, ("SET", "large", "x" * 100_000))
     connection = cluster.connect(2)

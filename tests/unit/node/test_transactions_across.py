@@ -11,7 +11,7 @@ import pytest
 from tests.unit.node.small_cluster import Cluster
 
 from comity.formats.versions import FIRST
-from comity.node.commands.turns import REST_NS, Turn, Turns
+from comity.node.txn.wait_queue import REST_NS, QueuedTxn, TxnWaitQueue
 from comity.protocols.two_phase import Request, Step
 from comity.store.commands import voting
 from comity.store.commands.moving import MOVED, SEE
@@ -472,9 +472,9 @@ def test_who_asks_for_an_outcome_that_is_forgotten_is_not_told_that_it_was_refus
 
 
 def test_a_key_is_left_to_others_for_a_moment_however_many_are_left_after_it() -> None:
-    turns, begun = Turns(list), list[bytes]()
+    turns, begun = TxnWaitQueue(list), list[bytes]()
     for key in (b"x", b"y"):
-        turns.wait(Turn([key], 0, partial(begun.append, key), lambda: None))
+        turns.wait(QueuedTxn([key], 0, partial(begun.append, key), lambda: None))
     turns.leave([b"x"], 0)
     turns.leave([b"y"], REST_NS - 1)
     assert not turns.next(REST_NS - 1)

@@ -6,7 +6,7 @@ import pytest
 from tests.unit.node.small_cluster import Cluster
 from tests.unit.node.test_waiting import agreed
 
-from comity.node import Bounds
+from comity.node import NodeLimits
 
 BAD_EXEC = b"-EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command\r\n"
 NOT_AN_INTEGER = b"-ERR value is not an integer or out of range\r\n"
@@ -60,7 +60,7 @@ def test_the_node_answers_in_the_words_of_redis(
 
 
 def test_what_all_open_transactions_hold_is_bounded() -> None:
-    cluster = Cluster(1, bounds=Bounds(waiting_bytes=8 << 20))
+    cluster = Cluster(1, bounds=NodeLimits(waiting_bytes=8 << 20))
     cluster.elect()
     connections = [cluster.connect(1) for _ in range(6)]
     for connection in connections:

@@ -20,11 +20,11 @@ from comity.formats.handshake import (
     encode_hello,
     encode_proof,
 )
-from comity.node import Bounds, Envelope
-from comity.node.turn import Turn
+from comity.node import Envelope, NodeLimits
+from comity.node.runtime.turn import Turn
 from comity.server.http import Exchange, Request, Response, text_response
 
-BOUNDS = Bounds(request_bytes=1 << 16, waiting_bytes=1 << 20, connection_output_bytes=1 << 16)
+BOUNDS = NodeLimits(request_bytes=1 << 16, waiting_bytes=1 << 20, connection_output_bytes=1 << 16)
 ROUND = 64
 """Inputs between two turns of the node."""
 COMMANDS = (

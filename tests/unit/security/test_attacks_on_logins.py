@@ -150,7 +150,7 @@ def test_a_token_of_a_user_who_is_gone(cluster: Guarded) -> None:
 
 def test_invented_names_do_not_end_a_pause(cluster: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
     """A throttled client tries thousands of other user names to evict its record of failed logins."""
-    monkeypatch.setattr("comity.node.clients.logins.MOST_REMEMBERED", 50)
+    monkeypatch.setattr("comity.node.commands.authentication.MOST_REMEMBERED", 50)
     connection = cluster.connect(1)
     for _ in range(25):
         cluster.ask(1, connection, "AUTH", "app", "guess")

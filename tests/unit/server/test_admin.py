@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from comity.node.clients.access import DEFAULT
+from comity.node.auth.acl import DEFAULT
 from comity.replica import Done
 from comity.security.rights import Rights
 from comity.security.users import FIRST

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from comity.node import Bounds
+from comity.node import NodeLimits
 from comity.server import clients
 from comity.server.clients import Client, ClientPort
 from comity.server.host_loop import HostLoop
@@ -53,7 +53,7 @@ class Port:
         self.later: list[Any] = []
         self.told: list[tuple[Any, ...]] = []
         host = SimpleNamespace(
-            config=SimpleNamespace(bounds=Bounds(**bounds)),
+            config=SimpleNamespace(bounds=NodeLimits(**bounds)),
             clients=SimpleNamespace(
                 connected=lambda *_: None, writable=lambda number, ok: self.told.append((number, ok))
             ),

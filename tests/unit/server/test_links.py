@@ -25,7 +25,7 @@ from comity.formats.handshake import (
     prove,
 )
 from comity.formats.versions import READ, Formats
-from comity.node import Bounds
+from comity.node import NodeLimits
 from comity.observe.log import level_of
 from comity.server import links, peers
 from comity.server.host_loop import HostLoop
@@ -99,7 +99,7 @@ class Node:
             members=(),
             directory=directory,
             invitation="",
-            bounds=Bounds(frame_bytes=1 << 20),
+            bounds=NodeLimits(frame_bytes=1 << 20),
             formats=formats,
         )
         shell = SimpleNamespace(

@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from comity.node import Bounds
-from comity.node.settings import SETTINGS
+from comity.node import NodeLimits
+from comity.node.runtime.dynamic_config import SETTINGS
 from comity.protocols.raft import RaftOptions
 from comity.server.settings import ALIASES, Settings
 from comity.store.commands import encodings
@@ -30,7 +30,9 @@ def shown(name: str, value: object) -> str:
     return "(empty)" if value in ("", {}, ()) else str(value)
 
 
-@pytest.mark.parametrize(("struct", "prefix"), [(Settings, ""), (Bounds, "bounds."), (RaftOptions, "raft.")])
+@pytest.mark.parametrize(
+    ("struct", "prefix"), [(Settings, ""), (NodeLimits, "bounds."), (RaftOptions, "raft.")]
+)
 def test_every_setting_is_described_with_its_default(struct: type[msgspec.Struct], prefix: str) -> None:
     page = (PAGES / "configuration.md").read_text()
     default = struct()

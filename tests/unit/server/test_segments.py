@@ -9,7 +9,7 @@ from typing import cast
 
 import pytest
 
-from comity.node.turn import JournalWrite
+from comity.node.runtime.turn import JournalWrite
 from comity.server.reserve import Reserve
 from comity.server.segments import (
     LARGE_FRAME_BYTES,

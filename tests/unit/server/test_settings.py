@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node import Host, Journal
+from comity.node import Host, WriteAheadLog
 from comity.protocols import load as load_protocols
 from comity.server.errors import SettingsError
 from comity.server.settings import load
@@ -118,7 +118,7 @@ def test_a_node_that_waits_to_be_added_says_with_which_command() -> None:
     flags = {"node": 4, "joining": True, "members": "1=a:1", "peer": "here:7104", "redis": "here:7004"}
     flags["insecure"] = True
     config = load(None, flags, {}).host_config("1")
-    host = Host(config, Journal.recover([]), MemoryEngine(), load_protocols(), 1)
+    host = Host(config, WriteAheadLog.recover([]), MemoryEngine(), load_protocols(), 1)
     assert host.default.health().endswith(": comity member add 4 here:7104 here:7004")
 
 

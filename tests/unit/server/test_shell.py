@@ -12,8 +12,8 @@ import pytest
 
 from comity.elapsed import elapsed_ns
 from comity.formats.versions import READ
-from comity.node import Bounds, Host, Job, JournalWrite, Turn
-from comity.node.metrics import Metrics
+from comity.node import Host, Job, JournalWrite, NodeLimits, Turn
+from comity.node.runtime.metrics import Metrics
 from comity.server import shell as shells
 from comity.server.clients import Client
 from comity.server.segments import DiskFailedError, DiskFullError, SegmentFiles
@@ -27,7 +27,7 @@ class StandIn:
 
     def __init__(self) -> None:
         self.config = SimpleNamespace(
-            cluster="test", node=1, members=(), bounds=Bounds(), directory="", formats=READ, invitation=""
+            cluster="test", node=1, members=(), bounds=NodeLimits(), directory="", formats=READ, invitation=""
         )
         self.incarnation = 1
         self.metrics = Metrics()

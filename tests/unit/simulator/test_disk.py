@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from comity.node.turn import JournalWrite
+from comity.node.runtime.turn import JournalWrite
 from comity.replica import Stream
 from comity.simulator.disk import Disk
 

@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
-from comity.node.messages import ListedKey, PageRequest
-from comity.node.served.key_walks import KeyWalk
-from comity.node.served.pages import merge_pages, read_page
+from comity.node.groups.keyed.key_walks import KeyWalk
+from comity.node.groups.keyed.pages import merge_pages, read_page
+from comity.node.runtime.messages import ListedKey, PageRequest
 from comity.store import replies
 from comity.store.cells import CLIENT
 from comity.store.errors import CommandError

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from tests.unit.store.driving import SMALL, Log, Replica, words
 
-from comity.node.control.client_export import ClientExport
+from comity.node.control.migration.client_export import ClientExport
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.receipts import MAX_SCOPES
 

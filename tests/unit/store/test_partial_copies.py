@@ -8,7 +8,7 @@ import pytest
 from tests.unit.store.driving import SMALL, Log, Replica, words
 from tests.unit.store.type_commands import made, templates
 
-from comity.node.control.sources import LogSource
+from comity.node.control.migration.log_source import LogSource
 from comity.store.commands import excerpts, patches
 from comity.store.scripts.gathered import Gathered, run_on
 from comity.store.table import TABLE, keys_of

@@ -10,7 +10,7 @@ from comity.console import http
 from comity.console.doctor.findings import FINE, PROBLEM, WARNING, Finding, judged
 from comity.console.nodes import STATUS_TIMEOUT_S, Seen
 from comity.console.port import connect
-from comity.node.peers import LOST_STATE
+from comity.node.groups.peers import LOST_STATE
 from comity.version import __version__
 
 APART_MS = 500

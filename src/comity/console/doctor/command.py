@@ -17,7 +17,7 @@ from comity.console.local_data import addresses_at, places_in, url_of
 from comity.console.nodes import NobodyAnswers, Seen, survey
 from comity.console.options import AsJson, Config, Url
 from comity.console.port import DEFAULT_NODES, explained, fail, nodes_at
-from comity.node import Bounds
+from comity.node import NodeLimits
 from comity.server.datadir import first_addresses, identity_of, user_of
 from comity.server.errors import StartError
 from comity.server.settings import Settings, load
@@ -107,7 +107,7 @@ def _findings(settings: Settings, here: list[Local], url: str, own_url: str) -> 
             yield Finding(PROBLEM, "nodes", "cannot query the cluster", str(error))
         else:
             yield Finding(FINE, "nodes", "no node is reachable; checking only this machine")
-    clients = settings.bounds.get("connections", Bounds().connections)
+    clients = settings.bounds.get("connections", NodeLimits().connections)
     checks = [
         ("ports", machine.ports([at for each in here if not processes[each.place] for at in each.addresses])),
         ("limits", machine.limits(max(processes.values(), default=0), clients)),

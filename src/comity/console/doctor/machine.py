@@ -13,7 +13,7 @@ from pathlib import Path
 from comity.console.doctor.findings import FINE, PROBLEM, WARNING, Finding, judged
 from comity.console.vacancy import taken
 from comity.formats.errors import CorruptLog
-from comity.node import Journal
+from comity.node import WriteAheadLog
 from comity.server.atrest import is_sealed
 from comity.server.datadir import identity_of, user_of, written_in
 from comity.server.listening import descriptors_for, split_address
@@ -87,7 +87,7 @@ def log(directory: Path, rebuild: str) -> Iterator[Finding]:
         return
     segments = [(each.name, each.read_bytes()) for each in sorted(directory.glob("wal/*.wal"))]
     try:
-        Journal.recover(segments, written_in(path))
+        WriteAheadLog.recover(segments, written_in(path))
     except CorruptLog as error:
         if not user_of(path):  # A node that has started meanwhile was writing.
             text = f"{directory}/wal/{error.name} is damaged: {error.reason}"

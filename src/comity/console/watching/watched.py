@@ -14,7 +14,7 @@ from threading import Event, Lock
 from comity.checkers import Analysis, Limits, Recorder, Status, analyse, write_history
 from comity.checkers.models import LEVELS
 from comity.console.watching.sessions import Refused, Session, Traveller, Unknown
-from comity.node.messages import Verdict
+from comity.node.runtime.messages import Verdict
 
 Client = Session | Traveller
 KEYS = 4

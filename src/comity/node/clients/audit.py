@@ -11,11 +11,11 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from comity.node import messages
-from comity.node.clients.connection import NOBODY, Connection, Run
-from comity.node.clients.routes import Route
-from comity.node.config import SECOND_NS
-from comity.node.context import Context
+from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.connection import NOBODY, CommandGroup, Connection
+from comity.node.runtime import messages
+from comity.node.runtime.config import SECOND_NS
+from comity.node.runtime.context import NodeContext
 from comity.protocols.engine.options import has_password
 from comity.replica import NEVER
 from comity.security.chain import Line
@@ -39,10 +39,10 @@ REFUSED = (
 
 
 @dataclass(eq=False)
-class Audit:
+class AuditTrail:
     """The lines of one node. on: whether anybody wants them."""
 
-    context: Context
+    context: NodeContext
     on: bool
     peers: Callable[[], Sequence[int]]
     """The other nodes that can be told."""
@@ -123,7 +123,7 @@ class Audit:
         name = _shown(user)
         self.lines.append(Line(self.context.wall_ms, kind, name, address, what[:TEXT_BYTES], allowed))
 
-    def look(self, run: Run) -> None:
+    def look(self, run: CommandGroup) -> None:
         """Commands are about to be carried out."""
         connection = run.connection
         if connection.relayed != NOBODY:
@@ -136,7 +136,7 @@ class Audit:
                 if not keys or any(matches(key) for key in keys):
                     self._note_of(connection, COMMAND, " ".join([name, *map(_shown, keys)]))
 
-    def administered(self, connection: Connection, route: Route, args: list[bytes]) -> bytes | None:
+    def administered(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> bytes | None:
         """A client gives a command that this node answers itself: one that changes how things are is written
         down. The error where it must not be carried out, for nobody could know of it; CONFIG may end that."""
         command = route.command

@@ -14,8 +14,8 @@ from typing import Protocol
 import msgspec
 
 from comity.formats.resp import RequestParser
-from comity.node.clients.routes import HERE, Route
-from comity.node.traces.spans import Mark, Open
+from comity.node.clients.command_info import HERE, CommandInfo
+from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION
 from comity.security.rights import Rights
 
@@ -32,10 +32,10 @@ NO_MORE = -2
 """The keyspace of what stands behind a relayed command that belongs elsewhere: it goes there with it."""
 
 
-class Carrier(Protocol):
+class Executor(Protocol):
     """A keyspace, or a part of this node, that carries out commands."""
 
-    def take(self, run: Run) -> None:
+    def take(self, run: CommandGroup) -> None:
         """Carry out a run of commands, and answer its connection."""
 
 
@@ -109,7 +109,7 @@ class Connection(msgspec.Struct, eq=False):
     write_quorum: int = 0
     name: bytes = b""
     library: dict[bytes, bytes] = {}
-    queued: list[tuple[Route, list[bytes]]] | None = None
+    queued: list[tuple[CommandInfo, list[bytes]]] | None = None
     """The commands since MULTI, None outside a transaction."""
     queued_bytes: int = 0
     """Bytes of these commands, and of watched keys."""
@@ -127,7 +127,7 @@ class Connection(msgspec.Struct, eq=False):
     """Tokens that say how much its session has seen, by the number of the keyspace."""
     leaving: Session | None = None
     """Others serve the keyspace already whose replica here still answers it."""
-    reading: Run | None = None
+    reading: CommandGroup | None = None
     """Reads for which no round has begun: more may join them."""
     covered: int = 0
     """Reads at the head of the queue that the state here is new enough for once nothing is unanswered."""
@@ -143,7 +143,7 @@ class Connection(msgspec.Struct, eq=False):
     """Whether its command was refused by what this node knew of keyspaces, and is tried again now that it has
     looked."""
     importing: bool = False
-    """Whether it brings a group keys that are to be there, see `comity.node.control.drivers`."""
+    """Whether it brings a group keys that are to be there, see `comity.node.control.migration.worker`."""
     whole: list[bytes] | None = None
     """The command of which a part is under way: nothing joins it, and all of it is put back."""
     relayed: int = NOBODY
@@ -165,9 +165,9 @@ class Connection(msgspec.Struct, eq=False):
     sent_bytes: int = 0
     commands: int = 0
     """Since it has connected."""
-    trace: Open | None = None
+    trace: ActiveSpan | None = None
     """Of the command that is traced now."""
-    wanted: Mark | None = None
+    wanted: SpanContext | None = None
     """As a part of what its next command is to be traced."""
     answered: Callable[[], None] | None = None
     """Called, where the answers are not for a socket, in each turn that has some."""
@@ -224,12 +224,12 @@ class Connection(msgspec.Struct, eq=False):
         return self.partial_bytes + self.queued_bytes + (self.queue_bytes if self.queue else 0)
 
 
-class Run(msgspec.Struct, eq=False):
+class CommandGroup(msgspec.Struct, eq=False):
     """Successive commands of one connection that are carried out together."""
 
     connection: Connection
-    served: Carrier
-    route: Route
+    served: Executor
+    route: CommandInfo
     """The route of the first command."""
     mode: int
     level: str
@@ -243,7 +243,7 @@ class Run(msgspec.Struct, eq=False):
     """Given the answers, returns those for the connection; None where no client waits for any."""
     done: bool = False
     """Whether it was answered already, for its deadline has passed: a later answer is dropped."""
-    looked: list[tuple[Route, list[bytes], list[bytes]]] = []
+    looked: list[tuple[CommandInfo, list[bytes], list[bytes]]] = []
     """(route, arguments, keys) of each command, where the keyspace looks at each before it joins."""
     makes: int = 0
     """About how many bytes these make, of values and answers."""
@@ -251,6 +251,6 @@ class Run(msgspec.Struct, eq=False):
     """Whether it came behind the one that is traced."""
 
     @property
-    def trace(self) -> Open | None:
+    def trace(self) -> ActiveSpan | None:
         """Of what it is a part, where that is traced."""
         return None if self.behind else self.connection.trace

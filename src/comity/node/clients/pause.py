@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from comity.node.clients.command_info import HERE, READ, CommandInfo
 from comity.node.clients.connection import Connection
-from comity.node.clients.routes import HERE, READ, Route
-from comity.node.context import Context
+from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
 from comity.store.table import carried
 
@@ -16,7 +16,7 @@ from comity.store.table import carried
 class Pause:
     """Whether commands on keys wait at this node, and whose do."""
 
-    context: Context
+    context: NodeContext
     until_ns: int = 0
     """0 where nobody has to wait."""
     writes_only: bool = False
@@ -28,7 +28,7 @@ class Pause:
         self.writes_only = writes_only and (self.writes_only or not going_on)
         self.until_ns = max(self.until_ns, self.context.now_ns + wait_ns)
 
-    def holds(self, connection: Connection, find: Callable[[bytes], Route | None]) -> bool:
+    def holds(self, connection: Connection, find: Callable[[bytes], CommandInfo | None]) -> bool:
         """Whether the next command of a client has to wait. Those about the node itself never do."""
         args = connection.queue[0]
         route = find((carried(args) or args)[0])

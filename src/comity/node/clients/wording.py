@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 
-from comity.node import errors
+from comity.node.runtime import errors
 from comity.store import clients, execution, keyspace, receipts
 from comity.store.commands import moving, ranges
 

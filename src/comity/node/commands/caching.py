@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.node.clients.caches import Caches
 from comity.node.clients.connection import Connection, Tracking
-from comity.node.commands.own import Commands, Handler
+from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.tracking import TrackingTable
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.errors import CommandError
 
@@ -30,7 +30,7 @@ OVERLAPS = (
 class CachingCommands(Commands):
     """The sub-commands of CLIENT about caches."""
 
-    caches: Caches
+    caches: TrackingTable
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.clients.waiting import Waiting
-from comity.node.commands.own import Commands, Handler
-from comity.node.config import MILLISECOND_NS, SECOND_NS
+from comity.node.dispatch.blocking import BlockedClients
+from comity.node.dispatch.local import Commands, Handler
+from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.store.commands.arguments import integer, positive, syntax_error
 from comity.store.errors import CommandError
 
@@ -26,7 +26,7 @@ MOST_PAUSE_MS = 1 << 53
 class ClientCommands(Commands):
     """Shows and ends connections, and has them wait."""
 
-    waiting: Waiting
+    waiting: BlockedClients
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {

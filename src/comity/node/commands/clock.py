@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.clients.connection import Connection
-from comity.node.clock import ClusterClock
-from comity.node.commands.own import Commands, Handler
-from comity.node.served.chartered import CharteredLog
-from comity.node.served.log import ReplicatedLog
+from comity.node.control.clock import ClusterClock
+from comity.node.dispatch.local import Commands, Handler
+from comity.node.groups.log.byzantine import ByzantineReplica
+from comity.node.groups.log.replica import LogReplica
 from comity.store.batches import encode_rewind
 
 SHORT_TTL_S = 3600
@@ -39,7 +39,7 @@ class ClockCommands(Commands):
         logs = [
             log
             for log in self.directory.replicas.values()
-            if isinstance(log, ReplicatedLog) and not isinstance(log, CharteredLog)
+            if isinstance(log, LogReplica) and not isinstance(log, ByzantineReplica)
             if log.leads and log.ahead_ms() and context.barred is None
         ]
         for log in logs:

@@ -12,8 +12,8 @@ from functools import partial
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.clients.slots import Slots, name_of
-from comity.node.commands.own import Commands, Handler
+from comity.node.control.cluster_slots import SlotMap, name_of
+from comity.node.dispatch.local import Commands, Handler
 from comity.placement import SLOTS, slot_of
 from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
@@ -28,7 +28,7 @@ MOST_KEYS = 10_000
 class ClusterCommands(Commands):
     """The replies are those of Redis 7."""
 
-    slots: Slots
+    slots: SlotMap
 
     def __post_init__(self) -> None:
         found: dict[str, Callable[[Connection, list[bytes]], bytes]] = {

@@ -13,9 +13,9 @@ from comity.formats.versions import WITH_ELEMENTS, WITH_REVISIONS
 from comity.keyspaces.definition import KeyspaceError, Revision
 from comity.keyspaces.revisions import ALL_NODES, differing, numbered, revised
 from comity.node.clients.connection import Connection
-from comity.node.commands.decisions import TOO_OLD, Decisions
-from comity.node.commands.own import Commands, Handler, always, shown
-from comity.node.settings import SETTINGS, SettingError, read_setting, setting_of
+from comity.node.commands.catalogue_updates import TOO_OLD, CatalogueUpdates
+from comity.node.dispatch.local import Commands, Handler, always, shown
+from comity.node.runtime.dynamic_config import SETTINGS, SettingError, read_setting, setting_of
 from comity.store.commands import encodings
 from comity.store.commands.arguments import integer
 
@@ -29,7 +29,7 @@ IN_TRANSACTION = resp.error("ERR CONFIG SET is not allowed in a transaction, bec
 class ConfigCommands(Commands):
     """Shows settings, and changes them on all nodes or on one."""
 
-    decisions: Decisions
+    decisions: CatalogueUpdates
     require: Callable[[Connection, bytes], bytes | None]
     """Has the user `default` need a password."""
 

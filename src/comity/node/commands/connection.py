@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.clients.gate import check_once
-from comity.node.clients.logins import Logins
-from comity.node.commands.own import Commands, Handler, shown
+from comity.node.commands.authentication import Authenticator
+from comity.node.dispatch.dispatcher import check_once
+from comity.node.dispatch.local import Commands, Handler, shown
 from comity.store import replies
 from comity.store.commands.arguments import (
     NOT_AN_INTEGER,
@@ -38,7 +38,7 @@ class ConnectionCommands(Commands):
     """Commands about a client's own connection, and those of others."""
 
     version: str
-    logins: Logins
+    logins: Authenticator
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {

@@ -10,9 +10,9 @@ from comity.formats.errors import FormatError
 from comity.formats.versions import WITH_ELEMENTS
 from comity.keyspaces.definition import Catalogue, KeyspaceError, with_libraries
 from comity.node.clients.connection import Connection
-from comity.node.commands.decisions import Decisions
-from comity.node.commands.own import Commands, Handler, always, shown
-from comity.node.commands.scripts import NOT_BUSY, Scripts
+from comity.node.commands.catalogue_updates import CatalogueUpdates
+from comity.node.dispatch.local import Commands, Handler, always, shown
+from comity.node.txn.scripts import NOT_BUSY, ScriptExecutor
 from comity.store import replies
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
@@ -30,8 +30,8 @@ TOO_MANY = f"the limit is {MOST_LIBRARIES} libraries and {MOST_BYTES:,} bytes of
 class FunctionCommands(Commands):
     """The libraries of the cluster, as this node knows them."""
 
-    decisions: Decisions
-    scripts: Scripts
+    decisions: CatalogueUpdates
+    scripts: ScriptExecutor
     _libraries: dict[str, Library] = field(default_factory=dict)
     _codes: Mapping[str, bytes] = field(default_factory=dict)
 

@@ -23,17 +23,17 @@ from comity.keyspaces.choices import (
 )
 from comity.keyspaces.creation import MOST_SHARDS, Edit, Wish, begun, checked_partition, creation
 from comity.keyspaces.definition import ENGINE, Catalogue, Keyspace, KeyspaceError, Wanted
-from comity.node.clients.connection import Connection, Run
-from comity.node.clients.routes import READ
-from comity.node.commands.decisions import Decisions
-from comity.node.commands.descriptions import Descriptions
-from comity.node.commands.keyspace_words import count_of, name_of, options_of, text_of
-from comity.node.commands.own import Commands, Handler, shown
-from comity.node.config import KeyspaceConfig
-from comity.node.control.group import ControlGroup
-from comity.node.control.keyspaces import Keyspaces
-from comity.node.peers import Peers
-from comity.node.served.dividing import starts
+from comity.node.clients.command_info import READ
+from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.commands.catalogue_updates import CatalogueUpdates
+from comity.node.commands.keyspace_args import count_of, name_of, options_of, text_of
+from comity.node.commands.keyspace_info import KeyspaceInfo
+from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.reconciler import CatalogueReconciler
+from comity.node.control.split_points import starts
+from comity.node.dispatch.local import Commands, Handler, shown
+from comity.node.groups.peers import Peers
+from comity.node.runtime.config import KeyspaceConfig
 from comity.placement import RANGE, WHOLE
 from comity.replica import LINEARIZABLE
 
@@ -68,15 +68,15 @@ class KeyspaceCommands(Commands):
 
     peers: Peers
     control: ControlGroup
-    decisions: Decisions
-    keyspaces: Keyspaces
+    decisions: CatalogueUpdates
+    keyspaces: CatalogueReconciler
     protocols: Mapping[str, AnyProtocol]
     settings: Sequence[KeyspaceConfig]
     """The keyspaces that were there from the start."""
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"keyspace": self._keyspace}
-        told = Descriptions(
+        told = KeyspaceInfo(
             self.context,
             self.directory,
             self.control,
@@ -130,7 +130,7 @@ class KeyspaceCommands(Commands):
             return None
 
         route, now_ns = self.decisions.gate.routes.by_name[b"WATCH"], self.context.now_ns
-        run = Run(connection, default, route, READ, LINEARIZABLE, [[b"WATCH", b""]], now_ns)
+        run = CommandGroup(connection, default, route, READ, LINEARIZABLE, [[b"WATCH", b""]], now_ns)
         run.finish = learned
         default.take(run)
         return None

@@ -11,11 +11,11 @@ from typing import Any
 import msgspec
 
 from comity.formats import resp
-from comity.node.clients.clients import READ_BYTES_PER_TURN
 from comity.node.clients.connection import Connection
-from comity.node.commands.own import Commands, Handler
-from comity.node.messages import Verdict
-from comity.node.sight import Sights
+from comity.node.clients.manager import READ_BYTES_PER_TURN
+from comity.node.dispatch.local import Commands, Handler
+from comity.node.runtime.messages import Verdict
+from comity.node.status.cluster import ClusterStatus
 from comity.observe.tables import aligned
 
 MOST_DIGITS = 20
@@ -27,7 +27,7 @@ class NodeCommands(Commands):
     """Commands with which people and tools look at this node."""
 
     status: Callable[[], dict[str, Any]]
-    sights: Sights
+    sights: ClusterStatus
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.commands.own import Commands, Handler
-from comity.node.places import Places
+from comity.node.control.topology import NodeLocator
+from comity.node.dispatch.local import Commands, Handler
 from comity.placement import NOWHERE
 
 ZONE = "zone"
@@ -17,7 +17,7 @@ ZONE = "zone"
 class RouteCommands(Commands):
     """The nodes, who leads what, and how quick this one is."""
 
-    places: Places
+    places: NodeLocator
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.routes": self._routes}

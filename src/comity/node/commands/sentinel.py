@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.clients.slots import Slots
-from comity.node.commands.own import Commands, Handler, always
-from comity.node.commands.publishing import Publishing
-from comity.node.config import MILLISECOND_NS
-from comity.node.places import Place, Places
+from comity.node.commands.pubsub import PubSub
+from comity.node.control.cluster_slots import SlotMap
+from comity.node.control.topology import NodeLocator, Place
+from comity.node.dispatch.local import Commands, Handler, always
+from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
 from comity.store.errors import CommandError
 
@@ -30,9 +30,9 @@ DOWN_AFTER_MS = 1000
 class SentinelCommands(Commands):
     """What a sentinel is asked, and what it tells by itself."""
 
-    places: Places
-    slots: Slots
-    publishing: Publishing
+    places: NodeLocator
+    slots: SlotMap
+    publishing: PubSub
     _looked_ns: int = 0
     _told: dict[str, Place] = field(default_factory=dict)
     """Where each keyspace was led when this was last looked at."""

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.commands.own import Commands, Handler, always
-from comity.node.peers import Peers
+from comity.node.dispatch.local import Commands, Handler, always
+from comity.node.groups.peers import Peers
 from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
 

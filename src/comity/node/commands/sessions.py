@@ -10,9 +10,9 @@ from dataclasses import dataclass
 import msgspec
 
 from comity.formats import resp
+from comity.node.clients.command_info import HERE
 from comity.node.clients.connection import LEVELS, Connection
-from comity.node.clients.routes import HERE
-from comity.node.commands.own import Commands, Handler
+from comity.node.dispatch.local import Commands, Handler
 from comity.store.registers import client_data
 
 MOST_REPLICAS = 1000

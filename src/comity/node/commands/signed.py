@@ -8,11 +8,11 @@ from dataclasses import dataclass
 import msgspec
 
 from comity.formats import resp
-from comity.node.clients.connection import NOBODY, Connection, Run
-from comity.node.clients.routes import LOG
-from comity.node.commands.own import Commands, Handler
-from comity.node.served.chartered import CharteredLog
-from comity.node.served.orders import FORGED
+from comity.node.clients.command_info import LOG
+from comity.node.clients.connection import NOBODY, CommandGroup, Connection
+from comity.node.dispatch.local import Commands, Handler
+from comity.node.groups.log.byzantine import ByzantineReplica
+from comity.node.groups.log.signed_requests import FORGED
 from comity.protocols.byzantine.asking import COMMAND, REQUEST
 from comity.protocols.byzantine.charter import amended
 from comity.protocols.byzantine.messages import AMENDMENT, ORDER, read
@@ -25,12 +25,12 @@ from comity.store.errors import CommandError
 class SignedCommands(Commands):
     """Orders of clients, and amendments of the operator."""
 
-    logs: Sequence[CharteredLog]
+    logs: Sequence[ByzantineReplica]
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.signed": self._signed, "comity.charter": self._charter}
 
-    def _log(self, name: bytes) -> CharteredLog:
+    def _log(self, name: bytes) -> ByzantineReplica:
         for log in self.logs:
             if log.name.encode() == name:
                 return log
@@ -45,7 +45,7 @@ class SignedCommands(Commands):
             return refusal
         connection.begin(LOG, NOBODY)
         route = self.gate.routes.by_name[COMMAND]
-        log.orders.take(Run(connection, log, route, LOG, "", [args], self.context.now_ns), request)
+        log.orders.take(CommandGroup(connection, log, route, LOG, "", [args], self.context.now_ns), request)
         return None
 
     def _charter(self, connection: Connection, args: list[bytes]) -> bytes:

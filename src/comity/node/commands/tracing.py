@@ -7,16 +7,16 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.commands.own import Commands, Handler
-from comity.node.traces.spans import is_trace, read_mark
-from comity.node.traces.together import Together
+from comity.node.dispatch.local import Commands, Handler
+from comity.node.runtime.spans import is_trace, read_mark
+from comity.node.status.trace_collector import TraceCollector
 
 
 @dataclass(eq=False)
 class TraceCommands(Commands):
     """What clients say of traces, and ask."""
 
-    together: Together
+    together: TraceCollector
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.trace": self._trace, "comity.spans": self._spans}

@@ -6,17 +6,17 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.commands.decisions import Decisions
-from comity.node.commands.own import Commands, Handler
-from comity.node.control.formats import ClusterFormat
+from comity.node.commands.catalogue_updates import CatalogueUpdates
+from comity.node.control.cluster_version import ClusterVersion
+from comity.node.dispatch.local import Commands, Handler
 
 
 @dataclass(eq=False)
 class UpgradeCommands(Commands):
     """Has the cluster go on to the newest format of this node's version."""
 
-    decisions: Decisions
-    format: ClusterFormat
+    decisions: CatalogueUpdates
+    format: ClusterVersion
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.finalize": self._finalize}

@@ -10,13 +10,13 @@ from comity.formats import resp
 from comity.formats.versions import WITH_ELEMENTS
 from comity.keyspaces.creation import Edit
 from comity.keyspaces.definition import Catalogue, KeyspaceError, with_invited, with_tokens, with_users
-from comity.node.clients.access import DEFAULT
+from comity.node.auth.acl import DEFAULT
+from comity.node.auth.acl_log import Entry
 from comity.node.clients.connection import Connection
-from comity.node.clients.denials import Entry
-from comity.node.clients.logins import Logins
-from comity.node.commands.decisions import Decisions
-from comity.node.commands.own import Commands, Handler, always, shown
-from comity.node.control.invitations import hashed
+from comity.node.commands.authentication import Authenticator
+from comity.node.commands.catalogue_updates import CatalogueUpdates
+from comity.node.control.join_tokens import hashed
+from comity.node.dispatch.local import Commands, Handler, always, shown
 from comity.security import tokens, users
 from comity.security.rights import COMMAND, Denial
 from comity.security.users import FIRST, RuleError, Selector, User
@@ -50,8 +50,8 @@ NOBODY_LEFT = (
 class UserCommands(Commands):
     """The users of the cluster, for people."""
 
-    decisions: Decisions
-    logins: Logins
+    decisions: CatalogueUpdates
+    logins: Authenticator
 
     def __post_init__(self) -> None:
         self.access = self.gate.access

@@ -14,10 +14,10 @@ import msgspec
 
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.keyspaces.definition import Catalogue
-from comity.node.config import SECOND_NS
-from comity.node.context import Context
-from comity.node.control.group import ControlGroup
-from comity.node.peers import Peers
+from comity.node.control.metadata_group import ControlGroup
+from comity.node.groups.peers import Peers
+from comity.node.runtime.config import SECOND_NS
+from comity.node.runtime.context import NodeContext
 
 RETRY_NS = SECOND_NS
 
@@ -26,7 +26,7 @@ RETRY_NS = SECOND_NS
 class DirectoryIdentities:
     """Keeps the catalogue's directory names and this node's own records in step."""
 
-    context: Context
+    context: NodeContext
     control: ControlGroup
     peers: Peers
     pending: bool = False

@@ -6,27 +6,27 @@ from collections.abc import Collection, Iterator, Sequence
 
 from comity.keyspaces.definition import DEFAULT, Catalogue
 from comity.keyspaces.moves import CONTROL, COPYING
-from comity.node.context import Context
-from comity.node.ineffective_settings import is_enforced
-from comity.node.served.directory import Directory
-from comity.node.served.eviction import Eviction
-from comity.node.served.leaderless_eviction import PAUSE_NS, LeaderlessEviction
-from comity.node.served.log import ReplicatedLog
-from comity.node.served.memory_budget import MemoryBudget
-from comity.node.served.registers import Registers
-from comity.node.served.served import Served
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.keyed.eviction import PAUSE_NS, LeaderlessEviction
+from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.groups.log.eviction import Eviction
+from comity.node.groups.log.replica import LogReplica
+from comity.node.groups.memory_budget import MemoryBudget
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.context import NodeContext
+from comity.node.status.ineffective_settings import is_enforced
 from comity.replica import NEVER
 
 
 class MemoryLimits:
     """The budgets on one node. The targets of a migration get none until they serve their keys."""
 
-    def __init__(self, context: Context, directory: Directory) -> None:
+    def __init__(self, context: NodeContext, directory: KeyRouter) -> None:
         self.context = context
         self.directory = directory
         self.due_ns = NEVER
         """When `wake` has to be called."""
-        self._leaderless: dict[Served, LeaderlessEviction] = {}
+        self._leaderless: dict[GroupHandle, LeaderlessEviction] = {}
         self._log_shards: list[Eviction] = []
         """Logs that share a budget: writes to one of them can require another to evict."""
 
@@ -41,11 +41,11 @@ class MemoryLimits:
             if budget is not None and not is_enforced(replica.protocol, budget.policy):
                 budget = None
             eviction: Eviction | LeaderlessEviction
-            if isinstance(replica, ReplicatedLog):
+            if isinstance(replica, LogReplica):
                 eviction = replica.eviction
                 if budget is not None and budget.shards > 1:
                     self._log_shards.append(eviction)
-            elif isinstance(replica, Registers) and (budget is not None or replica in known):
+            elif isinstance(replica, KeyedReplica) and (budget is not None or replica in known):
                 eviction = known.get(replica) or LeaderlessEviction(replica)
                 if budget is not None:
                     self._leaderless[replica] = eviction

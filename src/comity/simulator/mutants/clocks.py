@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity import elapsed
-from comity.node import clock
+from comity.node.control import clock
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import often, quick, world
 

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from comity.node import Journal
-from comity.node.peers import Peers
+from comity.node import WriteAheadLog
+from comity.node.groups.peers import Peers
 from comity.simulator.lost_disk import episode
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import Course, quick, world
 
-_begin = Journal.begin
+_begin = WriteAheadLog.begin
 
 lost_disks = world(quick(), Course(3200, 3600, episode))
 
 
-def begin_without_directories(self: Journal) -> None:
+def begin_without_directories(self: WriteAheadLog) -> None:
     """The recorded names do not survive a restart."""
     _begin(self)
     self.directories.clear()
@@ -25,7 +25,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a node forgets the data directory IDs of other members when it restarts",
         rule="a member that has lost its state must not vote, even after all nodes have restarted",
         replacements=(
-            (Journal, "begin", begin_without_directories),
+            (WriteAheadLog, "begin", begin_without_directories),
             (Peers, "adopt_directories", always(None)),
         ),
         plan=lost_disks,

@@ -10,9 +10,9 @@ import msgspec
 from comity.keyspaces import moves
 from comity.keyspaces.definition import Catalogue
 from comity.keyspaces.moves import SEALED
-from comity.node.control.drivers import Driver
-from comity.node.control.sources import LogSource
-from comity.node.served.writes import Writes
+from comity.node.control.migration.log_source import LogSource
+from comity.node.control.migration.worker import MigrationWorker
+from comity.node.groups.log.writes import WritePipeline
 from comity.replica import Stream
 from comity.simulator.faults import fault_of
 from comity.simulator.mutants.mutation import Mutant, always
@@ -24,12 +24,12 @@ from comity.store.keyspace import Context
 from comity.store.machine import StateMachine
 from comity.store.receipts import Receipt, Receipts
 
-_step, _seal = Driver.step, LogSource.seal
+_step, _seal = MigrationWorker.step, LogSource.seal
 _find_receipt = Receipts.find
-_apply_batch, _propose_batches = vars(StateMachine)["_apply_batch"], vars(Writes)["_propose_batches"]
+_apply_batch, _propose_batches = vars(StateMachine)["_apply_batch"], vars(WritePipeline)["_propose_batches"]
 
 
-def step_and_delete(self: Driver) -> None:
+def step_and_delete(self: MigrationWorker) -> None:
     """What has been brought is deleted at once, while the catalogue may still come to say otherwise."""
     done = self.done
     _step(self)
@@ -52,7 +52,7 @@ def seal_and_remember(self: LogSource, since: int, absent: Sequence[int]) -> Non
 
 
 def propose_marked(
-    self: Writes, batches: list[bytes], own: list[Any], origins: list[int], now_ns: int
+    self: WritePipeline, batches: list[bytes], own: list[Any], origins: list[int], now_ns: int
 ) -> None:
     """The leader marks what it refuses, as far as it keeps in mind what that is."""
     since = vars(self.log).get("refuses_before", 0)
@@ -77,7 +77,7 @@ def apply_unless_marked(self: StateMachine, context: Context, batch: Batch, inde
     return answer
 
 
-def kept_back(self: Writes) -> None:
+def kept_back(self: WritePipeline) -> None:
     """What has gathered stays, and leaves with whatever comes next."""
 
 
@@ -132,7 +132,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="move-deletes-early",
         wrong="a migration source deletes its keys before the catalogue records the new owner",
         rule="keys are deleted only after the change of owner is durable",
-        replacements=((Driver, "step", step_and_delete),),
+        replacements=((MigrationWorker, "step", step_and_delete),),
         plan=interruptions,
         nodes=3,
     ),
@@ -151,7 +151,7 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="the freeze is a log entry and survives a change of leader",
         replacements=(
             (LogSource, "seal", seal_and_remember),
-            (Writes, "_propose_batches", propose_marked),
+            (WritePipeline, "_propose_batches", propose_marked),
             (StateMachine, "_apply_batch", apply_unless_marked),
         ),
         plan=world(Settings(jitter_us=1000), *MOVES, often("crash crash-leader", 500, 100)),
@@ -162,7 +162,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="move-labels-anew",
         wrong="commands routed by the old shard map are labelled with the new one",
         rule="a frozen source rejects commands routed by an older shard map",
-        replacements=((Writes, "recall", kept_back),),
+        replacements=((WritePipeline, "recall", kept_back),),
         plan=absences,
         nodes=3,
         per_second=200,

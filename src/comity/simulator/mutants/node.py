@@ -7,10 +7,11 @@ from functools import partial
 from typing import Any
 
 from comity.formats.snapshots import decode_chunk, encode_chunk
-from comity.node import Host, Journal, messages
-from comity.node.clients.clients import Clients
-from comity.node.clients.connection import Run
-from comity.node.served.writes import Pending, Writes
+from comity.node import Host, WriteAheadLog
+from comity.node.clients.connection import CommandGroup
+from comity.node.clients.manager import ClientManager
+from comity.node.groups.log.writes import InflightBatch, WritePipeline
+from comity.node.runtime import messages
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import LEADERS_CUT_OFF, often, world
@@ -21,11 +22,16 @@ from comity.store.forgotten import Forgotten
 from comity.store.machine import StateMachine
 from comity.store.origins import OriginRow, OriginTable
 
-_recover, _start, _admit, _stage = Journal.recover, Host.__init__, OriginTable.admit, StateMachine.stage_chunk
+_recover, _start, _admit, _stage = (
+    WriteAheadLog.recover,
+    Host.__init__,
+    OriginTable.admit,
+    StateMachine.stage_chunk,
+)
 _skipped: dict[int, set[int]] = {}
 
 
-def recover_torn(segments: Iterable[tuple[str, bytes]], durable: int = 0) -> Journal:
+def recover_torn(segments: Iterable[tuple[str, bytes]], durable: int = 0) -> WriteAheadLog:
     """A torn end of the log is left where it is."""
     journal = _recover(segments, durable)
     journal.truncations.clear()
@@ -71,7 +77,7 @@ def admit_gaps(self: OriginTable, batch: Batch, index: int) -> OriginRow | None:
     return row
 
 
-def forward_only_new(self: Writes, leader: int, now_ns: int) -> None:
+def forward_only_new(self: WritePipeline, leader: int, now_ns: int) -> None:
     """Only batches not sent before are sent; one that was lost is sent again after those behind it."""
     if now_ns >= self.resend_ns:
         self.resend_ns = now_ns + self.resend_wait_ns
@@ -86,7 +92,7 @@ def forward_only_new(self: Writes, leader: int, now_ns: int) -> None:
         self.context.send(leader, self.log.number, messages.KIND_FORWARD, body)
 
 
-def errors_still_cover(self: Clients, runs: Sequence[Run], error: bytes) -> None:
+def errors_still_cover(self: ClientManager, runs: Sequence[CommandGroup], error: bytes) -> None:
     """A write that was refused counts as applied for the reads behind it."""
     for run in runs:
         if not run.done:
@@ -135,14 +141,14 @@ MUTANTS: tuple[Mutant, ...] = (
         name="torn-tail-accepted",
         wrong="recovery keeps a torn write-ahead log tail and appends after it",
         rule="recovery truncates an incomplete tail before appending",
-        replacements=((Journal, "recover", recover_torn),),
+        replacements=((WriteAheadLog, "recover", recover_torn),),
         plan=plans.storm,
     ),
     Mutant(
         name="gate-open",
         wrong="messages that must wait for fsync are sent immediately",
         rule="votes and acknowledgements are sent only after fsync",
-        replacements=((Journal, "gate", always(False)),),
+        replacements=((WriteAheadLog, "gate", always(False)),),
         plan=plans.storm,
         nodes=3,
     ),
@@ -165,7 +171,7 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="a connection's commands are applied in order, once each",
         replacements=(
             (OriginTable, "admit", admit_gaps),
-            (Writes, "_forward", forward_only_new),
+            (WritePipeline, "_forward", forward_only_new),
         ),
         plan=plans.confusion,
     ),
@@ -173,7 +179,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="refused-writes-cover-reads",
         wrong="pipelined reads after a rejected write skip the read barrier",
         rule="only an applied write makes the reads after it current",
-        replacements=((Clients, "deliver_error", errors_still_cover),),
+        replacements=((ClientManager, "deliver_error", errors_still_cover),),
         plan=impatient,
         nodes=3,
     ),
@@ -181,7 +187,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="false-refusal",
         wrong="a command that was sent but got no reply is reported as rejected",
         rule="an unknown outcome is reported as indeterminate",
-        replacements=((Pending, "exposed", property(always(False), always(None))),),
+        replacements=((InflightBatch, "exposed", property(always(False), always(None))),),
         plan=impatient,
     ),
     Mutant(

@@ -7,11 +7,11 @@ from functools import partial
 from typing import Any
 
 from comity.node import Host
-from comity.node.clients.caches import Caches
-from comity.node.clients.waiting import Waiting
-from comity.node.commands.publishing import Publishing
-from comity.node.commands.scripts import Scripts
-from comity.node.errors import NO_QUORUM
+from comity.node.commands.pubsub import PubSub
+from comity.node.dispatch.blocking import BlockedClients
+from comity.node.dispatch.tracking import TrackingTable
+from comity.node.runtime.errors import NO_QUORUM
+from comity.node.txn.scripts import ScriptExecutor
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import STRAYING, bad_links, often, quick, world
 from comity.simulator.settings import Settings
@@ -21,7 +21,7 @@ from comity.store.values.tree import Path, Tree
 
 _start, _begin_value, _forget = Host.__init__, Rows.begin_value, Rows.forget
 _begin_rows = Rows.__init__
-_changed, _tried = vars(Caches)["_changed"], vars(Waiting)["_tried"]
+_changed, _tried = vars(TrackingTable)["_changed"], vars(BlockedClients)["_tried"]
 _free: dict[int, list[int]] = {}
 
 
@@ -68,24 +68,24 @@ def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) ->
         group.machine.read = partial(read, group.machine.read, vars(group.machine)["_context"])
 
 
-def parted(self: Waiting, connection: Any) -> None:
+def parted(self: BlockedClients, connection: Any) -> None:
     """A client that waits may go, and nobody hears of it."""
 
 
-def tried_again(self: Waiting, waiter: Any, replies: list[bytes]) -> list[bytes] | None:
+def tried_again(self: BlockedClients, waiter: Any, replies: list[bytes]) -> list[bytes] | None:
     """A pop of unknown outcome counts as one that found nothing."""
     unknown = replies[0].startswith(b"-INDETERMINATE")
     answer: list[bytes] | None = _tried(self, waiter, [NO_QUORUM] if unknown else replies)
     return answer
 
 
-def untold(self: Caches) -> None:
+def untold(self: TrackingTable) -> None:
     """Of all keys that an entry of the log has changed the first one is told."""
     self.context.changes.done = self.context.changes.done[:1]
     _changed(self)
 
 
-def no_reads(self: Scripts, trial: Any, group: Any) -> list[Any]:
+def no_reads(self: ScriptExecutor, trial: Any, group: Any) -> list[Any]:
     """What a script has done is done over whatever others have written meanwhile."""
     return []
 
@@ -107,7 +107,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="pop-for-who-is-gone",
         wrong="a blocking pop removes an element for a disconnected client",
         rule="no element is popped for a disconnected client",
-        replacements=((Waiting, "part", parted),),
+        replacements=((BlockedClients, "part", parted),),
         nodes=3,
         per_second=200,
     ),
@@ -115,7 +115,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="pop-again",
         wrong="a pop with an unknown outcome is retried after a change of leader",
         rule="every popped element is delivered to a client",
-        replacements=((Waiting, "_tried", tried_again),),
+        replacements=((BlockedClients, "_tried", tried_again),),
         plan=deaf,
         duration_ms=15_000,
         nodes=3,
@@ -125,7 +125,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="change-untold",
         wrong="when several keys change at once, only the first is invalidated",
         rule="a tracking client receives an invalidation for every change",
-        replacements=((Caches, "_changed", untold),),
+        replacements=((TrackingTable, "_changed", untold),),
         nodes=3,
         per_second=200,
     ),
@@ -133,7 +133,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="message-twice",
         wrong="a Pub/Sub message in a duplicated frame is delivered twice",
         rule="messages are delivered once, in publication order",
-        replacements=((Publishing, "_is_new", always(True)),),
+        replacements=((PubSub, "_is_new", always(True)),),
         plan=world(bad_links(), STRAYING),
         nodes=3,
     ),
@@ -141,7 +141,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="script-over-changed-reads",
         wrong="a script's writes are applied although the keys it read have changed",
         rule="scripts run atomically",
-        replacements=((Scripts, "_reads", no_reads),),
+        replacements=((ScriptExecutor, "_reads", no_reads),),
         nodes=3,
         per_second=200,
     ),

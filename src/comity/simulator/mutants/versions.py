@@ -7,7 +7,7 @@ from typing import Any
 from comity.formats.versions import UNTOLD
 from comity.keyspaces.definition import Catalogue, with_format
 from comity.node import Host
-from comity.node.control.formats import ClusterFormat
+from comity.node.control.cluster_version import ClusterVersion
 from comity.replica import Stream
 from comity.simulator.mutants.mutation import Mutant
 from comity.simulator.mutants.plans import World
@@ -28,7 +28,7 @@ def start_with_newest(self: Host, *arguments: Any, **options: Any) -> None:
     self.context.format = self.config.formats.newest
 
 
-def finalized_by_most(self: ClusterFormat, catalogue: Catalogue) -> Catalogue:
+def finalized_by_most(self: ClusterVersion, catalogue: Catalogue) -> Catalogue:
     """It is enough that a majority reads the format."""
     members = self.control.members.everyone()
     reading = sum(self.peers.read.get(node, UNTOLD).include(self.newest) for node in members)
@@ -48,7 +48,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="new-format-by-majority",
         wrong="a new cluster format version is activated once a majority supports it",
         rule="every member must be able to read what the others write",
-        replacements=((ClusterFormat, "finalized", finalized_by_most),),
+        replacements=((ClusterVersion, "finalized", finalized_by_most),),
         plan=rolling,
         nodes=3,
     ),
@@ -56,7 +56,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="new-format-unasked",
         wrong="a new cluster format version is activated without a finalize command",
         rule="any node can be downgraded until the upgrade is finalized",
-        replacements=((ClusterFormat, "_unasked", lambda _: True),),
+        replacements=((ClusterVersion, "_unasked", lambda _: True),),
         plan=rolling,
         nodes=3,
     ),

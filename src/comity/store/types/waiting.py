@@ -1,7 +1,7 @@
 """Commands that wait until there is something for them: BLPOP and the like.
 
 In a log, and between MULTI and EXEC, they do not wait: they take what is there, and reply with nothing where
-nothing is. The node that a client is connected to tries them again (`comity.node.clients.waiting`).
+nothing is. The node that a client is connected to tries them again (`comity.node.dispatch.blocking`).
 """
 
 from __future__ import annotations

@@ -1,0 +1,94 @@
+"""Which keys much is asked of, and which are large, as far as a sample of commands shows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from heapq import nlargest
+
+from comity.node.clients.connection import CommandGroup
+from comity.node.runtime.config import SECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.messages import HotKey
+from comity.store.table import keys_of
+
+MOST_KEYS = 100
+"""Of which it is counted how often they were seen."""
+WINDOW_NS = 10 * SECOND_NS
+LEAST_SEEN = 5
+"""In the sample: from less nothing follows."""
+HOT = 0.02
+"""Of the commands, where a key is told of."""
+LARGE_BYTES = 64 << 10
+FORGOTTEN_NS = 600 * SECOND_NS
+"""A large key is told of no longer than that after it was seen."""
+MOST_TOLD = 10
+SHOWN = 200
+"""Characters of a key."""
+
+
+class HotKeys:
+    """Those of one node's clients."""
+
+    weigh: Callable[[bytes], int]
+    """About how many bytes a key takes that this node has; 0 for any other."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self.context = context
+        self.large: dict[bytes, tuple[int, int]] = {}
+        """The largest that were seen: how many bytes they took, and when that was."""
+        self._counts: dict[bytes, int] = {}
+        self._seen = 0
+        self._began_ns = 0
+        self._last: tuple[dict[bytes, int], int] = ({}, 0)
+        """The same of the time before."""
+
+    def look(self, run: CommandGroup) -> None:
+        """One command of the sample."""
+        if not run.route.first_key or not run.commands:
+            return
+        keys = keys_of(run.route.command, run.commands[0])
+        if not keys:
+            return
+        key = keys[0]
+        self._turn_over()
+        self._seen += 1
+        counts = self._counts
+        if key in counts or len(counts) < MOST_KEYS:
+            counts[key] = counts.get(key, 0) + 1
+        else:
+            # As in "Efficient computation of frequent and top-k elements" (Metwally et al., 2005): no key
+            # that was seen often is missed.
+            rarest = min(counts, key=counts.__getitem__)
+            counts[key] = counts.pop(rarest) + 1
+        size = self.weigh(key)
+        if size >= LARGE_BYTES:
+            self.large[key] = size, self.context.now_ns
+            if len(self.large) > MOST_TOLD:
+                del self.large[min(self.large, key=self.large.__getitem__)]
+        elif self.large:
+            self.large.pop(key, None)
+
+    def _turn_over(self) -> None:
+        now_ns = self.context.now_ns
+        if now_ns - self._began_ns >= WINDOW_NS:
+            fresh = now_ns - self._began_ns < 2 * WINDOW_NS
+            self._last = (self._counts, self._seen) if fresh else ({}, 0)
+            self._counts, self._seen, self._began_ns = {}, 0, now_ns
+
+    def told(self) -> Sequence[HotKey]:
+        """Hot ones and large ones, for people."""
+        self._turn_over()
+        # Nobody looks whether they are there still: to read them all for that would take long.
+        oldest_ns = self.context.now_ns - FORGOTTEN_NS
+        self.large = {key: seen for key, seen in self.large.items() if seen[1] >= oldest_ns}
+        counts, seen = self._last
+        hot = {key: count / seen for key, count in counts.items() if count >= max(HOT * seen, LEAST_SEEN)}
+        chosen = dict.fromkeys((*nlargest(MOST_TOLD, hot, key=hot.__getitem__), *self.large))
+        return [
+            HotKey(
+                key[:SHOWN].decode("utf-8", "backslashreplace")[:SHOWN],
+                round(hot.get(key, 0.0), 3),
+                self.large.get(key, (0, 0))[0],
+            )
+            for key in chosen
+        ]

@@ -1,0 +1,87 @@
+"""Clients that say nothing: they are parted with after a while, at once where they keep others out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from comity.node.clients.connection import Connection
+from comity.node.runtime.config import SECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.replica import NEVER
+
+
+class IdleReaper:
+    """Who is silent at one node. busy: whether a client waits for something, or only listens."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        connections: Mapping[int, Connection],
+        close: Callable[[Connection], None],
+        busy: Callable[[Connection], object],
+    ) -> None:
+        self.context = context
+        self.connections = connections
+        self.close = close
+        self.busy = busy
+        self.strangers: dict[int, int] = {}
+        """Who has to log in -> until when; the oldest first."""
+        self.due_ns = NEVER
+        """When to look at them."""
+        context.settings.watch(self._configure)
+
+    def _configure(self) -> None:
+        self._idle_ns = self.context.settings.number("timeout") * SECOND_NS
+        self._login_ns = self.context.settings.number("comity-login-seconds") * SECOND_NS
+        self._plan()
+
+    def _plan(self) -> None:
+        """Look again in time for the first who may have to go."""
+        now_ns = self.context.now_ns
+        self.due_ns = now_ns + max(self._idle_ns // 4, SECOND_NS) if self._idle_ns else NEVER
+        if self.strangers:
+            first_ns = next(iter(self.strangers.values()))
+            self.due_ns = min(self.due_ns, max(first_ns, now_ns + SECOND_NS))
+
+    def begin(self, connection: Connection) -> None:
+        """Somebody is there who has to log in."""
+        self.strangers[connection.number] = self.context.now_ns + self._login_ns
+        if self.due_ns == NEVER:
+            self._plan()
+
+    def end(self, number: int) -> None:
+        """Somebody is gone."""
+        self.strangers.pop(number, None)
+
+    def make_room(self, newest: Connection) -> bool:
+        """There are too many clients: part with who has not logged in for longest, so that nobody can keep
+        others out. Whether there was one."""
+        oldest = self._oldest()
+        if oldest is None or oldest is newest:
+            return False
+        self._part(oldest)
+        return True
+
+    def _oldest(self) -> Connection | None:
+        """Who has not logged in for longest; those before who have since are forgotten."""
+        while self.strangers:
+            oldest = self.connections[next(iter(self.strangers))]
+            if oldest.rights is None:
+                return oldest
+            del self.strangers[oldest.number]
+        return None
+
+    def _part(self, stranger: Connection) -> None:
+        del self.strangers[stranger.number]
+        self.close(stranger)
+
+    def wake(self) -> None:
+        """Close who has not logged in for too long; and who has sent nothing."""
+        now_ns = self.context.now_ns
+        while (oldest := self._oldest()) is not None and self.strangers[oldest.number] <= now_ns:
+            self._part(oldest)
+        if self._idle_ns:
+            for connection in self.connections.values():
+                if connection.last_ns <= now_ns - self._idle_ns and not self.busy(connection):
+                    self.close(connection)
+        self._plan()

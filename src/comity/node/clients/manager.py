@@ -1,0 +1,562 @@
+"""The clients of a node: what is read of them and when no more is, and how answers get back, in order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from comity.formats import resp
+from comity.node.clients.audit import AuditTrail
+from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.connection import IDLE, NO_MORE, NOBODY, CommandGroup, Connection, Session
+from comity.node.clients.idle import IdleReaper
+from comity.node.clients.monitor import Monitor
+from comity.node.clients.parked import ParkedClients
+from comity.node.clients.pause import Pause
+from comity.node.clients.rate_limits import RateLimiter
+from comity.node.clients.trace_sampler import TraceSampler
+from comity.node.clients.wording import reworded, reworded_within
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import DEFECT, HELD, MOVED, OVERLOADED
+from comity.node.runtime.turn import Turn
+
+TOO_MANY_CLIENTS = b"-ERR max number of clients reached\r\n"
+
+QUEUE_BYTES = 1 << 20
+"""So much of a connection may wait behind its unanswered commands before no more is read of it."""
+
+READ_BYTES_PER_TURN = 8 << 20
+"""Answers to reads made at one go: a client that asks for much and takes nothing holds little more."""
+
+HELD_BYTES_FREE = 64 << 10
+"""What is held for a client up to this size does not count against the bound on waiting bytes."""
+
+
+class ClientManager:
+    """All connections of one node."""
+
+    admit: Callable[[Connection], CommandGroup | None]
+    """Takes from a connection's queue what can be carried out now: `Gate.admit`."""
+    find: Callable[[bytes], CommandInfo | None]
+    """The route of a command."""
+    greet: Callable[[Connection, bytes], None]
+    """Finds out who has connected: `Access.greet`."""
+    keep: Callable[[Connection, list[list[bytes]], int], None]
+    """Told what clients have read that track it, and how many commands wrote: `Caches.answered`."""
+
+    def __init__(self, context: NodeContext, audit: AuditTrail) -> None:
+        self.context = context
+        self.audit = audit
+        self.bounds = context.bounds
+        self.onlookers = Monitor(context, self.tell)
+        self.pause = Pause(context)
+        self.limits = RateLimiter(context, self._go_on_reading)
+        self.connections: dict[int, Connection] = {}
+        self.silence = IdleReaper(context, self.connections, self.close, self._busy)
+        self.resumable: dict[int, Connection] = {}
+        """Those that can go on with what waits in their queues."""
+        self._deferred: dict[int, Connection] = {}
+        """Those that go on in the next turn."""
+        self.read_bytes = 0
+        """Answers that were made at once in this turn."""
+        self._holding: dict[int, Connection] = {}
+        """Those that held much when it was last looked."""
+        self._touched: list[Connection] = []
+        self.held = ParkedClients(context, self._resumes, self.answer)
+        self.traced = TraceSampler(context, self.held.since_ns)
+        self._after_much = False
+        """Whether the last turn read as much as one should, and somebody wants more."""
+        self._unpause: list[int] = []
+
+    def dispatch(self, connection: Connection) -> None:
+        """Have commands carried out until one has to wait for earlier answers, or for the next turn. What
+        waits in the queue has time: the deadline of a command begins when it is taken."""
+        most, traced = self.bounds.connection_commands, self.traced
+        while connection.queue and not connection.deferred and connection.outstanding < most:
+            if self.pause.until_ns and self.pause.holds(connection, self.find):
+                break
+            try:
+                run = self.admit(connection)
+            except Exception as error:  # noqa: BLE001 - it concerns who has sent it, and nobody else
+                self.context.defect(error, command=connection.queue[0][0][:128], address=connection.address)
+                connection.refused = DEFECT
+                connection.forget()
+                self.resumable[connection.number] = connection
+                break
+            if run is None:
+                break
+            connection.command = run.route.name
+            traced.left -= run.count
+            if traced.left <= 0 or connection.trace is not None or connection.wanted is not None:
+                traced.look(run)
+            if self.onlookers.monitors and not connection.part:
+                self.onlookers.show(run)
+            if self.audit.wanted and not connection.part:
+                self.audit.look(run)
+            run.served.take(run)
+
+    # -- connections
+
+    def connected(self, number: int, address: str, certified: bytes = b"", clustered: bool = False) -> None:
+        """A client connected; the shell chooses a number that it never uses again. certified: the user that
+        its certificate names. clustered: whether it came to the cluster port."""
+        bounds = self.bounds
+        parser = resp.RequestParser(bounds.request_bytes, bounds.request_arguments)
+        now_ns = self.context.now_ns
+        connection = Connection(number, address, parser, now_ns, now_ns, clustered=clustered)
+        metrics = self.context.metrics
+        metrics.connections += 1
+        self.connections[number] = connection
+        self.greet(connection, certified)
+        refusal = self.limits.admit(address)
+        if connection.rights is None:
+            self.silence.begin(connection)
+        if refusal is not None:
+            metrics.connections_refused += 1
+            self.answer(connection, refusal)
+            self.close(connection)
+        elif self.context.stopping and address:
+            self.close(connection)
+        elif len(self.connections) > bounds.connections and not self.silence.make_room(connection):
+            metrics.connections_refused += 1
+            self.answer(connection, TOO_MANY_CLIENTS)
+            self.close(connection)
+
+    def disconnected(self, number: int) -> None:
+        """A client is gone."""
+        connection = self.connections.pop(number, None)
+        if connection is not None:
+            connection.closed = True
+            self.limits.left(connection.address)
+            self.silence.end(number)
+            self.context.metrics.received_bytes += connection.received_bytes
+            self.context.metrics.sent_bytes += connection.sent_bytes
+            for part in connection.partings:
+                part(connection)
+            self.traced.gone(connection)
+            connection.forget()
+            self.resumable.pop(number, None)
+            self._deferred.pop(number, None)
+            self._holding.pop(number, None)
+
+    def close(self, connection: Connection) -> None:
+        """Close after what was answered so far; commands still queued are dropped unread."""
+        connection.closing = True
+        connection.forget()
+        if not connection.outstanding:
+            self._touch(connection)
+
+    def data(self, number: int, data: bytes) -> bool:
+        """Bytes of a client. Whether no more is to be read of it until a turn says so."""
+        connection = self.connections.get(number)
+        if connection is None or connection.closing or connection.refused is not None:
+            return False
+        parser, queue = connection.parser, connection.queue
+        before = connection.partial_bytes
+        commands = parser.feed(data)
+        partial = connection.partial_bytes = parser.pending_bytes
+        connection.last_ns = self.context.now_ns
+        connection.received_bytes += len(data)
+        if commands:
+            if not queue:
+                connection.queue_bytes = 0
+                connection.in_turn = False
+            queue.extend(commands)
+            connection.queue_bytes += before + len(data) - partial
+            self._go_on(connection)
+        holds = partial or queue or connection.queued_bytes
+        if parser.error is not None or (holds and connection.held_bytes > HELD_BYTES_FREE):
+            self._awkward(connection)
+        if self.limits.rated and commands and self.limits.pace(connection, len(commands), len(data)):
+            connection.paced = connection.paused = True
+        crowded = queue or connection.outstanding > self.bounds.connection_commands
+        if crowded and not self._takes_more(connection):
+            connection.paused = True
+        return connection.paused
+
+    def _takes_more(self, connection: Connection) -> bool:
+        """Whether so little of a connection waits that more of it should be read."""
+        queue = connection.queue
+        return len(queue) + connection.outstanding <= self.bounds.connection_commands and (
+            not queue or connection.queue_bytes <= QUEUE_BYTES
+        )
+
+    def _awkward(self, connection: Connection) -> None:
+        """A malformed request, or so much held that the total must be looked at."""
+        if connection.parser.error is not None:
+            connection.refused = resp.error(f"ERR {connection.parser.error}")
+            self.context.metrics.protocol_errors += 1
+            self.context.note(
+                "client closed: malformed request",
+                connection=connection.number,
+                address=connection.address,
+                reason=str(connection.parser.error),
+            )
+        elif self.holds_too_much(connection):
+            connection.refused = OVERLOADED
+            connection.forget()
+        else:
+            return
+        if not connection.outstanding and not connection.queue:
+            self._refuse(connection)
+
+    def holds_too_much(self, connection: Connection) -> bool:
+        """Whether what is held for all clients is more than may wait, now that this one has sent more."""
+        self._holding[connection.number] = connection
+        self._holding = {
+            number: each for number, each in self._holding.items() if each.held_bytes > HELD_BYTES_FREE
+        }
+        return sum(each.held_bytes for each in self._holding.values()) > self.bounds.waiting_bytes
+
+    def _refuse(self, connection: Connection) -> None:
+        """Say why, after everything before it was answered, and close."""
+        assert connection.refused is not None
+        self.answer(connection, connection.refused)
+        self.close(connection)
+
+    def writable(self, number: int, ok: bool) -> None:
+        """A client takes its answers (again), or has let too many pile up: then it is not read from."""
+        connection = self.connections.get(number)
+        if connection is None:
+            return
+        connection.writable = ok
+        if not ok:
+            connection.paused = True
+        else:
+            self.resumable[number] = connection
+
+    def _go_on(self, connection: Connection) -> None:
+        """Dispatch what waits in its queue: in the next turn where enough was read in this one."""
+        if self.read_bytes < READ_BYTES_PER_TURN:
+            self.dispatch(connection)
+        else:
+            self.defer(connection)
+
+    def defer(self, connection: Connection) -> None:
+        """Go on with a connection in the next turn: then it is known whether it takes what it got."""
+        connection.deferred = True
+        self._deferred[connection.number] = connection
+
+    def resume(self) -> None:
+        """Go on with the connections whose earlier commands were answered."""
+        if self._after_much and self._touched:
+            return  # Whoever got an answer meanwhile gets it before the next long turn.
+        while self.resumable:
+            resumable, self.resumable = self.resumable, {}
+            for connection in resumable.values():
+                if connection.queue and connection.writable:
+                    self._go_on(connection)
+                if connection.refused is not None and not connection.outstanding and not connection.queue:
+                    self._refuse(connection)
+                if (
+                    connection.paused
+                    and connection.writable
+                    and not connection.paced
+                    and len(connection.queue) + connection.outstanding
+                    < self.bounds.connection_commands // 2 + 1
+                    and self._takes_more(connection)
+                ):
+                    connection.paused = False
+                    self._unpause.append(connection.number)
+
+    # -- answers
+
+    def answer(self, connection: Connection, reply: bytes, refused: CommandInfo | None = None) -> None:
+        """An answer made on the spot; only while nothing earlier is unanswered. refused: the command where it
+        was not begun."""
+        connection.commands += 1
+        if connection.silent:
+            connection.silent -= 1
+            return
+        if reply[:1] == b"-":
+            self.context.metrics.error(reply)
+            name = refused.name if refused else connection.command
+            self.traced.failed(connection, name, self.context.now_ns, reply)
+            if refused:
+                refused.rejected += 1
+            elif route := self.find(connection.command.encode()):
+                route.failed += 1
+            if connection.number in self.connections:
+                reply = reworded(reply)
+        tracking = connection.tracking
+        if tracking is not None and connection.queued is None and not connection.command.startswith("client"):
+            tracking.said = None  # It was about this command.
+        connection.output.append(reply)
+        if connection.behind:
+            self._catch_up(connection)
+        self.read_bytes += len(reply)
+        if self.read_bytes >= READ_BYTES_PER_TURN:
+            self.defer(connection)
+        self._touch(connection)
+
+    def tell(self, connection: Connection, message: bytes) -> None:
+        """Something that is no answer: it may come while others are still to be given."""
+        if not (connection.closed or connection.closing):
+            connection.output.append(message)
+            self._touch(connection)
+
+    def _catch_up(self, connection: Connection) -> None:
+        """Send the messages that had to wait for an answer."""
+        connection.output += connection.behind
+        connection.behind = []
+
+    @property
+    def due_ns(self) -> int:
+        """When something is to be done for clients although nobody asks."""
+        return min(self.pause.due_ns, self.silence.due_ns, self.limits.due_ns, self.held.due_ns)
+
+    def wake(self) -> None:
+        """That time has come."""
+        now_ns = self.context.now_ns
+        if now_ns >= self.pause.due_ns:
+            self.end_pause()
+        if now_ns >= self.silence.due_ns:
+            self.silence.wake()
+        if now_ns >= self.limits.due_ns:
+            self.limits.wake()
+        if now_ns >= self.held.due_ns:
+            self.held.release()
+
+    def _resumes(self, connection: Connection) -> None:
+        self.resumable[connection.number] = connection
+
+    def _busy(self, connection: Connection) -> bool:
+        """Whether a client waits for an answer, or is there to listen."""
+        return bool(
+            connection.outstanding or connection.listens or connection.number in self.onlookers.monitors
+        )
+
+    def _go_on_reading(self, number: int) -> None:
+        """Whoever has asked too fast has waited."""
+        connection = self.connections.get(number)
+        if connection is not None:
+            connection.paced = False
+            self.resumable[number] = connection
+
+    def end_pause(self) -> None:
+        """Go on with whose commands had to wait."""
+        self.resumable.update(self.pause.end())
+
+    def deliver(self, runs: Sequence[CommandGroup], replies: list[bytes]) -> None:
+        """Answers to runs of commands, in order: as many replies as the runs have commands."""
+        position = 0
+        now = self.context.now_ns
+        metrics, slow_ns = self.context.metrics, self.onlookers.least_ns
+        failed = self._count_errors(replies)
+        if runs:
+            # Once for all that one group has answered: the first of them has waited longest.
+            of_group = metrics.of_group(runs[0].connection.served)
+            of_group.observe(now - runs[0].arrived_ns, len(replies))
+            of_group.failed += sum([reply[:1] == b"-" for reply in replies]) if failed else 0
+        route, histogram = None, metrics.sync
+        for run in runs:
+            start, position = position, position + run.count
+            if run.done:
+                continue
+            run.done = True
+            given = replies[start:position] if len(runs) > 1 else replies
+            if run.finish is not None:
+                finished = run.finish(given)
+                if finished is None:
+                    continue
+                given = finished
+            connection = run.connection
+            connection.outstanding -= run.count
+            connection.commands += run.count
+            if (
+                failed or run.finish is not None or run.route.nests
+            ) and connection.number in self.connections:
+                given = list(map(reworded_within if run.route.nests else reworded, given))
+            if not connection.importing:  # Commands that nodes send each other are not client traffic.
+                took_ns = now - run.arrived_ns
+                if run.route is not route:
+                    route = run.route
+                    histogram = metrics.histogram(route.name)
+                histogram.observe(took_ns, run.count)
+                if failed and given[0][:1] == b"-":
+                    run.route.failed += 1
+                    if not run.behind:
+                        self.traced.failed(connection, run.route.name, run.arrived_ns, given[0])
+                if took_ns >= slow_ns and not connection.part:
+                    self.onlookers.took(run, took_ns)
+                    self.traced.slow(run)
+            if not connection.closed:
+                connection.output += given if not connection.silent else _heard(connection, given)
+                if connection.behind:
+                    self._catch_up(connection)
+                if connection.tracking is not None:
+                    self.keep(connection, run.commands, run.count if run.mode == LOG else 0)
+                self._answered(connection)
+
+    def deliver_error(self, runs: Sequence[CommandGroup], error: bytes) -> None:
+        """The same error to every command of these runs."""
+        for run in runs:
+            if run.done:
+                continue
+            run.connection.covered = 0
+            self.deliver([run], [error] * run.count)
+
+    def answer_reads(self, connection: Connection, commands: list[list[bytes]], replies: list[bytes]) -> None:
+        """Answers to reads made on the spot; those without one are put back."""
+        self.context.metrics.local_reads += len(commands)
+        self.read_bytes += sum(map(len, replies))
+        connection.commands += len(replies)
+        if self._count_errors(replies) and connection.number in self.connections:
+            replies = list(map(reworded, replies))
+        connection.output += replies if not connection.silent else _heard(connection, replies)
+        if connection.tracking is not None:
+            self.keep(connection, commands[: len(replies)], 0)
+        self._touch(connection)
+        if len(replies) < len(commands):
+            self._put_back(connection, commands[len(replies) :])
+
+    def hand_back(self, connection: Connection, commands: list[list[bytes]]) -> None:
+        """Reads that were under way and not carried out: they wait for a later turn."""
+        if commands:
+            connection.outstanding -= len(commands)
+            if not connection.outstanding:
+                connection.mode = IDLE
+            self._put_back(connection, commands)
+
+    def _put_back(self, connection: Connection, commands: list[list[bytes]]) -> None:
+        if connection.closed or connection.closing:
+            if not connection.outstanding:
+                self._touch(connection)
+            return
+        whole, connection.whole = connection.whole, None
+        connection.queue.extendleft(reversed(commands) if whole is None else [whole])
+        # What the state here was new enough for, it will be; `uncover` tells clients where it is not.
+        known = whole is None and connection.number in self.connections
+        connection.covered = len(commands) if known else 0
+        self.defer(connection)
+
+    def put_back(self, runs: Sequence[CommandGroup], first: bool = False) -> None:
+        """Nothing was done of these, for others may have their keys now: they are sent there. Who is no
+        client is told. first: whether they came before what was put back already, if that was not so too."""
+        commands: dict[int, list[list[bytes]]] = {}
+        connections: dict[int, Connection] = {}
+        for run in runs:
+            if run.done:
+                continue
+            if run.finish is not None:
+                self.deliver([run], [HELD] * run.count)
+                continue
+            connection = run.connection
+            if connection.relayed != NOBODY:
+                connection.relayed = NO_MORE
+                self.deliver(
+                    [run], [MOVED] * run.count
+                )  # The node that it comes from keeps its client waiting.
+                continue
+            run.done = True
+            connections[id(connection)] = connection
+            commands.setdefault(id(connection), []).extend(run.commands)
+        for key, connection in connections.items():
+            self.return_to(connection, commands[key], first=first)
+
+    def return_to(
+        self, connection: Connection, commands: list[list[bytes]], first: bool = False, hold: bool = False
+    ) -> None:
+        """Put commands that were under way back into the queue that they came from. hold: not to be tried
+        again at once."""
+        connection.outstanding -= len(commands)
+        connection.covered = 0
+        whole, connection.whole = connection.whole, None
+        if not (connection.closed or connection.closing):
+            at = connection.returned
+            for command in commands if whole is None else [whole]:
+                connection.queue.insert(at, command)
+                at += 1
+            if first:
+                connection.returned = at
+        self._answered(connection)
+        if hold and connection.queue:
+            self.resumable.pop(connection.number, None)
+            self.held.hold(connection)
+
+    def left(self, served: int, replica: Session) -> None:
+        """Others serve a keyspace from now on, and may have applied less than sessions have seen here."""
+        for connection in self.connections.values():
+            replica.seen_by(connection)
+            if connection.outstanding and connection.served == served:
+                connection.arrived()  # What it waited for in another keyspace is answered.
+                connection.leaving = replica
+
+    def uncover(self) -> None:
+        """A history was replaced, or keyspaces changed: reads behind a write ask like any others."""
+        for connection in self.connections.values():
+            connection.covered = 0
+
+    def _count_errors(self, replies: list[bytes]) -> bool:
+        """Whether there are any."""
+        found = False
+        for reply in replies:
+            if reply[0] == 45:  # b"-"
+                self.context.metrics.error(reply)
+                found = True
+        return found
+
+    def _answered(self, connection: Connection) -> None:
+        if not connection.outstanding:
+            connection.mode = IDLE
+            connection.whole = connection.reading = None
+            connection.returned = 0
+            if connection.queue or connection.paused or connection.refused is not None:
+                self.resumable[connection.number] = connection
+        elif connection.paused:
+            self.resumable[connection.number] = connection
+        self._touch(connection)
+
+    def _touch(self, connection: Connection) -> None:
+        if not connection.touched:
+            connection.touched = True
+            self._touched.append(connection)
+
+    @property
+    def restless(self) -> bool:
+        """Whether a turn has something to do for clients."""
+        return bool(self._touched or self.resumable or self._deferred or self._unpause)
+
+    def collect(self, turn: Turn) -> None:
+        """Everything for the clients, into the turn."""
+        for connection in self._touched:
+            connection.touched = False
+            if connection.trace is not None:
+                self.traced.answered(connection)
+            if connection.closed:
+                continue
+            if connection.answered is not None:
+                connection.answered()
+                continue
+            output = connection.output
+            if output:
+                data = output[0] if len(output) == 1 else b"".join(output)
+                connection.sent_bytes += len(data)
+                turn.replies.append((connection.number, data))
+                connection.output = []
+            if connection.closing and not connection.outstanding:
+                turn.close.append(connection.number)
+        self._touched.clear()
+        self.read_bytes = 0
+        self._after_much = bool(self._deferred)
+        if self._deferred:
+            for connection in self._deferred.values():
+                connection.deferred = False
+            self.resumable.update(self._deferred)
+            self._deferred.clear()
+        if self._unpause:
+            turn.resume, self._unpause = self._unpause, []
+
+    def check(self) -> None:
+        """Audit the bookkeeping of connections."""
+        for connection in self.connections.values():
+            assert connection.outstanding >= 0, f"connection {connection.number} was answered too often"
+            assert connection.outstanding or connection.mode == IDLE, (
+                f"connection {connection.number} waits for nothing in mode {connection.mode}"
+            )
+
+
+def _heard(connection: Connection, replies: list[bytes]) -> list[bytes]:
+    """Those answers that a client wants which has said that it does not want some."""
+    unwanted = min(connection.silent, len(replies))
+    connection.silent -= unwanted
+    return replies[unwanted:]

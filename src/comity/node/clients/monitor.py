@@ -1,0 +1,125 @@
+"""Who looks on at what clients send: MONITOR shows it all, SLOWLOG what took long."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import NamedTuple
+
+from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.latency import COMMAND, NEVER_NS
+from comity.protocols.engine.options import has_password
+from comity.store.table import INTERNAL
+
+MOST_WORDS = 32
+MOST_BYTES = 128
+"""Of a slow command that is remembered."""
+SHOWN_BYTES = 4096
+"""Of each word, by MONITOR."""
+SECRET = frozenset({b"AUTH", b"HELLO", b"ACL", b"COMITY.TOKEN"})
+"""Commands whose arguments may be passwords; and CONFIG SET requirepass."""
+_NODE_CLIENT_ID = b"node:"
+"""The prefix of the client IDs under which a node proxies writes exactly once."""
+_PLAIN = {9: b"\\t", 10: b"\\n", 13: b"\\r", 7: b"\\a", 8: b"\\b", 34: b'\\"', 92: b"\\\\"}
+_QUOTED = [
+    _PLAIN.get(byte) or (bytes((byte,)) if 32 <= byte < 127 else b"\\x%02x" % byte) for byte in range(256)
+]
+
+
+class SlowLogEntry(NamedTuple):
+    """A command that took long."""
+
+    number: int
+    wall_s: int
+    took_us: int
+    words: list[bytes]
+    address: str
+    name: bytes
+
+
+class Monitor:
+    """What the clients of one node do, for people."""
+
+    def __init__(self, context: NodeContext, tell: Callable[[Connection, bytes], None]) -> None:
+        self.context = context
+        self.tell = tell
+        self.monitors: dict[int, Connection] = {}
+        self.slow: deque[SlowLogEntry] = deque()
+        """The newest first."""
+        self.least_ns = NEVER_NS
+        """What takes so long is looked at."""
+        self._number = 0
+        context.settings.watch(self._configure)
+
+    def _configure(self) -> None:
+        settings = self.context.settings
+        slower_us, most = settings.number("slowlog-log-slower-than"), settings.number("slowlog-max-len")
+        self._slow_ns = slower_us * 1000 if slower_us >= 0 else NEVER_NS
+        self.slow = deque(list(self.slow)[:most], maxlen=most)
+        spikes_ns = settings.number("latency-monitor-threshold") * 1_000_000 or NEVER_NS
+        self.least_ns = min(self._slow_ns, spikes_ns)
+
+    def part(self, connection: Connection) -> None:
+        """A client looks on no more."""
+        self.monitors.pop(connection.number, None)
+
+    def show(self, run: CommandGroup) -> None:
+        """Commands are about to be carried out."""
+        if "admin" not in run.route.command.flags:
+            for words in run.commands:
+                self.show_words(run.connection.address, _as_sent(run, words))
+
+    def show_words(self, who: str, words: list[bytes]) -> None:
+        """Show one command to everybody who looks on."""
+        seconds, milliseconds = divmod(self.context.wall_ms, 1000)
+        line = b" ".join(map(_quoted, _open(words)))
+        said = b"+%d.%06d [0 %b] %b\r\n" % (seconds, milliseconds * 1000, who.encode(), line)
+        for connection in list(self.monitors.values()):
+            self.tell(connection, said)
+
+    def took(self, run: CommandGroup, took_ns: int) -> None:
+        """A run of commands took that long, from its arrival to its answer."""
+        if run.route.waits:
+            return  # That is what it was asked to do.
+        self.context.spikes.note(COMMAND, took_ns, self.context.wall_ms)
+        if took_ns >= self._slow_ns and self.slow.maxlen and run.commands:
+            words, more = _open(_as_sent(run, run.commands[0])), run.count - 1
+            shown = [_shortened(word) for word in words[: MOST_WORDS - 1]]
+            if len(words) >= MOST_WORDS:
+                shown.append(b"... (%d more arguments)" % (len(words) - MOST_WORDS + 1))
+            if more:
+                shown.append(b"... (%d more commands)" % more)
+            connection, wall_s = run.connection, self.context.wall_ms // 1000
+            slow = SlowLogEntry(
+                self._number, wall_s, took_ns // 1000, shown, connection.address, connection.name
+            )
+            self.slow.appendleft(slow)
+            self._number += 1
+
+
+def _as_sent(run: CommandGroup, words: list[bytes]) -> list[bytes]:
+    """Return the client's command, where a node has wrapped it or replaced it with an internal form."""
+    if len(words) > 4 and words[:2] == [b"CLIENT", b"ONCE"] and words[2].startswith(_NODE_CLIENT_ID):
+        words = words[4:]
+    if words[0] in INTERNAL:
+        return [run.route.command.name]
+    return words[:1] if words[0] == b"EXEC" else words
+
+
+def _open(words: list[bytes]) -> list[bytes]:
+    """What may be shown of a command: never a password."""
+    name = words[0].upper()
+    hidden = name in SECRET or (name == b"CONFIG" and b"requirepass" in [word.lower() for word in words[2:]])
+    hidden |= name == b"KEYSPACE" and any(has_password(word.decode("latin-1")) for word in words[:100])
+    return [words[0], *(b"(redacted)" for _ in words[1:])] if hidden else words
+
+
+def _quoted(word: bytes) -> bytes:
+    return b'"%b"' % b"".join([_QUOTED[byte] for byte in word[:SHOWN_BYTES]])
+
+
+def _shortened(word: bytes) -> bytes:
+    if len(word) <= MOST_BYTES:
+        return word
+    return b"%b... (%d more bytes)" % (word[:MOST_BYTES], len(word) - MOST_BYTES)

@@ -1,0 +1,124 @@
+"""Commands that show what clients do, and what took long: MONITOR, SLOWLOG and LATENCY."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from comity.formats import resp
+from comity.node.clients.connection import Connection
+from comity.node.dispatch.local import Commands, Handler, always
+from comity.node.runtime.latency import KEPT
+from comity.node.runtime.metrics import Histogram
+from comity.store.commands.arguments import integer
+from comity.store.errors import CommandError
+
+USUAL_ENTRIES = 10
+
+
+@dataclass(eq=False)
+class DiagnosticCommands(Commands):
+    """What people ask when something is slow."""
+
+    def __post_init__(self) -> None:
+        self.onlookers = self.clients.onlookers
+        self.handlers: dict[str, Handler] = {
+            "monitor": self._monitor,
+            "slowlog|get": self._slow,
+            "slowlog|len": always(lambda: resp.integer(len(self.onlookers.slow))),
+            "slowlog|reset": self._forget_slow,
+            "latency|latest": self._latest,
+            "latency|history": self._history,
+            "latency|histogram": self._histogram,
+            "latency|reset": self._reset,
+            "latency|doctor": self._doctor,
+        }
+
+    def _monitor(self, connection: Connection, args: list[bytes]) -> bytes:
+        connection.partings.add(self.onlookers.part)
+        self.onlookers.monitors[connection.number] = connection
+        return resp.OK
+
+    # -- SLOWLOG
+
+    def _slow(self, connection: Connection, args: list[bytes]) -> bytes:
+        count = integer(args[2]) if len(args) > 2 else USUAL_ENTRIES
+        if count < -1:
+            raise CommandError(b"ERR count should be greater than or equal to -1")
+        chosen = list(self.onlookers.slow)[: None if count == -1 else count]
+        return resp.array(
+            [
+                resp.array(
+                    [
+                        *(resp.integer(number) for number in (slow.number, slow.wall_s, slow.took_us)),
+                        resp.array([resp.bulk(word) for word in slow.words]),
+                        resp.bulk(slow.address.encode()),
+                        resp.bulk(slow.name),
+                    ]
+                )
+                for slow in chosen
+            ]
+        )
+
+    def _forget_slow(self, connection: Connection, args: list[bytes]) -> bytes:
+        self.onlookers.slow.clear()
+        return resp.OK
+
+    # -- LATENCY
+
+    def _latest(self, connection: Connection, args: list[bytes]) -> bytes:
+        spikes = self.context.spikes
+        found = []
+        for event, series in spikes.events.items():
+            second, took_ms = series[-1]
+            numbers = (second, took_ms, spikes.worst[event])
+            found.append(resp.array([resp.bulk(event.encode()), *map(resp.integer, numbers)]))
+        return resp.array(found)
+
+    def _history(self, connection: Connection, args: list[bytes]) -> bytes:
+        series = self.context.spikes.events.get(args[2].decode("latin-1"), ())
+        return resp.array([resp.array([*map(resp.integer, spike)]) for spike in series])
+
+    def _reset(self, connection: Connection, args: list[bytes]) -> bytes:
+        return resp.integer(self.context.spikes.reset([word.decode("latin-1") for word in args[2:]]))
+
+    def _histogram(self, connection: Connection, args: list[bytes]) -> bytes:
+        known = self.context.metrics.latency
+        names = [word.decode("latin-1").lower() for word in args[2:]] or sorted(known)
+        pairs = [
+            (resp.bulk(name.encode()), _buckets(known[name], connection.protocol))
+            for name in names
+            if name in known
+        ]
+        return resp.mapping(pairs, connection.protocol)
+
+    def _doctor(self, connection: Connection, args: list[bytes]) -> bytes:
+        spikes = self.context.spikes
+        if not self.context.settings.number("latency-monitor-threshold"):
+            text = (
+                "Latency monitoring is disabled. To enable it, set a threshold in "
+                "milliseconds:\nCONFIG SET latency-monitor-threshold 100\n"
+            )
+        elif not spikes.events:
+            text = "No event exceeded `latency-monitor-threshold`.\n"
+        else:
+            text = "".join(
+                f"{event}: {len(series)} latency spikes (the last {KEPT} are kept), average "
+                f"{sum(took for _, took in series) // len(series)} ms, worst {spikes.worst[event]} "
+                "ms\n"
+                for event, series in spikes.events.items()
+            )
+        return resp.verbatim(text.encode(), connection.protocol)
+
+
+def _buckets(histogram: Histogram, protocol: int) -> bytes:
+    """How many calls took at most how many microseconds."""
+    total, pairs = 0, []
+    for edge_ns, count in zip(histogram.edges_ns, histogram.buckets, strict=False):
+        total += count
+        if count:
+            pairs.append((resp.integer(edge_ns // 1000), resp.integer(total)))
+    fields = [
+        (resp.bulk(b"calls"), resp.integer(histogram.count)),
+        (resp.bulk(b"histogram_usec"), resp.mapping(pairs, protocol)),
+    ]
+    return resp.mapping(fields, protocol)

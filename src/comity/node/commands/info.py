@@ -1,0 +1,213 @@
+"""INFO: this node in figures, in the sections and by the names that clients of Redis look for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from comity.formats import resp
+from comity.node.clients.connection import Connection
+from comity.node.commands.connection import REDIS_VERSION
+from comity.node.commands.pubsub import PubSub
+from comity.node.dispatch.blocking import BlockedClients
+from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.tracking import TrackingTable
+from comity.node.groups.peers import Peers
+from comity.node.runtime.config import SECOND_NS, HostConfig
+from comity.node.storage.health import DiskHealth
+from comity.node.txn.scripts import ScriptExecutor
+
+SELDOM = {"commandstats", "latencystats"}
+"""The sections that have to be asked for."""
+
+Fields = dict[str, object]
+
+CLUSTERED: dict[str, Fields] = {"server": {"redis_mode": "cluster"}, "cluster": {"cluster_enabled": 1}}
+"""What is different for clients on the cluster port, by section."""
+
+
+@dataclass(eq=False)
+class InfoCommand(Commands):
+    """Each section is a method."""
+
+    config: HostConfig
+    peers: Peers
+    disk: DiskHealth
+    waiting: BlockedClients
+    caches: TrackingTable
+    publishing: PubSub
+    scripts: ScriptExecutor
+    health: Callable[[], tuple[bool, str]]
+
+    def __post_init__(self) -> None:
+        self.handlers: dict[str, Handler] = {"info": self._info}
+        self.sections: dict[str, Callable[[], Fields]] = {
+            "server": self._server,
+            "clients": self._clients,
+            "memory": self._memory,
+            "persistence": self._persistence,
+            "stats": self._stats,
+            "replication": self._replication,
+            "commandstats": self._commandstats,
+            "latencystats": self._latencystats,
+            "errorstats": self._errorstats,
+            "cluster": lambda: {"cluster_enabled": 0},
+            "keyspace": self._keyspace,
+            "comity": self._comity,
+        }
+
+    def _info(self, connection: Connection, args: list[bytes]) -> bytes:
+        asked = {section.lower().decode("latin-1") for section in args[1:]} or {"default"}
+        wanted = asked & self.sections.keys()
+        if asked & {"all", "everything"}:
+            wanted = set(self.sections)
+        elif "default" in asked:
+            wanted |= self.sections.keys() - SELDOM
+        different = CLUSTERED if connection.clustered else {}
+        parts = [
+            page(section, {**fields(), **different.get(section, {})})
+            for section, fields in self.sections.items()
+            if section in wanted
+        ]
+        return resp.verbatim("\r\n".join(parts).encode(), connection.protocol)
+
+    def _server(self) -> Fields:
+        context = self.context
+        up_s = (context.now_ns - context.began_ns) // SECOND_NS
+        return {
+            "redis_version": REDIS_VERSION.decode(),
+            "comity_version": self.config.version,
+            "redis_mode": "standalone",
+            "arch_bits": 64,
+            "run_id": f"{context.node:020x}{context.incarnation:020x}",
+            "server_time_usec": context.wall_ms * 1000,
+            "uptime_in_seconds": up_s,
+            "uptime_in_days": up_s // 86400,
+        }
+
+    def _clients(self) -> Fields:
+        connections, waiters = self.clients.connections.values(), self.waiting.waiters.values()
+        return {
+            "connected_clients": len(connections),
+            "maxclients": self.context.bounds.connections,
+            "blocked_clients": len(self.waiting.waiters),
+            "tracking_clients": len(self.caches.tracked),
+            "pubsub_clients": sum([bool(each.listens) for each in connections]),
+            "watching_clients": sum([bool(each.watches) for each in connections]),
+            "total_watched_keys": sum([len(each.watches) for each in connections]),
+            "total_blocking_keys_on_nokey": len(
+                {place for each in waiters if each.run.route.name == "xreadgroup" for place in each.places}
+            ),
+            "total_blocking_keys": len({place for each in waiters for place in each.places}),
+        }
+
+    def _memory(self) -> Fields:
+        settings = self.context.settings
+        return {
+            "used_memory": self.directory.default.size(),
+            "maxmemory": settings.number("maxmemory"),
+            "maxmemory_policy": settings.text("maxmemory-policy"),
+            "used_memory_lua": self.scripts.lua.memory,
+            "lazyfree_pending_objects": 0,
+        }
+
+    def _persistence(self) -> Fields:
+        return {
+            "loading": 0 if self.context.serving else 1,
+            "async_loading": 0,
+            "rdb_changes_since_last_save": 0,
+            "rdb_bgsave_in_progress": 0,
+            "rdb_last_bgsave_status": "ok",
+            "aof_enabled": 1,
+            "aof_rewrite_in_progress": 0,
+            "aof_last_write_status": "err" if self.disk.reason else "ok",
+            "aof_current_size": self.disk.journal.size,
+        }
+
+    def _stats(self) -> Fields:
+        metrics, publishing = self.context.metrics, self.publishing
+        gone = self.directory.default.machine.stats()
+        connections, readers = self.clients.connections.values(), self.caches.readers
+        return {
+            "total_connections_received": metrics.connections,
+            "total_commands_processed": sum(route.calls for route in self.gate.routes.by_name.values()),
+            "rejected_connections": metrics.connections_refused,
+            "total_net_input_bytes": metrics.received_bytes
+            + sum([each.received_bytes for each in connections]),
+            "total_net_output_bytes": metrics.sent_bytes + sum([each.sent_bytes for each in connections]),
+            "expired_keys": gone["expired"],
+            "evicted_keys": gone["evicted"],
+            "pubsub_channels": len(publishing.channels),
+            "pubsub_patterns": len(publishing.patterns),
+            "pubsubshard_channels": len(publishing.sharded),
+            "tracking_total_keys": len(readers),
+            "tracking_total_items": sum(map(len, readers.values())),
+            "tracking_total_prefixes": len(self.caches.prefixes()),
+            "total_error_replies": sum(metrics.errors.values()),
+            **{
+                f"acl_access_denied_{reason if reason != 'command' else 'cmd'}": count
+                for reason, count in self.gate.access.denials.counts.items()
+            },
+        }
+
+    def _replication(self) -> Fields:
+        core = self.directory.default.core
+        member = self.peers.member(core.leader) if core.leader else None
+        return {
+            "role": "master",
+            "connected_slaves": 0,
+            "comity_role": core.status()["role"],
+            "comity_leader": core.leader,
+            "comity_leader_address": member.redis if member is not None else "",
+            "comity_leads": int(core.leader == self.context.node),
+        }
+
+    def _commandstats(self) -> Fields:
+        latency, found = self.context.metrics.latency, dict[str, object]()
+        for name, route in self.gate.routes.by_name.items():
+            if route.calls or route.rejected:
+                timed = latency.get(route.name)
+                spent_us = timed.sum_ns // 1000 if timed is not None else 0
+                found[f"cmdstat_{name.decode().lower()}"] = (
+                    f"calls={route.calls},usec={spent_us},usec_per_call={spent_us / max(route.calls, 1):.2f},"
+                    f"rejected_calls={route.rejected},failed_calls={route.failed}"
+                )
+        return found
+
+    def _latencystats(self) -> Fields:
+        return {
+            f"latency_percentiles_usec_{name}": ",".join(
+                f"p{share:g}={histogram.percentile(share / 100) / 1000:.3f}" for share in (50, 99, 99.9)
+            )
+            for name, histogram in sorted(self.context.metrics.latency.items())
+        }
+
+    def _errorstats(self) -> Fields:
+        errors = self.context.metrics.errors
+        return {f"errorstat_{prefix}": f"count={count}" for prefix, count in sorted(errors.items())}
+
+    def _keyspace(self) -> Fields:
+        stats = self.directory.default.machine.stats()
+        keys = stats["keys"]
+        return {"db0": f"keys={keys},expires={stats['expires']},avg_ttl=0"} if keys else {}
+
+    def _comity(self) -> Fields:
+        machine = self.directory.default.machine
+        healthy, text = self.health()
+        return {
+            "node": self.context.node,
+            "cluster": self.config.cluster,
+            "ready": int(healthy),
+            "health": text,
+            "applied": machine.applied,
+            "durable": machine.durable,
+            "keyspaces": ",".join(
+                sorted({served.keyspace_name for served in self.directory.replicas.values()})
+            ),
+        }
+
+
+def page(section: str, fields: Fields) -> str:
+    """A section of INFO."""
+    lines: Iterable[str] = (f"{name}:{value}" for name, value in fields.items())
+    return "\r\n".join([f"# {section.capitalize()}", *lines]) + "\r\n"

@@ -1,0 +1,229 @@
+"""What there is to know of keyspaces: KEYSPACE LIST, INFO and EXPLAIN."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from comity.formats import resp
+from comity.keyspaces import definition, moves
+from comity.keyspaces import explain as spelled
+from comity.keyspaces.choices import AnyProtocol, find_protocol, is_foreign
+from comity.keyspaces.definition import Keyspace, KeyspaceError
+from comity.node.clients.connection import Connection
+from comity.node.commands.catalogue_updates import CatalogueUpdates
+from comity.node.commands.keyspace_args import name_of, text_of
+from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.reconciler import CatalogueReconciler
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.config import KeyspaceConfig
+from comity.node.runtime.context import NodeContext
+from comity.node.status.ineffective_settings import ineffective_settings, is_enforced
+from comity.placement import HASH, RANGE, Shards
+
+LOOKED_AT = 500
+"""So many keys are looked at to say how many there are: whoever asks holds everybody up meanwhile."""
+
+
+@dataclass(eq=False)
+class KeyspaceInfo:
+    """Tells what this node knows."""
+
+    context: NodeContext
+    directory: KeyRouter
+    control: ControlGroup
+    keyspaces: CatalogueReconciler
+    protocols: Mapping[str, AnyProtocol]
+    settings: Sequence[KeyspaceConfig]
+    """The keyspaces that were there from the start."""
+    decisions: CatalogueUpdates
+
+    def listed(self, connection: Connection, args: list[bytes]) -> bytes:
+        """KEYSPACE LIST."""
+        catalogue = self.control.catalogue
+        names = [name for name in catalogue.placed() if catalogue.has(name) and name != definition.DEFAULT]
+        known = {name: definition.find(catalogue, name) for name in names}
+        rows = [
+            (name, group.replication, group.level, moves.state_of(catalogue, name))
+            for name, group in known.items()
+        ]
+        rows += [
+            (name, wanted.replication, wanted.level, moves.state_of(catalogue, name))
+            for name, wanted in catalogue.wishes.items()
+            if name not in known and name != definition.DEFAULT
+        ]
+        here = [
+            served for served in self.directory.by_name.values() if served.name not in catalogue.keyspaces
+        ]
+        rows += [
+            (served.name, served.protocol.name, served.level, "signed" if served.unwritable() else "active")
+            for served in here
+        ]
+        rows.sort(key=lambda row: (row[0] != definition.DEFAULT, row[0]))
+        return resp.array([resp.array([resp.bulk(word.encode()) for word in row]) for row in rows])
+
+    def described(self, connection: Connection, args: list[bytes]) -> bytes:
+        """KEYSPACE INFO name."""
+        name, catalogue = name_of(args), self.control.catalogue
+        found = definition.find(catalogue, name) if catalogue.has(name) else None
+        served = self.directory.by_name.get(name.encode() if found is None else found.name.encode())
+        if served is None:
+            if name in catalogue.troubles:
+                raise KeyspaceError(
+                    f"keyspace {name!r} could not be created as requested: {catalogue.troubles[name]}"
+                )
+            if name not in catalogue.wishes:
+                definition.find(catalogue, name)
+            raise KeyspaceError(f"keyspace {name!r} is not known on this node yet; try again")
+        words: dict[str, Any] = {
+            "name": name,
+            "replication": served.protocol.name,
+            "level": served.level,
+            "levels": list(served.levels),
+            "refusals": served.refusals,
+            "number": served.number,
+            "state": moves.state_of(catalogue, name),
+        }
+        if found is not None:
+            words = {**_describe(found), **words}
+        if name in catalogue.moves:
+            words["move"] = self._progress(name)
+        if name in catalogue.troubles:
+            words["trouble"] = catalogue.troubles[name]
+        shards = catalogue.placed().get(name)
+        groups = list(shards.groups if shards is not None else (served.number,))
+        if name == definition.DEFAULT:  # It has the keys of keyspaces that were dropped and are kept.
+            groups += [group for other in catalogue.kept for group in catalogue.placed()[other].groups]
+        each = max(10, LOOKED_AT // len(groups))
+        counts = {group: self.directory.serving(group).count_keys(each) for group in groups}
+        if shards is not None and (len(shards.groups) > 1 or shards.partition == RANGE):
+            words["partition"], words["shards"] = shards.partition, self._shards(shards, counts)
+        words["homes"] = list(catalogue.homes.get(name, ()))
+        words["decisions"] = [
+            {"at_ms": at_ms, "reason": reason}
+            for at_ms, reason in catalogue.decisions
+            if reason.partition(":")[0] == name
+        ]
+        known = [keys for keys, _ in counts.values() if keys is not None]
+        words["keys"] = sum(known) if len(known) == len(counts) else None
+        words["keys_exact"] = all(exact for _, exact in counts.values())
+        words["here"] = served.status()
+        return resp.bulk(json.dumps(words, indent=1, default=str).encode())
+
+    def _progress(self, name: str) -> dict[str, Any]:
+        """How far the move of a keyspace is, as far as this node knows: whoever governs knows all."""
+        move = self.control.catalogue.moves[name]
+        told = [
+            found for report in self.keyspaces.governor.reports.values() for found in report.moves.items()
+        ]
+        return {
+            "stage": move.stage,
+            "to": "nothing" if move.wanted.gone else move.wanted.replication,
+            "shards": len(move.targets),
+            "reason": move.reason,
+            "drivers": move.drivers,
+            "brought": sum(found.brought for source, found in told if source in move.sources),
+            "compared": sum(found.compared for source, found in told if source in move.sources),
+            "trouble": " ".join(found.trouble for source, found in told if source in move.sources),
+        }
+
+    def _shards(self, shards: Shards, counts: Mapping[int, tuple[int | None, bool]]) -> list[dict[str, Any]]:
+        """Each shard: where it begins, who has it, and as much as this node knows of it."""
+        known = {group.number: group for group in self.control.catalogue.keyspaces.values()}
+        told = []
+        for start, number in zip(shards.starts, shards.groups, strict=True):
+            group, served = known.get(number), self.directory.serving(number)
+            keys, exact = counts[number]
+            told.append(
+                {
+                    "name": "default" if group is None else group.name,
+                    "number": number,
+                    "start": begins_at(shards, start),
+                    "nodes": list(self.control.members.voters if group is None else group.view.nodes),
+                    "to": [] if group is None else sorted(set(group.nodes).difference(group.view.nodes)),
+                    "leader": served.leader,
+                    "keys": keys,
+                    "keys_exact": exact,
+                }
+            )
+        return told
+
+    def explained(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        """KEYSPACE EXPLAIN name [TEXT|JSON]."""
+        name = name_of(args)
+        form = text_of(args[3]).upper() if len(args) > 3 else "TEXT"
+        if len(args) > 4 or form not in ("TEXT", "JSON"):
+            raise KeyspaceError(
+                "EXPLAIN takes a keyspace name and optionally TEXT or JSON; see KEYSPACE HELP"
+            )
+        catalogue, voters = self.control.catalogue, len(self.control.members.voters)
+        options: dict[str, Any] = {}
+        if catalogue.has(name):
+            found = definition.find(catalogue, name)
+            replication, level, options = found.replication, found.level, found.options
+            replicas = len(found.nodes)
+        elif name in catalogue.wishes and name != definition.DEFAULT:
+            wanted = catalogue.wishes[name]
+            replication, level, options = wanted.replication, wanted.level, wanted.options
+            replicas = wanted.replicas
+        else:
+            served = self.directory.by_name.get(name.encode())
+            if served is None or served.core is None:
+                definition.find(catalogue, name)
+                raise KeyspaceError(f"keyspace {name!r} is not known on this node yet; try again")
+            replication, level, replicas = served.protocol.name, served.level, len(served.core.members.voters)
+            options = next((each.options for each in self.settings if each.name == name), {})
+            if name.encode() in self.directory.chartered:
+                options = msgspec.to_builtins(served.core.options)
+        protocol = find_protocol(self.protocols, replication)
+        explained = spelled.explain(name, protocol, options, level, replicas, voters)
+        settings, of = self.context.settings, "" if name == definition.DEFAULT else name
+        policy, most = settings.text("maxmemory-policy", of), settings.number("maxmemory", of)
+        ineffective = ineffective_settings(settings, catalogue, self.directory)
+        explained["ineffective_settings"] = ineffective.get(name, [])
+        if most and is_enforced(protocol, policy) and name.encode() not in self.directory.chartered:
+            gone = (
+                "writes that add data are rejected"
+                if policy == "noeviction"
+                else f"keys are evicted ({policy})"
+            )
+            explained["loss"]["text"] += f". Above maxmemory ({most:,} bytes), {gone}"
+
+        def reply(explained: dict[str, Any]) -> bytes:
+            if form == "JSON":
+                return resp.bulk(json.dumps(explained, indent=1).encode())
+            return resp.page(spelled.as_text(explained), connection.protocol)
+
+        def look_into(done: Callable[[bytes], None]) -> None:
+            self.context.errand(
+                options["url"],
+                partial(spelled.looked_into, explained),
+                lambda found: done(reply(found)),
+                lambda error: done(reply(spelled.unseen(explained, error))),
+            )
+
+        return (
+            self.decisions.answer_later(connection, look_into) if is_foreign(protocol) else reply(explained)
+        )
+
+
+def begins_at(shards: Shards, start: bytes) -> int | str:
+    """Where a shard begins, for people: a slot or a key."""
+    return int.from_bytes(start, "big") if shards.partition == HASH else start.decode(errors="replace")
+
+
+def _describe(keyspace: Keyspace) -> dict[str, Any]:
+    words: dict[str, Any] = msgspec.to_builtins(keyspace)
+    view = keyspace.view
+    words["view"] = {
+        "epoch": view.epoch,
+        "nodes": list(view.nodes),
+        "joining": list(view.joining),
+        "outgoing": list(view.outgoing),
+    }
+    return words

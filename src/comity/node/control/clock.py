@@ -1,0 +1,223 @@
+"""The wall clock that a node goes by: its system clock, checked against the other members.
+
+Log entries, hybrid timestamps and expiry all read `NodeContext.wall_ms`, and their time never goes back. So a
+node does not follow a step of its system clock until a majority of the members show the same time. Meanwhile
+it counts on from the old time with the monotonic clock. A node that a majority contradicts uses their time.
+
+A wall clock is represented by its base: its reading minus this node's monotonic clock, in milliseconds. A
+base stays constant until that clock is set, so the nodes need to exchange readings only rarely.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.node.groups.peers import Peers
+from comity.node.runtime import messages
+from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.replica import NEVER
+
+STEP_MS = 250
+"""A system clock that has moved further than this against the monotonic clock is checked again."""
+TOLERANCE_MS = 1_000
+"""Clocks agree if they are this close, plus the uncertainty of the measurement."""
+ROUND_TRIP_NS = 2 * SECOND_NS
+"""A slower reply is ignored, because it says too little about the peer's clock."""
+RETRY_NS = 200 * MILLISECOND_NS
+DISPUTED_NS = SECOND_NS
+"""The interval between checks while no majority confirms the system clock."""
+REFRESH_NS = 60 * SECOND_NS
+"""The interval between checks otherwise."""
+STARTUP_NS = SECOND_NS
+"""How long a new process waits for a link, and then for that peer's clock, before it uses its own."""
+
+
+class Sample(NamedTuple):
+    """One measurement of a node's clock."""
+
+    base_ms: int
+    error_ms: int = 0
+    steps: int = 0
+    """How often that system clock had been stepped."""
+    confirmed_base_ms: int | None = None
+    """The base that the node goes by, if a majority has confirmed it."""
+
+    def agrees(self, other: Sample) -> bool:
+        """Return whether both clocks can be right."""
+        return abs(self.base_ms - other.base_ms) <= TOLERANCE_MS + self.error_ms + other.error_ms
+
+
+def majority_base(own: Sample, others: Sequence[Sample], members: int) -> int | None:
+    """Return the base that a majority agrees with, preferring the node's own; None if there is none."""
+    samples = [own, *others]
+    agreed = [each for each in samples if 2 * sum(map(each.agrees, samples)) > members]
+    if own in agreed:
+        return own.base_ms
+    return sorted(each.base_ms for each in agreed)[(len(agreed) - 1) // 2] if agreed else None
+
+
+class ClusterClock:
+    """Keeps `NodeContext.clock_correction_ms` and `NodeContext.clock_unchecked` up to date."""
+
+    def __init__(self, context: NodeContext, peers: Peers) -> None:
+        self.context = context
+        self.peers = peers
+        self.due_ns = NEVER
+        """When `wake` wants to be called."""
+        self.system_base_ms = 0
+        """The base of the system clock when it was last stepped."""
+        self.steady = range(0)
+        """The bases that count as no step."""
+        self.has_majority = False
+        """Whether a majority of the system clocks agree with the time in use."""
+        self._confirmed = False
+        """Whether the time in use goes back to a majority, so that it is worth keeping without one."""
+        self._started = False
+        self._steps = 0
+        self._samples: dict[int, Sample] = {}
+        self._asked_ns: dict[int, int] = {}
+        peers.handlers[messages.KIND_SYSTEM_CLOCK_REQUEST] = self._on_request
+        peers.handlers[messages.KIND_SYSTEM_CLOCK_REPLY] = self._on_reply
+        peers.linked = self._on_link
+
+    def start(self) -> None:
+        """Begin to check the clock. A node that serves only Byzantine keyspaces trusts no peer's clock."""
+        self._started = self.peers.config.checks_clock and not self.peers.config.charters_only
+        if self._started:
+            self.context.clock_unchecked = True
+            self.wake()
+
+    def stepped(self, base_ms: int) -> None:
+        """Handle a step of the system clock: keep the time in use, and ask the peers again."""
+        step_ms, self.system_base_ms = base_ms - self.system_base_ms, base_ms
+        self.steady = range(base_ms - STEP_MS, base_ms + STEP_MS + 1)
+        if not self._started:
+            return
+        self.context.clock_correction_ms -= step_ms
+        self.context.wall_ms = self.context.now_ns // MILLISECOND_NS + self._base_ms
+        self._steps += 1
+        self._samples.clear()
+        self._asked_ns.clear()
+        self.wake()
+
+    def wake(self) -> None:
+        """Choose the time, and ask the peers whose samples are missing or old."""
+        now_ns = self.context.now_ns
+        self._choose()
+        trusted = self.has_majority and not self.context.clock_correction_ms
+        interval_ns = REFRESH_NS if trusted else DISPUTED_NS
+        self.due_ns = now_ns + (RETRY_NS if self.context.clock_unchecked else interval_ns)
+        for peer in self._reachable():
+            wait_ns = interval_ns if peer in self._samples else RETRY_NS
+            if peer not in self._asked_ns or now_ns >= self._asked_ns[peer] + wait_ns:
+                self._ask(peer)
+            self.due_ns = min(self.due_ns, self._asked_ns[peer] + wait_ns)
+
+    @property
+    def _base_ms(self) -> int:
+        return self.system_base_ms + self.context.clock_correction_ms
+
+    def _members(self) -> set[int]:
+        """Return the members, or for a node that is joining, the nodes that it knows of."""
+        return {*(self.peers.members or self.peers.links), self.context.node}
+
+    def _reachable(self) -> list[int]:
+        """Return the linked peers that understand a `SystemClockRequest`."""
+        read = self.peers.read
+        return [p for p in sorted(self.peers.up) if p in read and read[p].newest >= WITH_ENTRY_FORMATS]
+
+    def _choose(self) -> None:
+        members = self._members()
+        samples = [self._samples[peer] for peer in sorted(members & self.peers.up & self._samples.keys())]
+        base_ms = majority_base(Sample(self.system_base_ms), samples, len(members))
+        self.has_majority = base_ms is not None
+        if base_ms is None:
+            base_ms = self._base_ms if self._confirmed else self._initial_base(samples)
+        self._confirmed |= self.has_majority
+        self._use(base_ms)
+        if self.context.clock_unchecked and (self._confirmed or not self._expects_samples()):
+            self.context.clock_unchecked = False
+            self._stir()
+
+    def _initial_base(self, samples: Sequence[Sample]) -> int:
+        """Choose a base for a process that has never seen a majority agree.
+
+        A peer's confirmed time is best. Otherwise the clock nearest to the log's time is safest, because
+        that time can still advance later. With Byzantine keyspaces no single peer is believed.
+        """
+        own = Sample(self.system_base_ms)
+        if self.peers.config.charters:
+            return own.base_ms
+        for sample in samples:
+            if sample.confirmed_base_ms is not None:
+                self._confirmed = True
+                agrees = own.agrees(Sample(sample.confirmed_base_ms, sample.error_ms))
+                return own.base_ms if agrees else sample.confirmed_base_ms
+        log_ms = self.peers.directory.default.machine.stamp_ms - self.context.now_ns // MILLISECOND_NS
+        nearest = min((own, *samples), key=lambda each: abs(each.base_ms - log_ms))
+        return own.base_ms if own.agrees(nearest) else nearest.base_ms
+
+    def _expects_samples(self) -> bool:
+        """Return whether a new process should wait for more samples before it writes timestamps."""
+        recent_ns, peers = self.context.now_ns - STARTUP_NS, self.peers
+        if not peers.up:
+            return self.context.began_ns > recent_ns
+        return any(
+            peer not in self._samples and peers.since_ns.get(peer, recent_ns) > recent_ns
+            for peer in peers.up
+            if peer not in peers.read or peers.read[peer].newest >= WITH_ENTRY_FORMATS
+        )
+
+    def _use(self, base_ms: int) -> None:
+        context, change_ms = self.context, base_ms - self._base_ms
+        context.clock_correction_ms += change_ms
+        context.wall_ms += change_ms
+        if abs(change_ms) > TOLERANCE_MS:
+            context.note("clock adjusted", by_ms=change_ms, system_ahead_ms=-context.clock_correction_ms)
+            self._stir()
+
+    def _stir(self) -> None:
+        """Have every group propose what it has held back, and compute its expiry deadline again."""
+        for served in self.peers.directory.replicas.values():
+            self.context.stirred[served.key] = None
+
+    def _ask(self, peer: int) -> None:
+        self._asked_ns[peer] = self.context.now_ns
+        request = messages.SystemClockRequest(self.context.incarnation, self._steps, self.context.now_ns)
+        self.context.send(peer, 0, messages.KIND_SYSTEM_CLOCK_REQUEST, messages.encode(request))
+
+    def _on_link(self, peer: int) -> None:
+        """Measure again, because the peer may have restarted with another clock."""
+        if self._started:
+            self._samples.pop(peer, None)
+            self._asked_ns.pop(peer, None)
+            if not self._confirmed and not self._samples:
+                self.context.clock_unchecked = True
+            self.wake()
+
+    def _on_request(self, peer: int, number: int, body: bytes | memoryview) -> None:
+        request, context = messages.decode(messages.SystemClockRequest, body), self.context
+        in_use_ms = context.wall_ms if self._confirmed else None
+        reply = messages.SystemClockReply(request, self._steps, context.system_ms, in_use_ms)
+        context.send(peer, 0, messages.KIND_SYSTEM_CLOCK_REPLY, messages.encode(reply))
+        if peer in self._samples and self._samples[peer].steps != request.steps:
+            del self._samples[peer]
+            self._asked_ns.pop(peer, None)
+        if peer not in self._samples:
+            self.wake()
+
+    def _on_reply(self, peer: int, number: int, body: bytes | memoryview) -> None:
+        reply, context = messages.decode(messages.SystemClockReply, body), self.context
+        request = reply.request
+        took_ns = context.now_ns - request.sent_ns
+        current = (request.incarnation, request.steps) == (context.incarnation, self._steps)
+        if not current or not 0 <= took_ns <= ROUND_TRIP_NS:
+            return
+        middle_ms = (request.sent_ns + took_ns // 2) // MILLISECOND_NS
+        confirmed = None if reply.confirmed_ms is None else reply.confirmed_ms - middle_ms
+        error_ms = took_ns // 2 // MILLISECOND_NS
+        self._samples[peer] = Sample(reply.system_ms - middle_ms, error_ms, reply.steps, confirmed)
+        self.wake()

@@ -1,0 +1,161 @@
+"""Who owns which slot, for clients on the cluster port, and where they are sent with a command.
+
+An ordinary client is never asked for slots: its node takes every command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from typing import NamedTuple
+
+from comity.formats import resp
+from comity.keyspaces.slots import Stretch, slot_map
+from comity.node.auth.acl_log import SLOT, TOLD
+from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.connection import Connection
+from comity.node.control.metadata_group import ControlGroup
+from comity.node.groups.peers import Peers
+from comity.node.runtime.config import HostConfig
+from comity.node.runtime.context import NodeContext
+from comity.placement import NOWHERE, slot_of
+from comity.security.rights import Denial
+from comity.store.table import carried, find, keys_of
+
+ACROSS = Denial(SLOT, b"", "CROSSSLOT Keys in request don't hash to the same slot")
+
+NOTHING = {
+    "dbsize": b":0\r\n",
+    "flushall": resp.OK,
+    "flushdb": resp.OK,
+    "keys": b"*0\r\n",
+    "scan": b"*2\r\n$1\r\n0\r\n*0\r\n",
+}
+"""Cluster clients ask every owner of slots for all its keys, and add up what they hear. So one node, the
+owner of the first slot, answers for all keys that there are, and the others say this."""
+
+SHARDED_CHANNELS = frozenset({"spublish", "ssubscribe", "sunsubscribe"})
+"""Commands whose channels have slots, as keys have."""
+
+
+class ClusterAddress(NamedTuple):
+    """Where a node speaks to cluster clients."""
+
+    host: str
+    port: int
+
+
+@dataclass(eq=False)
+class SlotMap:
+    """The slot map as this node sees it."""
+
+    context: NodeContext
+    config: HostConfig
+    control: ControlGroup
+    peers: Peers
+    places: dict[int, ClusterAddress] = field(default_factory=dict)
+    """Of all members that have one, by node."""
+    living: frozenset[int] = frozenset()
+    """Those of them that are up."""
+    stretches: list[Stretch] = field(default_factory=list)
+    _owners: list[tuple[int, ...]] = field(default_factory=list)
+    """By slot, who has it."""
+    _looked: tuple[int, int] = (-1, -1)
+    _version: int = -1
+
+    def look(self) -> None:
+        """See whether anything has changed; once in a turn is enough."""
+        now = (self.context.moment, self.context.version)
+        if now == self._looked:
+            return
+        self._looked = now
+        places = self._places()
+        here = self.context.node
+        living = frozenset(node for node in places if node == here or self._is_up(node))
+        if (places, living, self.context.version) == (self.places, self.living, self._version):
+            return
+        self.places, self.living, self._version = places, living, self.context.version
+        self.stretches = slot_map(self.control.catalogue, list(places), living)
+        self._owners = []
+        for stretch in self.stretches:
+            self._owners += [stretch.nodes] * (stretch.last + 1 - stretch.first)
+
+    def _is_up(self, node: int) -> bool:
+        return node in self.peers.up and node not in self.peers.silent
+
+    def _places(self) -> dict[int, ClusterAddress]:
+        """Their hosts are those at which ordinary clients reach them: a node may listen on all of its own."""
+        machines = {**self.control.catalogue.machines, self.context.node: self.config.machine}
+        known, members = self.peers.addresses(), {*self.peers.members, self.context.node}
+        found = {}
+        for node in sorted(machines.keys() & members):
+            host, _, port = machines.get(node, NOWHERE).cluster.rpartition(":")
+            if port or node == self.context.node:
+                host = known.get(node, {}).get("redis", "").rpartition(":")[0] or host
+                found[node] = ClusterAddress(host.strip("[]"), int(port or 0))
+        return found
+
+    def owners(self, slot: int) -> tuple[int, ...]:
+        """Who has a slot, the owner first."""
+        self.look()
+        return self._owners[slot]
+
+    def id_of(self, node: int) -> bytes:
+        """What cluster clients call a node: always the same."""
+        return name_of(f"{self.config.cluster}/{node}")
+
+    # -- commands
+
+    def denial(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> Denial | None:
+        """Why a client on the cluster port has to give a command elsewhere, None where it need not."""
+        if route.only_first:
+            slots = {slot_of(key) for key in args[route.first_key : route.first_key + 1]}
+        elif route.name == "exec":
+            queued = connection.queued or ()
+            slots = {slot for each, words in queued for slot in _slots(each.name, words)}
+        else:
+            slots = _slots(route.name, args)
+        if not slots:
+            return self._silence(connection, route, args) if route.name in NOTHING else None
+        if len(slots) > 1:
+            return ACROSS
+        slot = slots.pop()
+        nodes, here = self.owners(slot), self.context.node
+        if nodes[0] == here or (connection.reads_replicas and here in nodes and _reads(connection, route)):
+            return None
+        place = self.places[nodes[0]]
+        return Denial(SLOT, b"", f"MOVED {slot} {place.host}:{place.port}")
+
+    def _silence(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> Denial | None:
+        """What is said instead of an answer about all keys, None by who gives it. A scan that has begun goes
+        on wherever it comes."""
+        begun = route.name == "scan" and args[1] != b"0"
+        if begun or connection.queued is not None or self.owners(0)[0] == self.context.node:
+            return None
+        return Denial(TOLD, NOTHING[route.name])
+
+
+def name_of(text: str) -> bytes:
+    """40 hexadecimal digits that stand for it."""
+    return blake2b(text.encode(), digest_size=20).hexdigest().encode()
+
+
+def _slots(name: str, args: list[bytes]) -> set[int]:
+    """The slots of everything that a command names."""
+    keys: Iterable[bytes]
+    if name in SHARDED_CHANNELS:
+        keys = args[1:2] if name == "spublish" else args[1:]
+    else:
+        words = carried(args) or args
+        command = find(words[0])
+        keys = keys_of(command, words) if command is not None else ()
+    return {slot_of(key) for key in keys}
+
+
+def _reads(connection: Connection, route: CommandInfo) -> bool:
+    """Whether a command changes nothing."""
+    if route.name == "exec":
+        return all(_reads(connection, each) for each, _ in connection.queued or ())
+    flags = route.command.flags
+    return "readonly" in flags or flags.isdisjoint({"write", "script"})

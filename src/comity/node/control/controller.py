@@ -1,0 +1,475 @@
+"""The control group's leader at work: it takes keyspaces into force, and gives out views.
+
+Every node reports to it what it has confirmed and where its replicas stand; who has not been heard of for
+a while is suspected. A view is changed one step at a time, and every step is an entry of the control group's
+log, so a governor that is deposed in the middle of anything leaves nothing half done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+from comity.detectors import GrayFailures, PhiDetector, PhiOptions, Status
+from comity.detectors import Report as GrayReport
+from comity.detectors.messages import Heartbeat
+from comity.formats.versions import WITH_SHARDS
+from comity.keyspaces import definition
+from comity.keyspaces.choices import (
+    AnyProtocol,
+    can_move,
+    chosen_level,
+    is_log,
+    is_viewed,
+    majority_settles,
+    one_survives,
+)
+from comity.keyspaces.definition import ACTIVE, Catalogue, Keyspace, KeyspaceError
+from comity.node.control.acl_lease import WAITED_OUT_NS
+from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.migration.coordinator import MigrationCoordinator
+from comity.node.control.migration.external_source import NamespaceCleaner
+from comity.node.control.rebalancer import Rebalancer
+from comity.node.control.split_merge import SplitMergePolicy
+from comity.node.groups.peers import Peers
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.messages import NodeReport, Position, decode
+from comity.placement import NOWHERE
+from comity.replica import NEVER, Members, Stream, View
+
+STEP_NS = 100 * MILLISECOND_NS
+PATIENCE_NS = 5 * STEP_NS
+HAND_OVER_NS = 10_000 * MILLISECOND_NS
+PHI = PhiOptions(
+    interval_ns=200 * MILLISECOND_NS, min_std_ns=100 * MILLISECOND_NS, pause_ns=300 * MILLISECOND_NS
+)
+"""Reports are the heartbeats. A pause of collecting garbage or of a busy machine is no death: a node is held
+dead about a second after its last report."""
+
+FRESH_NS = 300 * MILLISECOND_NS
+"""Who has reported so lately most likely lives: silence tells of a death only after a second."""
+BEHIND_NS = 30_000 * MILLISECOND_NS
+"""A node that always has much to apply joins all the same: only then can it be given less to do."""
+JOIN_NS = 5000 * MILLISECOND_NS
+"""After so long the next group has others join, although those that join the one before lack something."""
+RETRY_NS = 3000 * MILLISECOND_NS
+"""How long an unanswered change of the catalogue keeps the next one waiting."""
+
+
+@dataclass(eq=False)
+class Controller:
+    """Governs where this node leads the control group; on other nodes it sleeps."""
+
+    context: NodeContext
+    control: ControlGroup
+    protocols: Mapping[str, AnyProtocol]
+    directory: KeyRouter
+    peers: Peers
+    seed: int
+    due_ns: int = NEVER
+    reports: dict[int, NodeReport] = field(default_factory=dict)
+    detector: PhiDetector | None = None
+    """While this node governs."""
+    gray: GrayFailures = field(default_factory=GrayFailures)
+    avoided: tuple[int, ...] = ()
+    _heard_ns: dict[int, int] = field(default_factory=dict)
+    """When each node's last report came."""
+    _caught_up_ns: dict[int, dict[tuple[int, int], int]] = field(default_factory=dict)
+    """By leader, since when it says so of a group and a node."""
+    _handed_over_ns: int = 0
+    _joined_ns: int = -NEVER
+    """When replicas of a group began to be brought up to date, the last time."""
+    _putting_ns: int = 0
+    _patient_ns: int = 0
+    """Until then reports are waited for although there is nothing to govern: they may tell of machines."""
+    _members: Members | None = None
+    """The members of the cluster for which every keyspace was looked at."""
+    _confirmed: dict[int, int] = field(default_factory=dict)
+    """Node -> the newest version of the catalogue that it has ever confirmed."""
+    _users_seen: tuple[int, int] = (0, 0)
+    """The version of the catalogue that changed users, and when this node saw it."""
+
+    def __post_init__(self) -> None:
+        self.balancing = Rebalancer(self.context, SplitMergePolicy(self.context, self.nodes))
+        self.eraser = NamespaceCleaner(self.context)
+        self.moving = MigrationCoordinator(
+            self.context,
+            self.reports,
+            self._present,
+            self.nodes,
+            self.unconfirmed,
+            self._protocol,
+            self.directory.lacking,
+            self._silent_ns,
+        )
+
+    def catalogue_changed(self) -> None:
+        """There may be something to do."""
+        self._putting_ns = 0
+        self.due_ns = self.context.now_ns
+
+    def on_report(self, peer: int, number: int, body: bytes | memoryview) -> None:
+        """A message with a node's report."""
+        self.heard(peer, decode(NodeReport, body))
+
+    def heard(self, node: int, report: NodeReport) -> None:
+        """A node's report."""
+        if node not in self.control.members.everyone():
+            return
+        now = self.context.now_ns
+        self._confirmed[node] = max(report.version, self._confirmed.get(node, 0))
+        last = self.reports.get(node)
+        if last is not None and (report.incarnation, report.sequence) <= (last.incarnation, last.sequence):
+            return  # Late, or twice: what the node said since counts.
+        self.reports[node] = report
+        self._heard_ns[node] = now
+        before = self._caught_up_ns.get(node, {})
+        pairs = ((number, peer) for number, position in report.groups.items() for peer in position.caught_up)
+        self._caught_up_ns[node] = {pair: before.get(pair, now) for pair in pairs}
+        if self.detector is not None:
+            self.detector.receive(now, node, Heartbeat(report.incarnation, report.sequence))
+        if report.load is not None:
+            self.balancing.hear(node, report.load)
+        self.gray.report(now, GrayReport(node, report.fsync_ns, report.heard))
+        if last is None or _news(report) != _news(last):
+            self.due_ns = min(self.due_ns, now)
+
+    def wake(self, now_ns: int) -> None:
+        """Look at everything once, and change what has to be."""
+        if now_ns < self.due_ns:
+            return
+        if not self.control.governed and not self.reports and now_ns >= self._patient_ns:
+            # Nobody reports.
+            self.detector = None
+            self.due_ns = NEVER
+            return
+        if not self.control.leads:
+            self.detector = None
+            self.due_ns = now_ns + 5 * STEP_NS
+            return
+        if self.detector is None:
+            self._begin(now_ns)
+        self._watch(now_ns)
+        self.due_ns = now_ns + STEP_NS
+        if now_ns < self._putting_ns:
+            return
+        after = self._next(self.control.catalogue)
+        if after is not None:
+            self._putting_ns = now_ns + RETRY_NS
+            self.control.put(after, self._put)
+
+    def _begin(self, now_ns: int) -> None:
+        """To govern, from what nodes report from now on: until they had time to, everybody is alive."""
+        self._patient_ns = now_ns + PATIENCE_NS
+        self.reports.clear()
+        self._heard_ns.clear()
+        self._caught_up_ns.clear()
+        self.moving.forget()
+        self.balancing.forget()
+        self._members = None
+        self.gray = GrayFailures()
+        stream = Stream(self.seed, f"{self.context.node}/{self.context.incarnation}/governor")
+        self.detector = PhiDetector(self.context.node, (), stream, PHI)
+        self.detector.start(now_ns)
+
+    def _watch(self, now_ns: int) -> None:
+        """Find the nodes that are dead, and those that work so badly that they are better left out."""
+        detector = self.detector
+        assert detector is not None
+        members = self.control.members.everyone()
+        for node in [node for node in self.reports if node not in members]:
+            del self.reports[node]
+            self._heard_ns.pop(node, None)
+            self._caught_up_ns.pop(node, None)
+            self.gray.forget(node)
+        detector.view(now_ns, members)
+        detector.wake(now_ns)
+        transitions = detector.take(now_ns).transitions
+        for transition in transitions if self.control.governed else ():  # Else nobody has to report.
+            status = transition.status.name.lower()
+            self.context.note("member " + status, node=transition.node, incarnation=transition.incarnation)
+        avoided = tuple(node for node in self.gray.avoid(now_ns) if node in members)
+        if avoided != self.avoided:
+            self.avoided = avoided
+            self._members = None
+            for finding in self.gray.findings(now_ns):
+                self.context.note(
+                    "gray failure", node=finding.node, reason=finding.reason, detail=finding.detail
+                )
+        if self.context.node in avoided and now_ns - self._handed_over_ns > HAND_OVER_NS:
+            self._handed_over_ns = now_ns
+            self.directory.hand_over()
+
+    def _put(self, replies: list[bytes]) -> None:
+        self._putting_ns = 0
+        self.due_ns = self.context.now_ns
+
+    def _next(self, catalogue: Catalogue) -> Catalogue | None:
+        """The next change of the catalogue, None where it will do."""
+        if catalogue.users_changed and self._users_known(catalogue):
+            return definition.with_users_known(catalogue)
+        change = self.moving.next(catalogue) or self._learn_of_machines(catalogue)
+        if change is None and catalogue.leftovers:
+            change = self.eraser.next(catalogue)
+        if change is not None:
+            return change
+        members = self.control.members
+        known = members == self._members
+        for name, keyspace in (self.control.unsettled if known else catalogue.keyspaces).items():
+            if keyspace.number in self.directory.lacking:
+                continue
+            if keyspace.state == ACTIVE:
+                nodes = self._still_members(keyspace)
+                if nodes != keyspace.nodes:
+                    self.context.note("other members hold a keyspace", keyspace=name, nodes=list(nodes))
+                    return definition.alter(catalogue, name, keyspace.level, nodes, keyspace.replicas)
+                view = self._next_view(keyspace)
+                if view is not None and view.joining and not keyspace.view.joining:
+                    if not self._may_join():
+                        continue
+                    self._joined_ns = self.context.now_ns
+                if view is not None:
+                    self.context.note("view", keyspace=name, epoch=view.epoch, nodes=list(view.nodes))
+                    return definition.with_view(catalogue, name, view)
+                if keyspace.altered and not self.unconfirmed(keyspace.altered):
+                    return definition.changed(catalogue, name, altered=0)
+            elif not self.unconfirmed(keyspace.since):
+                # An earlier version was about to create it, or to drop it, when this one took over.
+                return definition.without_groups(catalogue, (keyspace.number,))
+        self._members = members
+        moving = catalogue.moves or catalogue.wishes or any(map(_moves, self.control.unsettled.values()))
+        if moving or catalogue.format < WITH_SHARDS:
+            self.balancing.forget()
+            return None  # What is begun is to be over before there is more, and to be seen before a plan.
+        return self.balancing.next(catalogue, tuple(filter(self.usable, members.voters)), self.protocols)
+
+    def _may_join(self) -> bool:
+        """Whether one more group may have replicas brought up to date: all at once would disturb clients
+        more, and would not be over sooner."""
+        if self.context.now_ns - self._joined_ns >= JOIN_NS:
+            return True
+        views = [keyspace.view for keyspace in self.control.unsettled.values()]
+        return not any(
+            self._present(node) for view in views for node in view.joining if node not in view.nodes
+        )
+
+    def _learn_of_machines(self, catalogue: Catalogue) -> Catalogue | None:
+        """What nodes tell of themselves is in the catalogue, for everybody to go by."""
+        if catalogue.format >= WITH_SHARDS:
+            for node, report in self.reports.items():
+                if report.machine != catalogue.machines.get(node, NOWHERE):
+                    return definition.with_machine(catalogue, node, report.machine)
+        return None
+
+    def _users_known(self, catalogue: Catalogue) -> bool:
+        """Whether every node goes by the users of now, or by none."""
+        members, confirmed = self.control.members.everyone(), self._confirmed
+        if all(confirmed.get(node, 0) >= catalogue.users_changed for node in members):
+            return True
+        if self._users_seen[0] != catalogue.users_changed:
+            self._users_seen = (catalogue.users_changed, self.context.now_ns)
+        return catalogue.guarded and self.context.now_ns - self._users_seen[1] > WAITED_OUT_NS
+
+    def _protocol(self, number: int) -> AnyProtocol:
+        """That of a group."""
+        protocol: AnyProtocol = self.directory.serving(number).protocol
+        return protocol
+
+    def _present(self, node: int) -> bool:
+        """Whether a node is not held dead, and can be reached."""
+        return self.alive(node) and (node == self.context.node or node in self.peers.up)
+
+    def _silent_ns(self, node: int) -> int:
+        """The time since a node's last report, or since this node began to govern."""
+        return self.context.now_ns - self._heard_ns.get(node, self._patient_ns - PATIENCE_NS)
+
+    def nodes(self, replicas: int) -> list[int]:
+        """Where a new group may be: at members that are there, where these are enough."""
+        voters = self.control.members.voters
+        present = [node for node in voters if self._present(node) and node not in self.avoided]
+        return present if len(present) >= replicas else list(voters)
+
+    def unconfirmed(self, version: int | None = None) -> list[int]:
+        """Members that have not confirmed a version of the catalogue, the newest by default."""
+        wanted = self.control.catalogue.version if version is None else version
+        return [
+            node
+            for node in self.control.members.everyone()
+            if node not in self.reports or self.reports[node].version < wanted
+        ]
+
+    def _still_members(self, keyspace: Keyspace) -> tuple[int, ...]:
+        """The nodes that are to hold a keyspace: others replace those that are no members any more, and the
+        first, which leads where that can be, is one that works well."""
+        members = self.control.members
+        everyone = members.everyone()
+        protocol = self.protocols[keyspace.replication]
+        kept = [node for node in keyspace.nodes if node in everyone]
+        if kept and kept[0] in self.avoided:
+            kept.sort(key=self.avoided.__contains__)
+            if len(kept) == len(keyspace.nodes):
+                return tuple(kept)
+        if not can_move(protocol) or not kept or len(kept) == len(keyspace.nodes) == keyspace.replicas:
+            return keyspace.nodes
+        catalogue = self.control.catalogue
+        homes = catalogue.homes.get(keyspace.keyspace) or members.voters
+        others = [node for node in members.voters if node not in kept and node in homes]
+        missing = max(0, keyspace.replicas - len(kept))
+        nodes = (*kept, *definition.layout_of(catalogue).choose(others, missing, kept))
+        try:
+            chosen_level(protocol, keyspace.options, len(nodes), keyspace.level)
+        except KeyspaceError:
+            # Fewer could not give what is promised: until there are others it has to do.
+            return keyspace.nodes
+        return nodes
+
+    # -- views
+
+    def alive(self, node: int) -> bool:
+        """Whether a node is not held dead."""
+        if node == self.context.node:
+            return True
+        if node not in self.control.members.everyone():
+            return False
+        return self.detector is None or self.detector.state(node) is not Status.DEAD
+
+    def _fresh(self, node: int) -> bool:
+        heard_ns = self._heard_ns.get(node, -FRESH_NS)
+        return node == self.context.node or self.context.now_ns - heard_ns < FRESH_NS
+
+    def usable(self, node: int) -> bool:
+        """Whether a node is alive and works as it should."""
+        return self.alive(node) and node not in self.avoided
+
+    def position(self, keyspace: Keyspace, node: int) -> Position | None:
+        """Where a node's replica stands, as it said last."""
+        report = self.reports.get(node)
+        return None if report is None else report.groups.get(keyspace.number)
+
+    def _caught_up(self, keyspace: Keyspace, leader: int) -> Iterator[int]:
+        """Nodes whose log is complete, as its leader said, and applied, as they have said since: from then on
+        they serve their clients themselves."""
+        number, said = keyspace.number, self._caught_up_ns.get(leader, {})
+        for node, said_ns in [(node, said_ns) for (group, node), said_ns in said.items() if group == number]:
+            report, waits_ns = self.reports.get(node), self.context.now_ns - said_ns
+            applied = report is not None and number not in report.behind
+            if (applied and self._heard_ns[node] >= said_ns) or waits_ns > BEHIND_NS:
+                yield node
+
+    def _next_view(self, keyspace: Keyspace) -> View | None:
+        """The next view of a keyspace, None where the one in force will do."""
+        protocol = self.protocols[keyspace.replication]
+        if not is_log(protocol):
+            return self._next_quorum_view(keyspace, protocol)
+        return self._next_ordered_view(keyspace) if is_viewed(protocol) else self._next_voters_view(keyspace)
+
+    def _next_quorum_view(self, keyspace: Keyspace, protocol: AnyProtocol) -> View | None:
+        """Registers: no node is left out for being away; a move ends when the state of all has moved."""
+        view = keyspace.view
+        members = self.control.members.everyone()
+        if view.outgoing:
+            if set(keyspace.nodes) != set(view.nodes) and any(node not in members for node in view.nodes):
+                # What was decided meanwhile is also at those it moves away from: it begins anew from there.
+                return View(view.epoch + 1, keyspace.nodes, outgoing=view.outgoing)
+            if one_survives(protocol) and any(node not in members for node in view.outgoing):
+                staying = tuple(node for node in view.outgoing if node in members)
+                return View(view.epoch + 1, view.nodes, outgoing=staying)
+            settled = {node for node in view.everyone() if self._settled(keyspace, node)}
+            behind = [node for node in view.outgoing if node not in settled and node in members]
+            most = (len(view.outgoing) - 1) // 2 if majority_settles(protocol) else 0
+            if not settled.issuperset(view.nodes) or len(behind) > most:
+                return None
+            return View(view.epoch + 1, view.nodes)
+        if set(keyspace.nodes) != set(view.nodes):
+            return View(view.epoch + 1, keyspace.nodes, outgoing=view.nodes)
+        return None
+
+    def _settled(self, keyspace: Keyspace, node: int) -> bool:
+        """Whether a node says that nothing of the view before is needed any more."""
+        position = self.position(keyspace, node)
+        return position is not None and position.settled >= keyspace.view.epoch
+
+    def _next_voters_view(self, keyspace: Keyspace) -> View | None:
+        """For a log that votes on its own members: who is to hold it follows it first; once all of them have
+        caught up they serve it, and vote once everybody knows that."""
+        view = keyspace.view
+        if view.epoch == 1 and all(self.position(keyspace, node) is None for node in view.nodes):
+            return None  # Until a quorum has voted, all of its founders may have to found it anew.
+        joining = tuple(node for node in keyspace.nodes if node not in view.nodes)
+        if view.outgoing and any(self._settled(keyspace, node) for node in view.everyone()):
+            return View(view.epoch + 1, view.nodes, view.joining)
+        if view.outgoing and view.joining == view.nodes and any(map(self._present, self.unconfirmed())):
+            return None  # Clients of those who go are still answered there.
+        if joining != view.joining:
+            return View(view.epoch + 1, view.nodes, joining, view.outgoing)
+        if set(keyspace.nodes) == set(view.nodes):
+            return None
+        # Until the log says that it has followed, those of before may be needed to decide anything.
+        before = tuple(dict.fromkeys((*view.outgoing, *view.nodes)))
+        for node in before:
+            position = self.position(keyspace, node)
+            current = position is not None and position.epoch == view.epoch
+            if current and set(joining).issubset(self._caught_up(keyspace, node)):
+                return View(view.epoch + 1, keyspace.nodes, joining=keyspace.nodes, outgoing=before)
+        return None
+
+    def _next_ordered_view(self, keyspace: Keyspace) -> View | None:
+        """Dead nodes leave; then a caught-up node is appended; then one joins."""
+        view = keyspace.view
+        # Those who only work badly are left out where others remain to hold what they hold.
+        usable = [node for node in view.nodes if self.usable(node)]
+        alive = usable if len(usable) > 1 else [node for node in view.nodes if self.alive(node)]
+        if not alive:
+            return None  # Only a member of this view has everything: one of them must come back.
+        joining = tuple(node for node in view.joining if self.usable(node) and node in keyspace.nodes)
+        if len(alive) < len(view.nodes):
+            if not any(map(self._fresh, alive)):
+                return None  # They may have died with the others, and would be left alone with everything.
+            if 2 * sum(map(self._fresh, self.control.members.voters)) <= len(self.control.members.voters):
+                return None  # This node is cut off: what it decided now would be carried out when it is back.
+            if alive[0] != view.nodes[0] and keyspace.options.get("mode") == "async":
+                alive = self._furthest_first(keyspace, alive)
+            return View(view.epoch + 1, tuple(alive), joining)
+        for node in view.nodes:
+            position = self.position(keyspace, node)
+            if position is not None and position.epoch == view.epoch:
+                for joined in self._caught_up(keyspace, node):
+                    if joined in joining:
+                        rest = tuple(other for other in joining if other != joined)
+                        return View(view.epoch + 1, (*view.nodes, joined), rest)
+        if joining != view.joining:
+            return View(view.epoch + 1, view.nodes, joining)
+        away = [node for node in keyspace.nodes if node not in view.nodes and node not in joining]
+        back = [node for node in away if self.usable(node)]
+        if back:
+            return View(view.epoch + 1, view.nodes, (*joining, back[0]))
+        staying = [node for node in view.nodes if node in keyspace.nodes]
+        if not joining and 0 < len(staying) < len(view.nodes):
+            # Whoever was to take their place has, or is away.
+            if staying[0] != view.nodes[0] and keyspace.options.get("mode") == "async":
+                staying = self._furthest_first(keyspace, staying)
+            return View(view.epoch + 1, tuple(staying))
+        return None
+
+    def _furthest_first(self, keyspace: Keyspace, nodes: list[int]) -> list[int]:
+        """The replica that has most takes over: what only the lost primary had is lost."""
+
+        def held(node: int) -> tuple[int, int, int]:
+            position = self.position(keyspace, node)
+            return (*(position.position if position is not None else (0, 0)), -node)
+
+        first = max(nodes, key=held)
+        return [first, *(node for node in nodes if node != first)]
+
+
+def _moves(group: Keyspace) -> bool:
+    """Whether others are to hold a group than do."""
+    view = group.view
+    return bool(view.joining or view.outgoing) or set(view.nodes) != set(group.nodes)
+
+
+def _news(report: NodeReport) -> tuple[object, ...]:
+    """What a report says that something may follow from at once."""
+    return report.version, report.incarnation, report.groups, report.moves, report.machine, report.behind

@@ -1,0 +1,60 @@
+"""Log entries from a cluster that the first release began, which wrote format 1.
+
+Format 1 had fewer limits on what a logged command may do, so its entries are applied with those limits. An
+entry does not name its format: a node knows it only from the segment of its own log that holds the entry.
+After the upgrade is finalized, each node therefore compacts these entries away. A replica that lacks them
+then gets a snapshot, and never applies them with the limits of a later format.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import cast
+
+from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.log.replica import LogReplica
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.node.storage.wal import WriteAheadLog
+from comity.replica.logged import LoggedCore
+
+AGAIN_NS = 100 * MILLISECOND_NS
+
+
+@dataclass(eq=False)
+class Format1Entries:
+    """The entries of format 1 in the logs of this node."""
+
+    context: NodeContext
+    directory: KeyRouter
+    journal: WriteAheadLog
+    jobs: StorageJobs
+    due_ns: int = 0
+    """When `compact` looks again."""
+
+    def _logs(self) -> list[LogReplica]:
+        return [cast("LogReplica", each) for each in self.directory.replicas.values() if each.logged]
+
+    def mark(self) -> None:
+        """Tell each state machine up to which index its log has format 1."""
+        for log in self._logs():
+            log.machine.format_1_until = self.journal.format_1_until(log.number)
+
+    def compact(self) -> bool:
+        """Take the next step towards dropping the entries. Returns whether all are gone."""
+        if self.context.now_ns < self.due_ns:
+            return False
+        gone = True
+        for log in self._logs():
+            machine, core = log.machine, log.core
+            if core.compaction_index() >= machine.format_1_until or not isinstance(core, LoggedCore):
+                continue
+            gone = False
+            if machine.durable < min(machine.applied, machine.format_1_until):
+                self.jobs.sync()
+            else:
+                core.compact_all(machine.durable)
+                self.context.stirred[log.key] = None
+        self.due_ns = self.context.now_ns + AGAIN_NS
+        return gone

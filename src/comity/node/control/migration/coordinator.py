@@ -1,0 +1,279 @@
+"""Moves as the governor sees them: when each begins, goes on, or has to begin anew.
+
+What a stage waits for is reported by the drivers of its sources. Each step is one entry of the control
+group's log, so whoever governs next goes on from there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+
+from comity.keyspaces import moves
+from comity.keyspaces.choices import AnyProtocol, is_log, majority_settles
+from comity.keyspaces.definition import Catalogue, KeyspaceError, Move, Wanted, decided
+from comity.keyspaces.moves import CLEARING, COPYING, SEALED
+from comity.node.control.migration.external_source import open_space
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.messages import MigrationProgress, NodeReport
+from comity.protocols.engine.contract import Space
+
+SEALED_NS, MOST_SEALED_NS = 400 * MILLISECOND_NS, 3200 * MILLISECOND_NS
+"""Clients wait while a source is sealed: after so long it is opened again, and tried later. Where that was
+too little, as on a machine that has much else to do, it gets twice the time."""
+PAUSE_NS, MOST_PAUSE_NS = 1000 * MILLISECOND_NS, 30_000 * MILLISECOND_NS
+WAITED_OUT_NS = 6000 * MILLISECOND_NS
+"""So long after keys have left, whoever asked for them before has been told what is known."""
+SHUT_NS = 3500 * MILLISECOND_NS
+"""So long a drop tries to raise the fence in an engine."""
+DOWN_NS = 3000 * MILLISECOND_NS
+"""A drop stops waiting for a node that is unreachable and has not reported for this long."""
+
+
+class MigrationState:
+    """What this governor knows of a move beside what the catalogue says."""
+
+    def __init__(self, since: int, now_ns: int) -> None:
+        self.since = since
+        self.since_ns = now_ns
+        self.pause_ns = PAUSE_NS
+        self.sealed_ns = SEALED_NS
+        self.again_ns = 0
+        """No seal before."""
+        self.anew_ns = 0
+        """It does not begin anew before."""
+        self.wait_ns = 100 * MILLISECOND_NS
+        self.fences: dict[Space, bool] = {}
+        """Those that an engine was asked to raise, and whether it has."""
+
+    def raised(self, space: Space, _: object) -> None:
+        """A fence is up."""
+        self.fences[space] = True
+
+    def not_raised(self, space: Space, _: object) -> None:
+        """It has to be asked for again."""
+        del self.fences[space]
+
+
+@dataclass(eq=False)
+class MigrationCoordinator:
+    """All moves, and the wishes that wait for theirs."""
+
+    context: NodeContext
+    reports: Mapping[int, NodeReport]
+    present: Callable[[int], bool]
+    """Whether a node is there, as far as can be told at once."""
+    nodes: moves.Members
+    """Where new groups may be."""
+    unconfirmed: Callable[[int], list[int]]
+    protocol: Callable[[int], AnyProtocol]
+    """Of a group."""
+    lacking: Mapping[int, str] = field(default_factory=dict)
+    """See `Directory.lacking`."""
+    silent_ns: Callable[[int], int] = lambda _: 0
+    """The time since a node last reported."""
+    _looked: dict[str, MigrationState] = field(default_factory=dict)
+
+    def forget(self) -> None:
+        """To govern anew."""
+        self._looked.clear()
+
+    def next(self, catalogue: Catalogue) -> Catalogue | None:
+        """The next change of the catalogue, None where there is nothing to do."""
+        for name in [name for name in self._looked if name not in catalogue.moves]:
+            del self._looked[name]
+        for name, move in catalogue.moves.items():
+            after = self._step(catalogue, name, move)
+            if after is not None:
+                return after
+        for name in catalogue.wishes:
+            if moves.may_begin(catalogue, name):
+                return self._try(catalogue, name, lambda name: moves.begin(catalogue, name, self.nodes, {}))
+        return None
+
+    def _try(self, catalogue: Catalogue, name: str, change: Callable[[str], Catalogue]) -> Catalogue:
+        try:
+            return change(name)
+        except KeyspaceError as error:
+            self._note(name, "given up", reason=str(error))
+            return moves.given_up(catalogue, name, str(error))
+
+    def _note(self, name: str, what: str, **fields: object) -> None:
+        self.context.note("move " + what, keyspace=name, **fields)
+
+    def _step(self, catalogue: Catalogue, name: str, move: Move) -> Catalogue | None:
+        if move.after is not None and any(source in self.lacking for source in move.sources):
+            return None  # Only its protocol knows when all keys have left: this waits for another governor.
+        now = self.context.now_ns
+        looked = self._looked.get(name)
+        if looked is None:
+            looked = self._looked[name] = MigrationState(move.since, now)
+        elif looked.since != move.since:
+            looked.since, looked.since_ns = move.since, now
+        told = self._told(move)
+        if reason := next((each.impossible for each in told.values() if each.impossible), ""):
+            self._note(name, "given up", reason=reason)
+            return moves.given_up(catalogue, name, reason)
+        if (reason := self._lost(move, told)) and move.stage != CLEARING:
+            if now < looked.anew_ns:
+                return None
+            looked.anew_ns, looked.wait_ns = now + looked.wait_ns, min(2 * looked.wait_ns, MOST_PAUSE_NS)
+            self._note(name, "begins anew", reason=reason)
+            return self._try(catalogue, name, lambda name: moves.anew(catalogue, name, self.nodes))
+        wished = catalogue.wishes.get(name)
+        if move.stage == COPYING and wished is not None and _overtakes(wished, move.wanted):
+            return self._try(catalogue, name, lambda name: moves.anew(catalogue, name, self.nodes))
+        if drivers := self._drivers(move):
+            return moves.driven(catalogue, name, drivers)
+        done = all(source in told and told[source].done for source in move.sources)
+        awaited: list[int] = []
+        if move.after is None and move.stage != CLEARING:
+            awaited = [] if done or move.staying else self._serving(move)
+            # Nothing is lost that is not to be: it does not take those who had it to agree.
+            done = done or move.stage == COPYING or not self._serving(move)
+        if move.stage == COPYING:
+            if done and now >= looked.again_ns:
+                return self._seal(catalogue, name, move)
+        elif move.stage == SEALED:
+            if set(self._absent(catalogue, move)) > set(move.absent):
+                return self._seal(catalogue, name, move)
+            if not all(map(self.present, awaited)):
+                if any(self.present(node) or self.silent_ns(node) < DOWN_NS for node in awaited):
+                    return None  # Reopening the source would only delay the drop.
+                done = True
+            if done and move.after is None and not self._shut(catalogue, move, looked):
+                return None
+            if done:
+                if awaited:
+                    nodes = ", ".join(map(str, awaited))
+                    reason = f"{name}: dropped without node {nodes}, which erases its copy when it returns"
+                    catalogue = decided(catalogue, self.context.wall_ms, reason)
+                keys = sum(each.brought for each in told.values())
+                self._note(name, "switched", keys=keys, compared=sum(each.compared for each in told.values()))
+                return moves.switched(catalogue, name, _floors(move, told))
+            if now - looked.since_ns > looked.sealed_ns:
+                looked.again_ns = now + looked.pause_ns
+                looked.pause_ns = min(2 * looked.pause_ns, MOST_PAUSE_NS)
+                looked.sealed_ns = min(2 * looked.sealed_ns, MOST_SEALED_NS)
+                self._note(name, "opened again", pause_ms=looked.pause_ns // MILLISECOND_NS)
+                return moves.opened(catalogue, name)
+        else:
+            waited_out = now - looked.since_ns > WAITED_OUT_NS
+            cleared = all(
+                told[source].done if source in told else self._ends_alone(move, source, waited_out)
+                for source in move.sources
+            )
+            if cleared and (not self.unconfirmed(move.since) or waited_out):
+                self._note(name, "is over")
+                return moves.cleared(catalogue, name)
+        return None
+
+    def _shut(self, catalogue: Catalogue, move: Move, looked: MigrationState) -> bool:
+        """Whether dropped keys are closed to nodes that are away: an engine would go on serving them.
+        One that does not answer is not waited for long."""
+        if not self.unconfirmed(move.since) or self.context.now_ns - looked.since_ns > SHUT_NS:
+            return True
+        groups = [each for each in catalogue.keyspaces.values() if each.space and each.number in move.sources]
+        urls = {Space(group.space, move.since): group.options["url"] for group in groups}
+        for space, url in urls.items():
+            if space not in looked.fences:
+                looked.fences[space] = False
+                told = partial(looked.raised, space), partial(looked.not_raised, space)
+                self.context.errand(url, partial(open_space, space), *told)
+        return all(looked.fences[space] for space in urls)
+
+    def _ends_alone(self, move: Move, source: int, waited_out: bool) -> bool:
+        """Whether a source that nobody sees to can go. Others may yet ask a log what has become of
+        transactions."""
+        return source not in move.staying and (waited_out or not is_log(self.protocol(source)))
+
+    def _seal(self, catalogue: Catalogue, name: str, move: Move) -> Catalogue:
+        protocols = {source: self.protocol(source) for source in move.sources if source}
+        fenced = [
+            source
+            for source, protocol in protocols.items()
+            if majority_settles(protocol) or (move.after is None and not is_log(protocol))
+        ]
+        absent = self._absent(catalogue, move)
+        self._note(name, "sealed", absent=absent)
+        if absent and move.wanted.force:
+            nodes = ", ".join(map(str, absent))
+            told = f"{name}: migrated without node {nodes}: writes held only there are lost"
+            catalogue = decided(catalogue, self.context.wall_ms, told)
+        return moves.sealed(catalogue, name, absent, fenced)
+
+    def _serving(self, move: Move) -> list[int]:
+        """Members that may still take something for the sources of a move. Who is away could get nothing into
+        registers that were fenced."""
+        logs = any(is_log(self.protocol(source)) for source in move.sources)
+        return [node for node in self.unconfirmed(move.since) if logs or self.present(node)]
+
+    def _absent(self, catalogue: Catalogue, move: Move) -> list[int]:
+        """Holders of registers that are away, where the others know all that counts, or it does not
+        matter."""
+        absent = []
+        for group in catalogue.keyspaces.values():
+            protocol = self.protocol(group.number)
+            if group.number in move.sources and (
+                majority_settles(protocol) or (move.wanted.force and not is_log(protocol))
+            ):
+                absent += [node for node in group.view.nodes if not self.present(node)]
+        return sorted(set(absent))
+
+    def _told(self, move: Move) -> dict[int, MigrationProgress]:
+        """By source, what its driver says of the stage of now."""
+        told = {}
+        for source, (node, incarnation) in move.drivers.items():
+            report = self.reports.get(node)
+            found = report.moves.get(source) if report and report.incarnation == incarnation else None
+            if found is not None and found.drives and found.since == move.since:
+                told[source] = found
+        return told
+
+    def _lost(self, move: Move, told: Mapping[int, MigrationProgress]) -> str:
+        """Why a move cannot go on as it is, "" where it can."""
+        for source, (node, incarnation) in move.drivers.items():
+            report = self.reports.get(node)
+            if not self.present(node) or (report is not None and report.incarnation > incarnation):
+                return f"node {node} is down or has restarted"
+            if source in told and told[source].trouble:
+                return told[source].trouble
+            leader = self._leader(source, node)
+            if leader and leader[0] != node:
+                return f"leadership moved from node {node} to node {leader[0]}"
+        return ""
+
+    def _drivers(self, move: Move) -> dict[int, tuple[int, int]]:
+        """Nodes that could see to sources that nobody sees to any more."""
+        found = {}
+        for source in move.sources:
+            driver = move.drivers.get(source)
+            leader = self._leader(source, driver[0] if driver else 0)
+            if leader and driver != leader:
+                found[source] = leader
+        return found
+
+    def _leader(self, source: int, driver: int) -> tuple[int, int] | None:
+        """Who can see to a group, as far as nodes have reported it lately, its driver before others; None
+        where nobody has."""
+        leading = [
+            (node, report.incarnation)
+            for node, report in self.reports.items()
+            if source in report.moves and self.present(node)
+        ]
+        return min(leading, key=lambda found: (found[0] != driver, found), default=None)
+
+
+def _overtakes(wished: Wanted, begun: Wanted) -> bool:
+    """Whether a wish does not wait for a copy, which may never end."""
+    return (wished.force and not begun.force) or (wished.gone and not begun.gone)
+
+
+def _floors(move: Move, told: Mapping[int, MigrationProgress]) -> dict[int, tuple[bytes, ...]]:
+    """By target, what has to be seen there before anything is read."""
+    return {
+        target: tuple(each.floors[target] for each in told.values() if target in each.floors)
+        for target in move.targets
+    }

@@ -1,0 +1,552 @@
+"""The catalogue of keyspaces on this node: adopted as the control group decides, confirmed, changed.
+
+The catalogue that is applied here decides which keyspaces there are. `CatalogueReconciler.consider` brings the replicas
+of this node in line, and tells the leader once nothing is served under an older catalogue. A node that starts
+serves nothing of the catalogue until it has applied everything that was committed before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+
+from comity.keyspaces import definition
+from comity.keyspaces.choices import AnyProtocol, is_settled, is_viewed, one_survives
+from comity.keyspaces.definition import ACTIVE, DEFAULT, Catalogue, Keyspace, Move
+from comity.keyspaces.moves import CONTROL, COPYING, SEALED
+from comity.keyspaces.revisions import in_force
+from comity.node.auth.acl import AccessControl
+from comity.node.control.acl_lease import AclLease
+from comity.node.control.cluster_key import ClusterKey
+from comity.node.control.cluster_version import ClusterVersion
+from comity.node.control.controller import Controller
+from comity.node.control.heartbeats import NodeHeartbeats
+from comity.node.control.identities import DirectoryIdentities
+from comity.node.control.join_tokens import JoinTokens
+from comity.node.control.memory_limits import MemoryLimits
+from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.migration.keyed_source import DirtyKeyFeeds
+from comity.node.control.migration.worker import MigrationWorkers
+from comity.node.control.rebalancer import LoadMeter
+from comity.node.control.reconfiguration import follow
+from comity.node.control.static_keyspaces import StaticKeyspaces
+from comity.node.groups.base import GroupHandle, MigratingGroup, UnavailableGroup
+from comity.node.groups.factory import ReplicaFactory
+from comity.node.groups.peers import Peers
+from comity.node.groups.sharded import ShardedKeyspace
+from comity.node.runtime import messages
+from comity.node.runtime.config import MILLISECOND_NS, HostConfig
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import NO_MEMBER
+from comity.node.storage.health import DiskHealth
+from comity.placement import NOWHERE, Shards
+from comity.replica import NEVER, AddMember, Members, Operation, Outcome, ReadAt, RemoveMember, ReplaceMembers
+
+REPORT_NS = 200 * MILLISECOND_NS
+LOOK_AGAIN_NS = 5000 * MILLISECOND_NS
+"""How often logs led here are compared with their views although the catalogue has nothing new about them."""
+ASK_AGAIN_NS = 100 * MILLISECOND_NS
+STEADY_NS = 10_000 * MILLISECOND_NS
+"""Who has been there for so long can be given something to lead."""
+NO_NUMBERS = (0xFFFF_FFFE, 0xFFFF_FFFD, 0xFFFF_FFFC)
+"""No group has these."""
+SEVERAL = (
+    "CROSSSLOT Keys in request don't belong to the same keyspace or shard: nothing was done; use "
+    "one keyspace and a hash tag, as in o:{7}a and o:{7}b"
+)
+STARTING = "LOADING this node has not loaded the list of keyspaces yet"
+
+
+@dataclass(eq=False)
+class CatalogueReconciler:
+    """The keyspaces of one node beside those it was started with."""
+
+    context: NodeContext
+    config: HostConfig
+    protocols: Mapping[str, AnyProtocol]
+    control: ControlGroup
+    holdings: ReplicaFactory
+    peers: Peers
+    disk: DiskHealth
+    access: AccessControl
+    seed: int
+    fail: Callable[[str], None]
+    """Called with the reason why this node must not go on."""
+
+    def __post_init__(self) -> None:
+        context, control = self.context, self.control
+        self.directory = directory = self.holdings.directory
+        self.governor = Controller(context, control, self.protocols, directory, self.peers, self.seed)
+        self.effort = LoadMeter(context, directory)
+        self.givers = DirtyKeyFeeds(context, directory)
+        self.memory = MemoryLimits(context, directory)
+        self.drivers = MigrationWorkers(context, directory, self._report_now, self.givers)
+        self.peers.handlers[messages.KIND_LEAVING_ASKED] = self.givers.on_asked
+        self.peers.handlers[messages.KIND_LEAVING_TOLD] = self.drivers.on_told
+        settings = {wish.name: wish for wish in self.config.wanted}
+        self.configured = StaticKeyspaces(context, control, self.protocols, settings, self.governor.nodes)
+        self.liveness = NodeHeartbeats(context, directory, self.peers)
+        self.secret = ClusterKey(context, control, self.config.cluster_key)
+        self.peers.invited = JoinTokens(control).objection
+        self.identities = DirectoryIdentities(context, control, self.peers)
+        self.peers.fail = self.fail
+        self.trust = AclLease(context, control, self.access)
+        self.format = ClusterVersion(context, control, self.disk.journal, self.peers, self.fail)
+        self.confirmed = 0
+        """The newest catalogue under which everything is served here."""
+        control.adopt, control.unconfirmed = self._adopt, self.governor.unconfirmed
+        unknown, several, held = NO_NUMBERS
+        directory.unknown = UnavailableGroup(context, unknown, "?", directory.default.protocol)
+        directory.several = UnavailableGroup(context, several, "?", directory.default.protocol)
+        directory.held = MigratingGroup(context, held, "?", directory.default.protocol)
+        directory.rest = directory.default
+        directory.unknown.close(STARTING)
+        directory.several.close(SEVERAL)
+        self.recalled: Callable[[int], None] = lambda _: None
+        """Told of each group whose keys others may have now."""
+        self._from_the_start = [served for served in directory.replicas.values() if served.number]
+        self._adopted_ns = 0
+        self._reader = definition.Reader()
+        self._touched: set[int] = set()
+        """The numbers of keyspaces that changed since the last confirmation."""
+        self._look_ns = 0
+        self._member = True
+        self._members = Members(())
+        self._ready_at = -1
+        self._asked = 0
+        self._ask_ns = NEVER
+        self._report_ns = NEVER
+        self._reported = 0
+        self._sequence = 0
+
+    # -- becoming ready
+
+    def start(self) -> None:
+        """Adopt the catalogue that the disk has, then ask for the newest one."""
+        if self.config.charters_only:
+            self.access.adopt({b"default": b"off"})  # Who the users are is in the catalogue: there are none.
+            return
+        self._adopt()
+        self._ask()
+
+    def _ask(self) -> None:
+        """Ask up to where the control group's log was committed before now."""
+        default, now = self.directory.default, self.context.now_ns
+        self._asked = self.context.request()
+        self._ask_ns = now + 10 * ASK_AGAIN_NS
+        default.asked[self._asked] = self._answered
+        default.core.read(now, self._asked)
+        self.context.stirred[default.key] = None
+
+    def _answered(self, outcome: Outcome) -> None:
+        if isinstance(outcome, ReadAt):
+            self._ready_at = outcome.index
+            self._ask_ns = NEVER
+        else:
+            self._ask_ns = self.context.now_ns + ASK_AGAIN_NS
+
+    # -- adopting
+
+    def consider(self) -> None:
+        """Each turn: take over what was applied, confirm what can be, govern if this node leads."""
+        if self.config.charters_only:
+            return
+        machine = self.directory.default.machine
+        if machine.catalogue[0] != self.control.version:
+            self._adopt()
+        if not self.control.ready and 0 <= self._ready_at <= machine.applied:
+            self.control.ready = True
+            first = definition.FIRST_NUMBER
+            self.holdings.clear_leftovers(range(first, first + self.control.catalogue.numbers))
+            self.configured.settle()
+            self._reopen(self.control.catalogue.keyspaces.values())
+        self.trust.consider()
+        if self.confirmed < self.control.version and self._quiet():
+            self.confirmed = self.control.version
+            self._touched.clear()
+            self._report_ns = self.context.now_ns
+        self._go_on()
+
+    def _go_on(self) -> None:
+        """Whatever is not settled yet may be now."""
+        if self.control.waiting:
+            self.control.answer_waiting()
+        if not self.secret.told:
+            self.secret.consider()
+        if not self.format.latest:
+            self.format.consider()
+        if self.identities.pending:
+            self.identities.consider()
+        if self.configured.missing:
+            self.configured.consider()
+
+    @property
+    def due_ns(self) -> int:
+        """When `wake` wants to be called."""
+        if self.config.charters_only:
+            return NEVER
+        due = min(
+            self._ask_ns,
+            self._report_ns,
+            self.trust.due_ns,
+            self.governor.due_ns,
+            self.liveness.due_ns,
+            self.memory.due_ns,
+        )
+        if self.drivers.drivers:
+            due = min(due, self.drivers.due_ns)
+        if self.control.waiting:
+            due = min(due, self.control.due_ns)
+        if not self.secret.told:
+            due = min(due, self.secret.due_ns)
+        if not self.format.latest:
+            due = min(due, self.format.due_ns)
+        if self.configured.missing:
+            due = min(due, self.configured.due_ns)
+        return due
+
+    def wake(self) -> None:
+        """Time has passed."""
+        now = self.context.now_ns
+        if now >= self.liveness.due_ns:
+            self.liveness.wake()
+        if now >= self.drivers.due_ns:
+            self.drivers.wake()
+        if now >= self.memory.due_ns:
+            self.memory.wake(now, self.peers.up)
+        self.trust.wake()
+        if now >= self._ask_ns:
+            self.directory.default.asked.pop(self._asked, None)
+            self._ask()
+        if now >= self._report_ns:
+            if not self._member:
+                self.directory.hand_over()  # It hears of no view any more that it would have to follow.
+            self._follow_views()
+            self._report()
+        self.governor.wake(now)
+        self._go_on()
+
+    def _quiet(self) -> bool:
+        """Whether everything is answered that was asked under an older definition of what has changed."""
+        asked = [self.directory.default]
+        for number in self._touched:
+            asked += self.directory.known_as(number)
+        return all(served.oldest_ns() > self._adopted_ns for served in asked)
+
+    def _adopt(self) -> None:
+        version, data = self.directory.default.machine.catalogue
+        if version == self.control.version:
+            return
+        catalogue, changed = self._reader.read(data)
+        for served in self.directory.chartered.values():
+            if catalogue.names_group(served.number):
+                self.fail(
+                    f"the metadata group tried to change the Byzantine keyspace {served.name}, which "
+                    "only its charter may change"
+                )
+                return
+        before, self.control.catalogue = self.control.catalogue, catalogue
+        self.control.version = self.context.version = version
+        self.format.adopt()
+        self._adopted_ns = self.context.now_ns
+        self.trust.adopted()
+        self.identities.adopt()
+        self.peers.place(self.control.catalogue.machines)
+        if not self._from_the_start:
+            everyone = [keyspace.view.everyone() for keyspace in self.control.catalogue.keyspaces.values()]
+            near = chain.from_iterable(nodes for nodes in everyone if self.context.node in nodes)
+            self.liveness.place(frozenset(near))
+        if self.context.settings.adopt(in_force(catalogue, self.context.node)):
+            self.context.stirred.update(dict.fromkeys(self.directory.replicas))
+        keyspaces, old = self.control.catalogue.keyspaces, before.keyspaces
+        gone = old.keys() - keyspaces.keys()
+        leaving = [
+            old[name]
+            for name in sorted(gone | old.keys() & {each.name for each in changed})
+            if name not in keyspaces or keyspaces[name].number != old[name].number
+        ]
+        for move in self.control.catalogue.moves.values():
+            if self.context.node in move.absent:
+                self._stand_aside(move)
+        for keyspace in changed:
+            self._bring_in_line(keyspace)
+        if self.control.ready:
+            self.configured.settle()
+        if changed or gone or _places(before) != _places(self.control.catalogue):
+            self._reopen(changed)
+        stages = {source: move.stage for move in catalogue.moves.values() for source in move.sources}
+        for number, replica in self.directory.replicas.items():
+            if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
+                replica.go_by(version, leaving=number in stages)
+        self._recall(before)
+        self.drivers.adopt(self.control.catalogue)
+        for group in leaving:
+            if group.name not in keyspaces:
+                self.control.unsettled.pop(group.name, None)
+            self.holdings.drop(group.number)
+        self.memory.adopt(catalogue)
+        self.holdings.clients.held.release()
+        self.peers.hear_early(definition.FIRST_NUMBER + self.control.catalogue.numbers - 1)
+        if before is definition.EMPTY:
+            self.peers.members_changed()  # Those that the disk had may know other members.
+        self.context.note("catalogue adopted", version=version, keyspaces=len(keyspaces))
+        urgent = any(len(move.drivers) < len(move.sources) for move in self.control.catalogue.moves.values())
+        self._report_ns = self.context.now_ns + (0 if urgent else REPORT_NS)
+        self.governor.catalogue_changed()
+
+    def _stand_aside(self, move: Move) -> None:
+        """Others have sealed a source without this node: what it had begun there must not come to
+        anything."""
+        for source in move.sources:
+            for served in self.directory.known_as(source):
+                if served.number and not served.logged:
+                    served.give_up()
+
+    def _recall(self, before: Catalogue) -> None:
+        """What was asked of groups that are sealed now, or not any more, and is not on its way, goes where
+        the keys are."""
+        for number in sorted(_losing(before, self.control.catalogue)):
+            self._touched.add(number)
+            for served in self.directory.known_as(number):
+                served.recall()
+                served.close(served.closed)
+            self.recalled(number)
+
+    def _bring_in_line(self, keyspace: Keyspace) -> None:
+        if keyspace.replication not in self.protocols:
+            self.holdings.lack(keyspace)
+            return
+        node, number = self.context.node, keyspace.number
+        here = node in keyspace.view.everyone()
+        served = self.directory.replicas.get(number)
+        # What the disk has of it is looked after by its core as long as the keyspace lives: logs are
+        # compacted, and should it come back, it is known what this node has promised.
+        fresh = served is None and number not in self.directory.remotes
+        if served is None and (
+            here or node in keyspace.nodes or (fresh and self.holdings.has_stored(number))
+        ):
+            served = self.holdings.hold(keyspace)
+        elif served is not None and served.view is not None and served.view.epoch < keyspace.view.epoch:
+            served.adopt(keyspace.view)
+        if served is not None and not served.viewed:
+            # Who does not follow the log yet can answer nobody, and neither can those who leave it soon.
+            here = node in (*keyspace.view.nodes, *(keyspace.view.outgoing if served.keyed else ()))
+        if served is not None and served.leads and keyspace.nodes[0] != node:
+            self._look_ns = 0  # Another is to lead it, see `follow`.
+        if served is not None and here:
+            self.holdings.serve_here(served)
+        else:
+            self.holdings.serve_elsewhere(keyspace)
+        self._touched.add(number)
+        if is_settled(self.protocols[keyspace.replication], keyspace):
+            self.control.unsettled.pop(keyspace.name, None)
+        else:
+            self.control.unsettled[keyspace.name] = keyspace
+        for served in self.directory.known_as(number):
+            if served.level != keyspace.level:
+                self.context.changes.lose()  # What clients keep may be older than the new level allows.
+            served.level = keyspace.level
+            served.floor = keyspace.floor
+            served.configure(keyspace.options, len(keyspace.nodes))
+
+    def members_changed(self) -> None:
+        """A node that was removed hears no more of the catalogue: it closes the keyspaces."""
+        node, members = self.context.node, self.directory.default.core.members
+        member = node in members.everyone()
+        if members != self._members:
+            self._members, self._look_ns = members, 0
+        if member != self._member:
+            self._member = member
+            self._reopen(self.control.catalogue.keyspaces.values())
+
+    def objection(self, operation: Operation) -> str:
+        """Why a membership may not change so: who is added has lost what it once acknowledged, or who is
+        removed and works has what too few others have. "" if it may."""
+        if isinstance(operation, AddMember):
+            node, catalogue = operation.member.node, self.control.catalogue
+            known = node in self.directory.default.core.members.everyone() or node in catalogue.invited
+            if catalogue.guarded and not known:
+                return (
+                    f"node {node} has no join token: create one with `comity member add` or "
+                    f"COMITY.TOKEN INVITE {node}"
+                )
+            return self.peers.forgetful.get(node, "")
+        if isinstance(operation, RemoveMember):
+            leaving: tuple[int, ...] = (operation.node,)
+        elif isinstance(operation, ReplaceMembers):
+            everyone = self.directory.default.core.members.everyone()
+            leaving = tuple(node for node in everyone if node not in operation.voters)
+        else:
+            return ""
+        for keyspace in self.control.catalogue.keyspaces.values():
+            reason = self._needed(keyspace, leaving)
+            if reason:
+                return reason
+        return ""
+
+    def _needed(self, keyspace: Keyspace, leaving: Sequence[int]) -> str:
+        """Why a keyspace cannot do without members that are to leave and work, "" if it can."""
+        view, owner = keyspace.view, keyspace.keyspace
+        protocol = self.directory.serving(keyspace.number).protocol
+        working = self.peers.up | {self.context.node}
+        if not any(node in working for node in leaving if node in (*view.nodes, *view.outgoing)):
+            return ""
+        if not is_viewed(protocol) and (view.joining or view.outgoing):
+            return (
+                f"keyspace '{owner}' is migrating and needs its current replicas: try again when "
+                f"KEYSPACE INFO {owner} shows no joining or outgoing nodes"
+            )
+        members = self.directory.default.core.members.everyone()
+        for nodes in (view.nodes, view.outgoing):
+            # Who is gone, or dead, decides nothing.
+            staying = [node for node in nodes if node in working and node in members and node not in leaving]
+            enough = bool(staying) if one_survives(protocol) else 2 * len(staying) > len(nodes)
+            if nodes and not enough and any(node in leaving for node in nodes):
+                holders = ", ".join(map(str, nodes))
+                return (
+                    f"keyspace '{owner}' has replicas on nodes {holders}, and too few healthy ones "
+                    f"would remain: add replicas first (KEYSPACE ALTER {owner} REPLICAS), or drop it"
+                )
+        return ""
+
+    def _reopen(self, keyspaces: Iterable[Keyspace]) -> None:
+        """Which of these keyspaces are served, and why not the others."""
+        for keyspace in keyspaces:
+            for served in self.directory.known_as(keyspace.number):
+                served.close(self._closed(keyspace))
+        self.directory.unknown.close(
+            self.configured.closed if self.control.ready and self.configured.missing else STARTING
+        )
+        catalogue = self.control.catalogue
+        placed = {DEFAULT: CONTROL, **catalogue.placed()}
+        places = {name.encode(): self._place(name, shards) for name, shards in placed.items()}
+        for name, move in catalogue.moves.items():
+            if move.stage == SEALED and name not in placed:
+                places[name.encode()] = self.directory.held
+        places |= {served.name.encode(): served for served in self._from_the_start}
+        rest = places.pop(DEFAULT.encode())
+        self.directory.leaving = {number for number, _ in _left(catalogue)}
+        self.holdings.changed(places, rest, self.control.ready, self.configured.missing)
+        arriving = {target for move in catalogue.moves.values() for target in move.targets}
+        for served in self.directory.replicas.values():
+            served.watch(served.number not in arriving)
+
+    def _place(self, name: str, shards: Shards) -> GroupHandle:
+        """Who has the keys of a keyspace, for the directory."""
+        move, held = self.control.catalogue.moves.get(name), self.directory.held
+        sealed = move.sources if move is not None and move.stage == SEALED else ()
+        groups = [held if number in sealed else self.directory.serving(number) for number in shards.groups]
+        if len(set(groups)) == 1:
+            return groups[0]
+        known = self.directory.rest if name == DEFAULT else self.directory.places.get(name.encode())
+        if known is not None and known.parts == (shards, groups):
+            return known
+        return ShardedKeyspace(self.context, name, shards, groups)
+
+    def _closed(self, keyspace: Keyspace) -> str:
+        if not self.control.ready:
+            return STARTING
+        if not self._member:
+            return NO_MEMBER[1:-2].decode()
+        if keyspace.state != ACTIVE:
+            return (
+                f"TRYAGAIN keyspace '{keyspace.keyspace}' is being created or dropped by an earlier version"
+            )
+        return ""
+
+    def _follow_views(self) -> None:
+        """Logs led here that vote on their own members are brought to those that the catalogue names."""
+        if not self.control.ready:
+            return
+        control, now = self.control, self.context.now_ns
+        all_of_them = now >= self._look_ns
+        if all_of_them:
+            self._look_ns = now + LOOK_AGAIN_NS
+        steady = {node for node in self.peers.up if now - self.peers.since_ns[node] > STEADY_NS}
+        for keyspace in (control.catalogue.keyspaces if all_of_them else control.unsettled).values():
+            served = self.directory.replicas.get(keyspace.number)
+            if served is not None and not served.viewed:
+                follow(served, keyspace, self.control.members, steady)
+
+    # -- reporting
+
+    def _report_now(self) -> None:
+        self._report_ns = self.context.now_ns
+
+    def _report(self) -> None:
+        catalogue = self.control.catalogue
+        known = catalogue.machines.get(self.context.node, NOWHERE) == self.config.machine
+        self._report_ns = self.context.now_ns + REPORT_NS if self.control.governed or not known else NEVER
+        self._sequence += 1
+        now = self.context.now_ns
+        report = messages.NodeReport(
+            self.confirmed,
+            self._positions(),
+            self.context.incarnation,
+            self._sequence,
+            self.disk.fsync_ns,
+            {peer: now - heard_ns for peer, heard_ns in sorted(self.peers.heard_ns.items())},
+            self.drivers.progress(catalogue) if catalogue.moves else {},
+            self.config.machine,
+            self.effort.tell(),
+            self._behind(),
+        )
+        leader = self.directory.default.core.leader
+        if leader == self.context.node:
+            self.governor.heard(leader, report)
+        elif leader:
+            self.context.send(leader, 0, messages.KIND_REPORT, messages.encode(report))
+        if self.confirmed != self._reported or not leader:
+            self._reported = self.confirmed if leader else -1
+            self._report_ns = self.context.now_ns + REPORT_NS
+
+    def _behind(self) -> tuple[int, ...]:
+        """Logs that are here, and much of them not applied yet."""
+        replicas = (self.directory.replicas.get(each.number) for each in self.control.unsettled.values())
+        return tuple([served.number for served in replicas if served is not None and served.lags])
+
+    def _positions(self) -> dict[int, messages.Position]:
+        """Where the replicas stand of keyspaces about which something may be left to do."""
+        positions = {}
+        for keyspace in self.control.unsettled.values():
+            number, view = keyspace.number, keyspace.view
+            served = self.directory.replicas.get(number)
+            if served is None:
+                continue
+            core = served.core
+            if served.keyed:
+                positions[number] = messages.Position(core.current.epoch, core.settled, (), (0, 0))
+            elif served.view is not None:
+                positions[number] = messages.Position(served.view.epoch, 0, core.caught_up, core.position)
+            elif served.leads:
+                followed = core.steady and core.members.voters == tuple(sorted(view.nodes))
+                settled = view.epoch if followed else 0
+                positions[number] = messages.Position(view.epoch, settled, core.caught_up, (0, 0))
+        return positions
+
+
+def _places(catalogue: Catalogue) -> object:
+    """What decides who has which keys."""
+    return catalogue.placed(), catalogue.kept, _left(catalogue)
+
+
+def _losing(before: Catalogue, now: Catalogue) -> set[int]:
+    """The groups that may not have all keys any more that they had. This node may have missed what lies
+    between."""
+    numbers = {number for number, _ in _left(before).symmetric_difference(_left(now))}
+    had, have = ({DEFAULT: CONTROL, **catalogue.placed()} for catalogue in (before, now))
+    for name in had.keys() | have.keys():
+        if had.get(name) != have.get(name):
+            numbers.update((had.get(name) or had[DEFAULT]).groups)
+    return numbers
+
+
+def _left(catalogue: Catalogue) -> set[tuple[int, int]]:
+    """The groups that take nothing more about keys that have left them, or are about to, and since when."""
+    return {
+        (source, move.since)
+        for move in catalogue.moves.values()
+        if move.stage != COPYING
+        for source in move.sources
+    }

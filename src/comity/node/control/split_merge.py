@@ -1,0 +1,101 @@
+"""Shards that are too large or too busy are parted in two, and neighbours joined that nobody needs apart.
+
+This is so where a keyspace is partitioned by hash: its commands count with keys in several shards. A slot
+that is hot by itself is found by parting whatever shard has it, until it is alone. Never are there fewer
+shards than somebody has asked for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+import msgspec
+
+from comity.keyspaces import definition, moves
+from comity.keyspaces.definition import Catalogue, KeyspaceError, Part
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.messages import Load
+from comity.placement import HASH, Shards
+
+BUSY = 0.7
+"""A shard that takes a node more of its time, by itself, is parted."""
+QUIET_NS = 60_000 * MILLISECOND_NS
+"""Neighbours that have had nothing to do for so long are joined,"""
+SMALL = 4
+"""where together they have no more than such a part of the most."""
+
+
+@dataclass(eq=False)
+class SplitMergePolicy:
+    """What the governor does about the number of shards."""
+
+    context: NodeContext
+    nodes: moves.Members
+    _idle: dict[int, int] = field(default_factory=dict)
+    """Groups that have nothing to do, and since when."""
+
+    def next(self, catalogue: Catalogue, loads: Mapping[int, Load], members: int) -> Catalogue | None:
+        """The catalogue in which a shard that is too large or too busy is being parted, or neighbours joined
+        that nobody needs apart; None where all are as they should be."""
+        most = self.context.settings.number("comity-shard-bytes")
+        placed = catalogue.placed()
+        if self._idle:
+            there = {group for shards in placed.values() for group in shards.groups}
+            self._idle = {group: since_ns for group, since_ns in self._idle.items() if group in there}
+        for name, shards in placed.items():
+            if shards.partition != HASH or not catalogue.has(name):
+                continue
+            found = _too_much(shards, loads, most)
+            if found is None and len(shards.groups) > catalogue.asked.get(name, 1):
+                found = _too_little(shards, loads, most, self._quiet(shards, loads))
+            if found is None:
+                continue
+            part, reason = found
+            wanted = moves.as_it_is(catalogue, name, members)
+            count = wanted.shards - len(part.groups) + len(part.starts) + 1
+            wished = moves.wish(catalogue, name, msgspec.structs.replace(wanted, part=part, shards=count))
+            try:
+                begun = moves.begin(wished, name, self.nodes, {}, reason)
+            except KeyspaceError:
+                continue  # There is no room for more.
+            self.context.note("divided anew", keyspace=name, reason=reason)
+            return definition.decided(begun, self.context.wall_ms, f"{name}: {reason}")
+        return None
+
+    def _quiet(self, shards: Shards, loads: Mapping[int, Load]) -> list[int]:
+        """The groups that have had nothing to do for a while."""
+        now_ns = self.context.now_ns
+        for group in shards.groups:
+            if any(load.commands.get(group) for load in loads.values()):
+                self._idle.pop(group, None)
+            else:
+                self._idle.setdefault(group, now_ns)
+        return [group for group in shards.groups if now_ns - self._idle.get(group, now_ns) >= QUIET_NS]
+
+
+def _too_much(shards: Shards, loads: Mapping[int, Load], most: int) -> tuple[Part, str] | None:
+    for group in shards.groups:
+        middle = shards.middle_of(group)
+        if middle is None:
+            continue
+        size = max(load.bytes.get(group, 0) for load in loads.values())
+        if most and size > most:
+            return Part((group,), (middle,)), f"split a shard of {size:,} bytes"
+        for node, load in loads.items():
+            mine, all_of_them = load.commands.get(group, 0), sum(load.commands.values())
+            if load.busy * mine > 1000 * BUSY * all_of_them:
+                return Part((group,), (middle,)), f"split a shard that overloaded node {node}"
+    return None
+
+
+def _too_little(
+    shards: Shards, loads: Mapping[int, Load], most: int, quiet: list[int]
+) -> tuple[Part, str] | None:
+    sizes = {group: max(load.bytes.get(group, 0) for load in loads.values()) for group in shards.groups}
+    for pair in pairwise(shards.groups):
+        if set(pair) <= set(quiet) and SMALL * sum(sizes[group] for group in pair) <= most:
+            return Part(pair), "merged two lightly loaded shards"
+    return None

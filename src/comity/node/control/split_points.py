@@ -1,0 +1,36 @@
+"""Where a keyspace that is partitioned by range is divided: at keys that leave as many on each side."""
+
+from __future__ import annotations
+
+from comity.keyspaces.definition import KeyspaceError
+from comity.node.groups.router import KeyRouter
+from comity.placement import Shards
+
+LOOKED_AT = 16
+"""Keys for each of the new shards: so evenly are they divided."""
+MOST_BYTES = 256
+"""So much of a key says where a shard begins: everybody keeps it."""
+
+
+def starts(directory: KeyRouter, name: str, shards: Shards, count: int) -> tuple[bytes, ...]:
+    """Where all but the first of so many shards ought to begin, as far as the replicas here know. Raises
+    `KeyspaceError`."""
+    orders = []
+    for number in shards.groups:
+        replica = directory.replicas.get(number)
+        order = replica.machine.context.order if replica is not None and replica.logged else None
+        if order is None:
+            raise KeyspaceError(
+                f"this node cannot choose split points, because it lacks some keys of {name!r}: use "
+                f"a node that replicates every shard (see KEYSPACE INFO {name}), or merge the "
+                "shards first"
+            )
+        orders.append(order)
+    total = sum(map(len, orders))
+    step = max(1, total // (LOOKED_AT * count))
+    sample = [key for order in orders for key in order.every(step)]
+    places = {sample[len(sample) * at // count][:MOST_BYTES] for at in range(1, count)} if sample else set()
+    found = tuple(sorted(places.difference(sample[:1])))
+    if len(found) < count - 1:
+        raise KeyspaceError(f"{name!r} has too few keys for {count} shards: {total}")
+    return found

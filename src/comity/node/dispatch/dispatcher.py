@@ -1,0 +1,385 @@
+"""The gate: each command of a client is looked at here, once, before anybody carries it out.
+
+What holds for a single command is judged here: whether there is such a command, which keyspace it belongs to,
+and whether its client may give it, and whether that keyspace takes it now and at this level. Limits of rate,
+audit and tracing belong here too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+from comity.formats import resp
+from comity.node.auth.acl import AccessControl
+from comity.node.clients.audit import REFUSED
+from comity.node.clients.command_info import ADDS, HERE, LOG, READ, REMOVES, CommandIndex, CommandInfo
+from comity.node.clients.connection import APPLIED, NOBODY, CommandGroup, Connection, Executor
+from comity.node.clients.manager import ClientManager
+from comity.node.dispatch.additions import adds_data
+from comity.node.dispatch.removals import only_removes
+from comity.node.groups.base import PAST, GroupHandle
+from comity.node.groups.idempotency import was_sent
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import HELD, INDETERMINATE, LOADING, MALFORMED_RELAY, MOVED, STOPPING
+from comity.node.storage.health import DiskHealth
+from comity.replica import EVENTUAL
+from comity.store.table import unknown_command, wrong_arity
+
+FEW = 4
+"""So few commands are looked at one by one."""
+
+COUNTED_BYTES = 64 << 10
+"""Of so many waiting bytes it is counted which belong to a run; of fewer it is estimated."""
+
+SEQUENCE_DIGITS = 19
+
+
+@dataclass(eq=False)
+class Dispatcher:
+    """Says of each command who carries it out, or why nobody does."""
+
+    context: NodeContext
+    clients: ClientManager
+    directory: KeyRouter
+    disk: DiskHealth
+    access: AccessControl
+    own: Executor = field(init=False)
+    """Carries out what is about the connection or this node."""
+    transactions: Executor = field(init=False)
+    """Takes the commands between MULTI and EXEC."""
+    listening: Executor = field(init=False)
+    """Takes the commands of clients that listen to channels, and can take nothing else meanwhile."""
+    scripts: Executor = field(init=False)
+    """Runs scripts."""
+    waiting: Executor = field(init=False)
+    """Takes the commands that wait until there is something for them."""
+    gathering: Executor = field(init=False)
+    """Takes commands that look at keys of several groups at once."""
+    together: Callable[[], bool] = field(init=False)
+    """Whether several groups can agree on something."""
+    scattered: GroupHandle = field(init=False)
+    """Takes the commands that several groups carry out, each its part."""
+    in_parts: Callable[[CommandInfo], bool] = field(init=False)
+    """Whether they can do that with a command."""
+    at_once: Callable[[Connection], CommandGroup | None] = field(init=False)
+    """Takes from a queue what several groups can carry out at the same time, if there is such."""
+    routes: CommandIndex = field(default_factory=CommandIndex)
+
+    def admit(self, connection: Connection) -> CommandGroup | None:
+        """Take from the queue what is carried out together; None where the first command has to wait, or none
+        is left. A command that nobody can carry out is answered here."""
+        if connection.covered:
+            return None if connection.outstanding else self._covered(connection)
+        queue = connection.queue
+        if self.routes.format != self.context.format:
+            self.routes.learn(self.context.format)
+        while queue:
+            args = queue[0]
+            route = self.routes.spelled.get(args[0]) or self.routes.find(args[0])
+            error: bytes | None
+            if route is None or not route.least <= len(args) <= route.most:
+                error = self._mistake(connection, route, args)
+            elif (
+                connection.restricted and (denied := self.access.denial(connection, route, args)) is not None
+            ):
+                if connection.outstanding:
+                    return None
+                connection.command = route.name
+                where = "toplevel" if connection.queued is None else "multi"
+                error = self.access.refuse(connection, route, args, denied, where)
+                connection.queued_error = connection.queued is not None
+            elif connection.queued is not None:
+                return self._alone(connection, self.transactions, route)
+            elif connection.listens and connection.protocol == 2:
+                return self._alone(connection, self.listening, route)
+            elif route.scripted:
+                return self._alone(connection, self.scripts, route)
+            elif route.waits and connection.relayed == NOBODY and waits(route, args):
+                return self._alone(connection, self.waiting, route)
+            elif route.kind == HERE and not self.is_once(route, args):
+                if connection.relayed == NOBODY:
+                    return self._alone(connection, self.own, route)
+                error = MALFORMED_RELAY
+            else:
+                if len(queue) > 1 and self.directory.only is None and not connection.outstanding:
+                    run = self.at_once(connection)
+                    if run is not None:
+                        return run
+                served = self.directory.only or self.serving(connection, route, args)
+                if connection.outstanding and (
+                    served.number != connection.served
+                    or connection.whole is not None
+                    or not served.joins(connection, route.kind)
+                ):
+                    return None  # Answers leave in the order of the commands, refusals among them.
+                if served is self.directory.several and route.first_key and self.together():
+                    return self._alone(connection, self.gathering, route)
+                if served.moment != self.context.moment:
+                    self.look(served)
+                error = served.refused[route.does]
+                if error:
+                    if only_removes(args):
+                        error = served.refused[REMOVES]
+                    elif route.kind == HERE and not adds_data(args):
+                        error = served.refused[LOG]
+                level = connection.level or served.level
+                if connection.relayed not in (NOBODY, served.key):
+                    error = MOVED
+                elif error is STOPPING and connection.relayed != NOBODY:
+                    error = MOVED  # The client's own node keeps it waiting, and asks again.
+                elif error is None and level not in served.levels:
+                    error = no_such_level(served, level)
+                if error is None and served.locking and level != EVENTUAL and served.blocks(args):
+                    error = HELD
+                    self.context.hindered = True
+                if error is None:
+                    now_ns = self.context.now_ns
+                    run = CommandGroup(connection, served, route, route.kind or LOG, level, [args], now_ns)
+                    error = served.suits(run, route, args) if served.choosy else None
+                    if error is None:
+                        if len(queue) > 1:
+                            self._gather(run, served)
+                        else:
+                            queue.clear()
+                            route.calls += 1
+                            run.size, connection.queue_bytes = connection.queue_bytes, 0
+                        return run
+            if connection.outstanding:
+                return None
+            if error is HELD:
+                self.clients.held.hold(connection)
+                return None
+            queue.popleft()
+            # Of one that came back from other nodes nobody knows whether one of them has done it.
+            unsure = connection.relayed == NOBODY and (was_sent(args) or connection.was_given(args))
+            self.clients.answer(connection, INDETERMINATE if unsure else error, route)
+            if error is MOVED:
+                self._refuse_rest(connection)
+        return None
+
+    def _refuse_rest(self, connection: Connection) -> None:
+        """What stands behind a command that belongs elsewhere goes there with it."""
+        rest = len(connection.queue)
+        connection.queue.clear()
+        for _ in range(rest):
+            self.clients.answer(connection, MOVED)
+
+    def _alone(self, connection: Connection, carrier: Executor, route: CommandInfo) -> CommandGroup | None:
+        """The first command by itself, once everything before it is answered."""
+        if connection.outstanding:
+            return None
+        route.calls += 1
+        args = connection.queue.popleft()
+        return CommandGroup(connection, carrier, route, LOG, "", [args], self.context.now_ns)
+
+    # -- runs
+
+    def _gather(self, run: CommandGroup, served: GroupHandle) -> None:
+        """Let those commands join the first one that follow it in the queue and are carried out with it.
+
+        Reads between two writes of a log travel with them. Those behind the last one are `covered` by it:
+        once it is applied here, so is all that was acknowledged before they came, and they are read at once.
+        No run is longer than a batch: a turn that applies more takes too long where the machine is busy.
+        """
+        connection, commands, route = run.connection, run.commands, run.route
+        queue, most = connection.queue, self.context.bounds.batch_commands
+        if served.refused[ADDS] and (run.mode != READ or self.disk.troubles):
+            most = 1  # At `maxmemory` or on a full disk, a rejected write must not join an accepted command.
+        total = len(queue)
+        alike = not (served.choosy or connection.restricted)
+        plain = self.directory.only and alike and route.kind != HERE and not served.locking
+        if plain and FEW <= total <= most and _alike(queue, route):
+            commands[:] = queue
+            queue.clear()
+            route.calls += total
+        else:
+            queue.popleft()
+            route.calls += 1
+            reads = 0
+            while queue and len(commands) < most:
+                args = queue[0]
+                following = self._following(connection, served, args)
+                if following is None or (
+                    served.suits(run, following, args) is not None
+                    if served.choosy
+                    else run.mode == READ and following.kind != READ
+                ):
+                    break
+                following.calls += 1
+                commands.append(queue.popleft())
+                reads = reads + 1 if following.kind == READ else 0
+            if reads and run.mode == LOG and not served.choosy:
+                connection.covered = reads
+                queue.extendleft(reversed(commands[-reads:]))
+                del commands[-reads:]
+        run.count = len(commands)
+        count_bytes(run, total)
+
+    def _following(
+        self, connection: Connection, served: GroupHandle, args: list[bytes]
+    ) -> CommandInfo | None:
+        """The route of a command that follows others of a keyspace, None where it does not belong to them, or
+        may not be given."""
+        route = self.joining(connection, args)
+        if route is None or (served.locking and served.blocks(args)):
+            return None
+        return route if self.directory.only or self.serving(connection, route, args) is served else None
+
+    def joining(self, connection: Connection, args: list[bytes]) -> CommandInfo | None:
+        """The route of a command that may be carried out together with others, None for any other."""
+        route = self.routes.spelled.get(args[0]) or self.routes.find(args[0])
+        if route is None or route.waits or route.scripted or not route.least <= len(args) <= route.most:
+            return None
+        if route.kind == HERE and not self.is_once(route, args):
+            return None
+        if connection.restricted and self.access.denial(connection, route, args) is not None:
+            return None
+        return route
+
+    def _covered(self, connection: Connection) -> CommandGroup | None:
+        """Reads behind a write that is applied here now."""
+        count, connection.covered = connection.covered, 0
+        served = self.directory.serving(connection.served)
+        unsure = served.locking or connection.relayed not in (NOBODY, served.key)
+        if unsure or self.refusal(served, write=False) is not None:
+            return self.admit(connection)
+        queue = connection.queue
+        total = len(queue)
+        commands = [queue.popleft() for _ in range(count)]
+        route = self.routes.by_name[b"GET"]  # As good as any: they were looked at when the write was taken.
+        run = CommandGroup(
+            connection, served, route, READ, APPLIED, commands, self.context.now_ns, count=count
+        )
+        count_bytes(run, total)
+        return run
+
+    # -- what is judged
+
+    def serving(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> GroupHandle:
+        """The keyspace of all keys of a command."""
+        if route.kind == HERE:  # CLIENT ONCE carries a command.
+            inner = self.routes.find(args[4])
+            assert inner is not None
+            return self.directory.of_command(inner, args[4:])
+        if route.everywhere and connection.relayed != NOBODY:
+            return self.directory.part_of_all(connection.relayed)
+        served = self.directory.of_command(route, args)
+        several = served is self.directory.several
+        if served.apart and len(args) > 2:
+            several = route.first_key > 0 and not route.ranged
+        if several and route.name == "mset" and self.together() and not served.apart:
+            return self.directory.several
+        return self.scattered if several and self.in_parts(route) else served
+
+    def refusal(self, served: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
+        """Why a command for this keyspace is not taken now; None when it is. removes: the write only removes
+        data."""
+        if served.moment != self.context.moment:
+            self.look(served)
+        return served.refused[(REMOVES if removes else LOG) if write else READ]
+
+    def look(self, served: GroupHandle) -> None:
+        """See what holds for all commands of a keyspace at this moment: many may come."""
+        context = self.context
+        error = None
+        if served.sealed:
+            served.refused, served.moment = (HELD,) * 5, PAST
+            return
+        if not context.serving or context.bootstrapping:
+            error = LOADING
+        elif context.refusing and (served.leader != context.node or served.alone or served.viewed):
+            error = STOPPING
+        elif served.closed:
+            error = resp.error(served.closed)
+        write = read = error or served.refusal()
+        write = removal = write or served.unwritable()
+        if error is None and self.disk.troubles:
+            write = self.disk.refusal(True, served.keyed) or write
+            read = self.disk.refusal(False, served.keyed) or read
+            removal = write if self.disk.stuck else removal
+        if self.clients.audit.trouble and self.clients.audit.refuses:
+            write = read = removal = REFUSED
+        adds = write or served.overfull()
+        # CLIENT ONCE comes first, and may wrap a write that adds.
+        served.refused = (adds, write, read, adds, removal)
+        served.moment = context.moment if write is None else PAST
+
+    def is_once(self, route: CommandInfo, args: list[bytes]) -> bool:
+        """Whether this is a well-formed CLIENT ONCE: it carries a command that goes through the log."""
+        return route.name == "client" and is_once(args) and check_once(self.routes, args) is None
+
+    def _mistake(self, connection: Connection, route: CommandInfo | None, args: list[bytes]) -> bytes:
+        """An unknown command or a wrong number of arguments, in Redis's words."""
+        if route is not None:
+            error = wrong_arity(route.command)
+        elif objection := self.routes.objection(args[0]):
+            error = resp.error(objection)
+        else:
+            connection.command = "NULL"  # As Redis calls it: no command has failed.
+            error = unknown_command(args)
+        if connection.queued is not None:
+            connection.queued_error = True
+            if route is not None and route.name == "exec":
+                connection.forget_transaction()
+                error = resp.error(f"EXECABORT Transaction discarded because of: {error[5:-2].decode()}")
+        return error
+
+
+def waits(route: CommandInfo, args: list[bytes]) -> bool:
+    """Whether a command may wait, as far as can be seen at a glance."""
+    return route.command.waits != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
+
+
+def is_once(args: list[bytes]) -> bool:
+    """Whether this is CLIENT ONCE, well-formed or not."""
+    return len(args) > 1 and args[1].upper() == b"ONCE"
+
+
+def check_once(routes: CommandIndex, args: list[bytes]) -> bytes | None:
+    """The error of a malformed CLIENT ONCE, None when it may go on."""
+    if len(args) < 5:
+        return resp.error("ERR wrong number of arguments for 'client|once' command")
+    client, sequence, inner = args[2], args[3], args[4:]
+    if not 1 <= len(client) <= 128:
+        return resp.error("ERR client id must be 1 to 128 bytes")
+    # int() refuses thousands of digits in its own way.
+    if len(sequence) > SEQUENCE_DIGITS or not sequence.isdigit() or not 1 <= int(sequence) < 1 << 63:
+        return resp.error("ERR sequence is not an integer or out of range")
+    route = routes.find(inner[0])
+    if route is None:
+        return unknown_command(inner)
+    if route.kind == HERE or route.scripted:
+        return resp.error(f"ERR '{route.name}' cannot be used with CLIENT ONCE")
+    return None if route.least <= len(inner) <= route.most else wrong_arity(route.command)
+
+
+def no_such_level(served: GroupHandle, level: str) -> bytes:
+    """The error where a keyspace is asked for a consistency that it does not give."""
+    reason = served.refusals.get(level, "its replication mode does not support this level")
+    given = ", ".join(served.levels)
+    return resp.error(
+        f"ERR keyspace '{served.keyspace_name}' ({served.protocol.name}) is not {level}: {reason}; "
+        f"supported levels: {given}"
+    )
+
+
+def count_bytes(run: CommandGroup, total: int) -> None:
+    """Tell a run how many bytes it took from a queue that had so many commands."""
+    connection = run.connection
+    if not connection.queue:
+        run.size = connection.queue_bytes
+    elif connection.queue_bytes > COUNTED_BYTES:
+        run.size = sum([len(word) for command in run.commands for word in command])
+    else:
+        run.size = connection.queue_bytes * len(run.commands) // total
+    connection.queue_bytes -= min(run.size, connection.queue_bytes)
+
+
+def _alike(queue: Collection[list[bytes]], route: CommandInfo) -> bool:
+    """Whether all of these are the same command as the first, each with a possible number of arguments."""
+    if len({args[0] for args in queue}) > 1:
+        return False
+    lengths = {len(args) for args in queue}
+    return route.least <= min(lengths) and max(lengths) <= route.most

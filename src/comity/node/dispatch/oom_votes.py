@@ -1,0 +1,35 @@
+"""Enforces `maxmemory` on cross-shard writes whose coordinator has no replica of the full shard.
+
+Such a coordinator cannot see the shard's size, so the replica that receives the proxied prepare request
+checks it. The replica may not simply return an error, because an earlier copy of the request can still be
+in flight. It logs a vote query instead, which aborts a transaction that has not voted yet.
+"""
+
+from __future__ import annotations
+
+from comity.node.dispatch.additions import adds_data
+from comity.node.groups.base import GroupHandle
+from comity.store.commands import voting
+from comity.store.commands.moving import TAKE
+from comity.store.commands.patches import PATCH
+
+
+def reject_growth(served: GroupHandle, commands: list[list[bytes]]) -> dict[int, bytes]:
+    """If the shard is full, replace each prepare request that adds data with a vote query, in place.
+
+    Return the OOM vote for each replaced position, to be sent if the query aborts the transaction.
+    """
+    error = served.overfull()
+    if error is None:
+        return {}
+    votes = {}
+    for position, args in enumerate(commands):
+        if args[0] != voting.PREPARE or (prepared := voting.decode_prepare(args)) is None:
+            continue
+        name, participants, writes = prepared
+        if name in served.machine.context.ledger.votes:
+            continue  # A retry: the shard voted before it filled up, and the coordinator needs the replies.
+        if any(write[0] in (TAKE, PATCH) or adds_data(write) for write in writes):
+            commands[position] = voting.encode_ask(name, participants)
+            votes[position] = voting.FOR_CLIENTS + error[1:]
+    return votes

@@ -1,0 +1,180 @@
+"""Commands that other nodes' clients have for keyspaces of which this node holds a replica."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from dataclasses import dataclass, field
+from functools import partial
+
+import msgspec
+
+from comity.formats import resp
+from comity.node.auth.acl import NO_RIGHTS
+from comity.node.clients.command_info import LOG, READ
+from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.manager import ClientManager
+from comity.node.dispatch.additions import adds_data
+from comity.node.dispatch.dispatcher import Dispatcher
+from comity.node.dispatch.oom_votes import reject_growth
+from comity.node.dispatch.removals import only_removes
+from comity.node.groups.internal_requests import are_known, bring
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime import messages
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import BEHIND, MOVED
+from comity.node.runtime.spans import read_mark
+from comity.replica import LINEARIZABLE
+from comity.store.commands.voting import REFUSED
+
+REMEMBERED = 4096
+"""Relays of a node remembered beyond the newest ones: none is so late, for links are connections."""
+
+TOO_MUCH = (
+    b"-INDETERMINATE the command was carried out, and its answer is too large to be brought from the node "
+    b"that holds the keyspace: ask that node, see KEYSPACE INFO\r\n"
+)
+
+
+@dataclass(eq=False)
+class ProxyServer:
+    """The relays of all other nodes. Each is carried out as a connection of its own."""
+
+    context: NodeContext
+    clients: ClientManager
+    directory: KeyRouter
+    gate: Dispatcher
+    kept_bytes: int = 0
+    """Answers that wait for the others of their relay."""
+    _seen: dict[int, DuplicateFilter] = field(default_factory=dict)
+    _unfed: resp.RequestParser = field(default_factory=resp.RequestParser)
+    """Their commands come parsed, and to make a parser takes longer than to carry one out."""
+
+    def on_relay(self, peer: int, number: int, body: bytes | memoryview) -> None:
+        """Carry out commands for another node's client; the answers go back once all are there."""
+        relay = messages.decode(messages.Relay, body)
+        if relay.importing and not are_known(relay.commands):
+            raise msgspec.ValidationError("a migration cannot contain these commands")
+        if not self._seen.setdefault(peer, DuplicateFilter()).is_new(relay):
+            return
+        relayed = ProxiedRequest(peer, number, relay)
+        connection = self._connection(relayed)
+        served = self.directory.replicas.get(number)
+        first = relay.commands[0][0] if relay.commands else b""
+        if number in self.directory.lacking:
+            refusal = BEHIND if relay.choosy else resp.error(self.directory.serving(number).closed)
+        elif served is None or self.directory.serving(number) is not served or served.closed:
+            # Who is told so need not wait to see that no answer comes.
+            refusal = MOVED
+        elif relay.choosy and served.lags:
+            refusal = BEHIND
+        elif relay.importing:
+            connection.queue.clear()
+            relayed.oom_votes = reject_growth(served, relay.commands)
+            bring(served, connection, relay.commands)
+            return
+        elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
+            self.clients.dispatch(connection)
+            return
+        else:
+            removes = bool(self.gate.disk.troubles) and only_removes(relay.commands[0])
+            refused = self.gate.refusal(served, first == b"EXEC", removes) if served.logged else MOVED
+            if refused is None and (overfull := served.overfull()) and adds_data(relay.commands[0]):
+                refused = overfull
+            if refused is None:
+                # A transaction is one command in the log, and its check one read.
+                route = self.gate.routes.by_name[first]
+                mode = LOG if first == b"EXEC" else READ
+                commands = [connection.queue.popleft()]
+                size = connection.queue_bytes
+                served.take(
+                    CommandGroup(
+                        connection, served, route, mode, LINEARIZABLE, commands, self.context.now_ns, size
+                    )
+                )
+                return
+            refusal = refused
+        connection.queue.clear()
+        for _ in relay.commands:
+            self.clients.answer(connection, refusal)
+
+    def _connection(self, relayed: ProxiedRequest) -> Connection:
+        number, relay = relayed.number, relayed.relay
+        connection = Connection(-self.context.request(), "", self._unfed, self.context.now_ns)
+        connection.protocol = relay.protocol
+        connection.level = relay.level
+        connection.read_quorum, connection.write_quorum = relay.quorums
+        if relay.token:
+            connection.tokens[number] = relay.token
+        if relay.user:
+            connection.rights = self.gate.access.users.get(relay.user, NO_RIGHTS)
+        connection.queue = deque(relay.commands)
+        connection.queue_bytes = sum([len(word) for args in relay.commands for word in args])
+        connection.relayed = number
+        connection.importing = relay.importing
+        if relay.trace and (found := read_mark(relay.trace)) is not None:
+            name = relay.commands[0][0][:64].decode("latin-1").upper() if relay.commands else "nothing"
+            name = name.removeprefix("COMITY.")  # Traces do not show the names of internal commands.
+            connection.trace = self.context.spans.begin(name, found[0], commands=len(relay.commands))
+        connection.answered = partial(self._answered, connection, relayed)
+        return connection
+
+    def _answered(self, connection: Connection, relayed: ProxiedRequest) -> None:
+        """Keep the next answers, as far as they are not too much for a frame, and those of all relays not too
+        much for this node; send them back once all are there."""
+        output, connection.output = connection.output, []
+        bounds, relay, number = self.context.bounds, relayed.relay, relayed.number
+        for reply in output:
+            room = min(bounds.connection_output_bytes - relayed.size, bounds.waiting_bytes - self.kept_bytes)
+            kept = reply if len(reply) <= room else TOO_MUCH
+            if reply == REFUSED:
+                kept = relayed.oom_votes.get(len(relayed.answers), kept)
+            relayed.size += len(kept)
+            self.kept_bytes += len(kept)
+            relayed.answers.append(kept)
+        if len(relayed.answers) < len(relay.commands):
+            return
+        self.kept_bytes -= relayed.size
+        connection.end()
+        if connection.trace is not None:
+            self.context.spans.end(connection.trace)
+        served = self.directory.replicas.get(number)
+        if served is not None:
+            # The next of the session's commands may go to another holder, which has to have applied as much.
+            served.seen_by(connection)
+        token = connection.tokens.get(number, b"")
+        answer = messages.Relayed(relay.incarnation, relay.request, relayed.answers, token)
+        self.context.send(relayed.peer, number, messages.KIND_RELAYED, messages.encode(answer))
+
+
+class ProxiedRequest(msgspec.Struct, eq=False):
+    """A relay that is being carried out."""
+
+    peer: int
+    number: int
+    """Of the group."""
+    relay: messages.Relay
+    answers: list[bytes] = []
+    size: int = 0
+    """Bytes of the answers."""
+    oom_votes: dict[int, bytes] = {}
+    """By position, the replies to prepare requests that were rejected because the shard is full."""
+
+
+class DuplicateFilter(msgspec.Struct, eq=False):
+    """Which relays of one node came already, for a frame may come twice."""
+
+    incarnation: int = 0
+    floor: int = 0
+    requests: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
+
+    def is_new(self, relay: messages.Relay) -> bool:
+        """Whether it is the first of its kind. What is so late that it cannot be told counts as old."""
+        if relay.incarnation > self.incarnation:
+            self.incarnation, self.floor, self.requests = relay.incarnation, 0, OrderedDict()
+        request = relay.request
+        if relay.incarnation < self.incarnation or request <= self.floor or request in self.requests:
+            return False
+        self.requests[request] = None
+        if len(self.requests) > REMEMBERED:
+            self.floor = max(self.floor, self.requests.popitem(last=False)[0])
+        return True

@@ -1,0 +1,116 @@
+"""What nodes do in an engine without a command: delete what has expired, and learn what has changed."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
+from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Fenced, Row, end_of
+from comity.protocols.engine.core import EngineCore
+from comity.replica import NEVER
+
+PAGE, PAGE_BYTES = 200, 128 << 10
+SWEEP_NS, HURRY_NS = 2 * SECOND_NS, 20 * MILLISECOND_NS
+WATCH_NS = 10 * MILLISECOND_NS
+
+
+class ExpirySweeper:
+    """Goes round the rows; quickly while a tenth of them has expired. Each node begins elsewhere."""
+
+    def __init__(self, served: KeyedReplica, core: EngineCore) -> None:
+        self.served, self.core, self.context = served, core, served.context
+        self.due_ns = self.context.now_ns + SWEEP_NS
+        self._start = VALUES + bytes([core.context.stream("sweep").below(256)])
+
+    def consider(self) -> None:
+        """Look at the next rows, if it is time."""
+        core, start, space = self.core, self._start, self.core.space
+        if self.context.now_ns < self.due_ns:
+            return
+        if self.served.others or self.served.closed or not self.served.drives:
+            self._rest()
+            return
+        self.due_ns = NEVER
+        if core.abilities is None or not core.abilities.expiry:
+            core.ask(lambda engine: engine.scan(space, start, end_of(VALUES), PAGE), self._page, self._rest)
+
+    def _rest(self, error: EngineError | None = None) -> None:
+        if error is not None and not isinstance(error, Fenced):
+            self.core.trouble = str(error)
+        self.due_ns = self.context.now_ns + SWEEP_NS
+
+    def _page(self, rows: list[Row]) -> None:
+        self.core.trouble = ""
+        expired = list(filter(self.core.expired, rows))
+        rest_ns = SWEEP_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
+        hurries = 10 * len(expired) >= len(rows) and bool(rows or self._start != VALUES)
+        self._start = rows[-1].place + b"\0" if rows else VALUES
+
+        def go_on(_: object = None) -> None:
+            if not self.served.others:
+                self.due_ns = self.context.now_ns + (HURRY_NS if hurries else rest_ns)
+
+        for row in expired:
+            self.served.give(row.place[PLACE_BYTES:], go_on)  # Whoever looks at such a key deletes it.
+        go_on()
+
+
+class ExternalWatch:
+    """Tells clients that keep what they have read which keys the engine says have changed.
+
+    News may overtake the answer to an earlier read. So they wait for all that was under way when they came.
+    """
+
+    def __init__(self, served: KeyedReplica, core: EngineCore) -> None:
+        self.served, self.core, self.context = served, core, served.context
+        self.sure = False
+        """Whether every change of what is answered now will be told."""
+        self.due_ns = NEVER
+        self._asking = False
+        self._news: deque[tuple[int, list[bytes]]] = deque()
+
+    def consider(self) -> None:
+        """Tell what can be, and ask for more while somebody listens."""
+        core, space = self.core, self.core.space
+        while self._news and self._news[0][0] < self.served.oldest_ns():
+            self.sure = True
+            self._tell(self._news.popleft()[1])
+        if self._asking:
+            return
+        if not (self.context.changes.wanted and core.abilities and core.abilities.watch):
+            self._lose()
+            self.due_ns = NEVER
+        elif self.due_ns == NEVER or self.context.now_ns >= self.due_ns:
+            self._asking, self.due_ns = True, NEVER
+            core.ask(lambda engine: engine.changes(space), self._changed, self._failed)
+
+    def wrote(self, key: bytes) -> None:
+        """Of what clients of this node write, others here are told before the answer."""
+        if self.sure:
+            self._tell([key])
+
+    def _changed(self, places: list[bytes] | None) -> None:
+        self._asking, self.due_ns = False, self.context.now_ns + WATCH_NS
+        if places is None:
+            self._lose()
+        else:
+            keys = [place[PLACE_BYTES:] for place in places if place.startswith(VALUES)]
+            self._news.append((self.context.now_ns, keys + self.core.fading))
+            self.core.fading = []
+
+    def _failed(self, error: EngineError) -> None:
+        self._asking, self.due_ns = False, self.context.now_ns + SECOND_NS
+        self._lose()
+
+    def _lose(self) -> None:
+        self._news.clear()
+        self.core.fading.clear()
+        if self.sure:
+            self.sure = False
+            self.context.changes.lose()
+
+    def _tell(self, keys: list[bytes]) -> None:
+        if keys:
+            self.context.changes.locked += keys
+            self.context.changes.tell()

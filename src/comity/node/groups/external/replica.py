@@ -1,0 +1,123 @@
+"""A keyspace in another engine, as this node serves it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from comity.formats import resp
+from comity.node.clients.command_info import LOG
+from comity.node.clients.connection import NOBODY, CommandGroup
+from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
+from comity.node.groups.external.scan import ExternalScan
+from comity.node.groups.keyed.replica import KeyedReplica, refusal_of
+from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
+from comity.node.runtime.errors import MOVED, OVERLOADED
+from comity.protocols.engine.contract import Engine, EngineError, Space
+from comity.protocols.engine.core import FENCED, LARGE_BYTES, EngineCore
+from comity.replica import Outcome, Refused
+from comity.store.listing import LOOKING
+
+LISTINGS = 8
+LEFT = resp.error("TRYAGAIN this key has just moved: nothing was done; try again")
+
+
+class ExternalGroup(KeyedReplica):
+    """Registers of which this node has no cell."""
+
+    core: EngineCore
+
+    def __init__(self, *parts: Any, space: str) -> None:
+        super().__init__(*parts)
+        self.core.ask, self.core.space = self.call, Space(space, 0)
+        self.large_bytes = LARGE_BYTES // 4
+        self.listings: dict[ExternalScan, None] = {}
+        self.sweeper = ExpirySweeper(self, self.core)
+        self.watcher = ExternalWatch(self, self.core)
+
+    def call(
+        self,
+        call: Callable[[Engine], Any],
+        done: Callable[[Any], None],
+        failed: Callable[[EngineError], None],
+    ) -> None:
+        """Have the shell call the engine; a turn follows."""
+
+        def stirring(then: Callable[[Any], None]) -> Callable[[Any], None]:
+            def told(result: Any) -> None:
+                then(result)
+                self.context.stirred[self.key] = None
+
+            return told
+
+        self.context.errand(self.core.options.url, call, stirring(done), stirring(failed))
+
+    def go_by(self, version: int, *, leaving: bool) -> None:
+        """The epoch of a call is the last version of the catalogue by which the keys were served here."""
+        self.core.space, self.core.marking = Space(self.core.space.name, version), leaving
+
+    # -- commands
+
+    def take(self, run: CommandGroup) -> None:
+        """Listings ask the engine too."""
+        if run.route.name not in LOOKING:
+            super().take(run)
+        elif len(self.listings) >= LISTINGS:
+            self.clients.answer(run.connection, OVERLOADED)
+        else:
+            run.connection.begin(LOG, self.number, run.count)
+            listing = ExternalScan(self.context, self.core, run, self._listed)
+            self.listings[listing] = None
+            listing.begin()
+
+    def _listed(self, listing: ExternalScan, answer: bytes) -> None:
+        del self.listings[listing]
+        if answer is MOVED and listing.run.connection.queue:
+            answer = LEFT  # Who has relayed it would send all behind it again, though that is carried out.
+        self.clients.deliver([listing.run], [answer])
+
+    def _told(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
+        if part.writes:
+            self.watcher.wrote(part.key)
+        super()._told(request, part, outcome)
+
+    def _refusal(self, outcome: Refused, *, late: bool = False) -> bytes:
+        return LEFT if outcome is FENCED else refusal_of(outcome)
+
+    def _hand_over(self, owner: KeyedRequest, answers: list[bytes]) -> None:
+        """The last commands, as far as they were fenced, go where their keys are now."""
+        run, done = owner.run, len(answers)
+        while done and answers[done - 1] is LEFT and run.finish is None:
+            done -= 1
+        if run.connection.relayed != NOBODY:
+            answers[done:] = [LEFT if run.connection.queue else MOVED] * (len(answers) - done)
+        elif done < len(answers):
+            self.clients.return_to(run.connection, run.commands[done:], hold=True)
+            run.count, answers = done, answers[:done]
+        if answers:
+            self.clients.deliver([run], answers)
+
+    def weight(self, key: bytes) -> int:
+        """As it was when it was last seen, if it was large."""
+        return self.core.sizes.get(key, 0)
+
+    def count_keys(self, most: int = 0) -> tuple[int | None, bool]:
+        """Only the engine knows."""
+        return None, False
+
+    @property
+    def tells(self) -> bool:
+        """While the engine does."""
+        return self.watcher.sure
+
+    # -- time
+
+    def push(self, now_ns: int) -> None:
+        """The chores go on too."""
+        super().push(now_ns)
+        self.sweeper.consider()
+        self.watcher.consider()
+
+    def deadline_ns(self) -> int:
+        """Or when a chore is due."""
+        return min(super().deadline_ns(), self.sweeper.due_ns, self.watcher.due_ns)

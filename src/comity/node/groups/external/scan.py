@@ -1,0 +1,113 @@
+"""KEYS, SCAN, DBSIZE and RANDOMKEY of a keyspace in another engine, a page of rows at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from comity.formats import resp
+from comity.node.clients.connection import CommandGroup
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import MOVED
+from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Fenced, Row, end_of
+from comity.protocols.engine.core import EngineCore
+from comity.store import replies
+from comity.store.commands.keys import scan_options
+from comity.store.errors import CommandError
+from comity.store.glob import matcher
+from comity.store.listing import COUNTED_EXACTLY, SPREAD
+from comity.store.registers import type_of
+
+PAGE = 1000
+MOST_BYTES = 16 << 20
+HASHES = 1 << 64
+TOO_MANY = resp.error("ERR the external backend has too many keys to list at once: use SCAN")
+
+
+class ExternalScan:
+    """One such command."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        core: EngineCore,
+        run: CommandGroup,
+        done: Callable[[ExternalScan, bytes], None],
+    ) -> None:
+        self.context, self.core, self.run, self.done = context, core, run, done
+        self.name = run.route.name
+        self.most = {"dbsize": COUNTED_EXACTLY, "randomkey": 10}.get(self.name, HASHES)
+        """Rows to look at."""
+        self.type_name = b""
+        self.found: list[bytes] = []
+        self.count = self.size = self.start = self.last = 0
+
+    def begin(self) -> None:
+        """Ask for the first page."""
+        args = self.run.commands[0]
+        pattern = args[1] if self.name == "keys" else b"*"
+        try:
+            if self.name == "scan":
+                options = scan_options(args)
+                self.start, self.most = options.position, min(options.count, PAGE)
+                pattern, self.type_name = options.pattern, options.type_name
+            elif self.name == "randomkey":
+                self.start = self.context.request() * SPREAD % HASHES
+            self.matches = matcher(pattern)
+        except CommandError as error:
+            # Answers leave in a later turn than that in which their command is taken.
+            reply = replies.error(error.text)
+            self.context.work(lambda: None, lambda: self.done(self, reply))
+            return
+        self._ask(VALUES + self.start.to_bytes(8, "big"))
+
+    def _ask(self, start: bytes) -> None:
+        space, most = self.core.space, min(max(self.most, 10), PAGE) + 1
+        self.core.ask(
+            lambda engine: engine.scan(space, start, end_of(VALUES), most), self._page, self._failed
+        )
+
+    def _failed(self, error: EngineError) -> None:
+        reply = resp.error(f"CLUSTERDOWN the engine of '{self.core.context.group}': {error}")
+        self.done(self, MOVED if isinstance(error, Fenced) else reply)
+
+    def _page(self, rows: list[Row]) -> None:
+        try:
+            answer = self._look(rows)
+        except CommandError as error:  # A key may be longer than any that a client can write.
+            answer = replies.error(error.text)
+        if answer is not None:
+            self.done(self, answer)
+
+    def _look(self, rows: list[Row]) -> bytes | None:
+        """The answer; None where more rows were asked for."""
+        for row in rows:
+            place, key = int.from_bytes(row.place[1:PLACE_BYTES], "big"), row.place[PLACE_BYTES:]
+            if self.most <= 0 and place != self.last and (self.count or self.name != "randomkey"):
+                return self._answer(place)
+            self.most, self.last = self.most - 1, place
+            lives = not self.core.expired(row)
+            if lives and self.type_name in (b"", type_of(row.value or b"")) and self.matches(key):
+                self.count += 1
+                if self.name != "dbsize":
+                    self.found.append(resp.bulk(key))
+                    self.size += len(key) + 64
+        late = self.context.now_ns - self.run.arrived_ns > self.context.bounds.request_deadline_ns
+        if rows and (late or self.size > MOST_BYTES):
+            return TOO_MANY
+        if rows:
+            self._ask(rows[-1].place + b"\0")
+        elif self.name == "randomkey" and self.start and not self.count:
+            self.start = 0
+            self._ask(VALUES)
+        else:
+            return self._answer(0)
+        return None
+
+    def _answer(self, following: int) -> bytes:
+        """following: the first hash that was not looked at, 0 for none."""
+        if self.name == "dbsize":
+            return resp.integer(self.count * HASHES // (following or HASHES))
+        if self.name == "randomkey":
+            return self.found[0] if self.found else resp.null(self.run.connection.protocol)
+        keys = resp.array(self.found)
+        return keys if self.name == "keys" else resp.array([resp.bulk(b"%d" % following), keys])

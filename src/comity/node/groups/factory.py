@@ -1,0 +1,278 @@
+"""The keyspaces that this node holds: built from settings or the catalogue, and from what the disk has."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, cast
+from zlib import crc32
+
+import msgspec
+
+from comity.keyspaces.choices import AnyProtocol, is_foreign, is_log, is_viewed
+from comity.keyspaces.definition import DEFAULT, FIRST_NUMBER, Keyspace
+from comity.node.clients.manager import ClientManager
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.external.replica import ExternalGroup
+from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.groups.log.byzantine import ByzantineReplica
+from comity.node.groups.log.replica import LogReplica
+from comity.node.groups.peers import Peers
+from comity.node.groups.proxy import GroupProxy
+from comity.node.groups.router import KeyRouter
+from comity.node.groups.unsupported import UnsupportedProtocolGroup
+from comity.node.runtime.config import HostConfig, KeyspaceConfig
+from comity.node.runtime.context import NodeContext
+from comity.node.storage.wal import WriteAheadLog
+from comity.protocols.byzantine.charter import read_charters
+from comity.replica import CoreContext, KeyedProtocol, Members, Protocol, Recovered, Stream, View
+from comity.store import layout
+from comity.store.cells import CellStore
+from comity.store.engines import Engine
+from comity.store.engines.memory import MemoryEngine
+from comity.store.limits import StoreLimits
+from comity.store.machine import StateMachine
+from comity.store.semantics import Semantics
+from comity.store.witnessed import WitnessedMachine
+
+
+def group_number(name: str) -> int:
+    """The number of a keyspace on the wire and on disk: 0 for default, else from its name alone."""
+    return 0 if name == "default" else 1 + crc32(name.encode()) % 0xFFFF_FFFD
+
+
+@dataclass(eq=False)
+class ReplicaFactory:
+    """Begins to hold keyspaces, and ends it. What they are given to work with is all here."""
+
+    context: NodeContext
+    config: HostConfig
+    protocols: Mapping[str, AnyProtocol]
+    directory: KeyRouter
+    clients: ClientManager
+    peers: Peers
+    jobs: StorageJobs
+    journal: WriteAheadLog
+    engine: Engine
+    limits: StoreLimits
+    seed: int
+    watch: Callable[[GroupHandle], None] | None = None
+    """Told of each keyspace of the catalogue before it starts, by a shell that wants to look on."""
+
+    # -- from the start
+
+    def hold_from_settings(self, keyspace: KeyspaceConfig) -> LogReplica:
+        """Hold a log that is there from the start, with the members of the settings."""
+        name = keyspace.name
+        number = group_number(name)
+        taken = self.directory.replicas.get(number)
+        if taken is not None:
+            raise ValueError(f"keyspaces {name} and {taken.name} collide; rename one")
+        protocol = self.protocols[keyspace.replication]
+        if is_viewed(protocol):
+            raise ValueError(
+                f"keyspace {name} cannot be {keyspace.replication} from the start; create it with KEYSPACE"
+            )
+        known = tuple(sorted(self.config.members))
+        voters = () if self.config.joining else tuple(sorted(member.node for member in known))
+        surroundings = self._surroundings(name, Members(voters=voters, known=known), View(0, ()))
+        log = self._log(number, keyspace.replication, keyspace.options, surroundings)
+        self.directory.hold(log)
+        return log
+
+    def hold_from_charter(self, data: bytes) -> ByzantineReplica:
+        """Hold a Byzantine keyspace. Its number is below all that the catalogue gives out."""
+        context, first = self.context, read_charters(data)[0]
+        number = 1 + crc32(b"charter " + first.name.encode()) % (FIRST_NUMBER - 1)
+        if number in self.directory.replicas or first.name.encode() in self.directory.by_name:
+            raise ValueError(f"the charter of {first.name} collides with another keyspace; rename one")
+        surroundings = msgspec.structs.replace(
+            self._surroundings(first.name, Members(()), View(0, ())),
+            charter=data,
+            secret=self.config.signing_key,
+        )
+        own = context.node, context.incarnation
+        machine = WitnessedMachine(number, self.engine, self.limits, own, context.changes)
+        recovered = Recovered(records=self.journal.recovered(number), applied=machine.applied)
+        protocol = cast("Protocol", self.protocols["byzantine"])
+        core = protocol.build(surroundings, first.options, recovered)
+        log = ByzantineReplica(
+            context, self.clients, self.peers, self.jobs, number, first.name, protocol, core, machine
+        )
+        self.directory.hold(log)
+        self.directory.chartered[first.name.encode()] = self.directory.places[first.name.encode()] = log
+        return log
+
+    # -- from the catalogue
+
+    def hold(self, keyspace: Keyspace) -> GroupHandle:
+        """Begin to hold a keyspace of the catalogue."""
+        number, view = keyspace.number, keyspace.view
+        # The log tells a node that joins later who votes, and one whose disk has lost it.
+        founds = view.epoch == 1 or self.has_stored(number)
+        voters = tuple(sorted(keyspace.founders)) if founds else ()
+        members = Members(voters=voters, known=self.directory.default.core.members.known)
+        build: Callable[..., GroupHandle] = partial(self._registers, space=keyspace.space)
+        if is_log(self.protocols[keyspace.replication]):
+            build = partial(self._log, ordered=keyspace.ordered)
+        surroundings = self._surroundings(keyspace.name, members, view)
+        served = build(number, keyspace.replication, keyspace.options, surroundings)
+        self.directory.hold(served)
+        if self.watch is not None:
+            self.watch(served)
+        served.core.start(self.context.now_ns)
+        self.context.stirred[served.key] = None
+        return served
+
+    def serve_here(self, served: GroupHandle) -> None:
+        """Let the replica here serve this node's clients."""
+        remote = self.directory.remotes.pop(served.number, None)
+        self.directory.by_name[served.name.encode()] = served
+        served.arriving = False
+        if remote is not None and not remote.idle:
+            remote.depart()
+            self.directory.departing[served.number] = remote
+
+    def serve_elsewhere(self, keyspace: Keyspace) -> None:
+        """Let the nodes that hold it serve this node's clients."""
+        number, directory = keyspace.number, self.directory
+        remote, replica = directory.remotes.get(number), directory.replicas.get(number)
+        if replica is not None:
+            replica.arriving = True
+        if remote is None:
+            protocol = self.protocols[keyspace.replication]
+            remote = directory.departing.pop(number, None) or GroupProxy(
+                self.context, self.clients, self.peers, number, keyspace.name, protocol
+            )
+            directory.remotes[number] = remote
+            if replica is not None and replica.logged:
+                self.clients.left(number, replica)
+        directory.by_name[keyspace.name.encode()] = remote
+        remote.adopt(keyspace.view)
+        remote.first = (keyspace.view if remote.viewed else keyspace).nodes[0]
+
+    def lack(self, keyspace: Keyspace) -> None:
+        """Refuse the keys of a group whose protocol this node does not have."""
+        number, directory = keyspace.number, self.directory
+        if number not in directory.lacking:
+            lacking = directory.remotes[number] = UnsupportedProtocolGroup(
+                self.context, self.clients, self.peers, keyspace
+            )
+            directory.lacking[number] = lacking.reason
+            self.context.note("keyspace failed to start", reason=lacking.reason)
+            self._pin()
+        directory.remotes[number].level = keyspace.level
+        self.serve_elsewhere(keyspace)
+
+    def _pin(self) -> None:
+        """No core is there to repeat its votes in new segments, so the old ones stay."""
+        self.journal.pinned = not self.directory.lacking.keys().isdisjoint(self.journal.unclaimed())
+
+    def drop(self, number: int) -> None:
+        """Hold or know a keyspace no more; what it stored goes."""
+        directory = self.directory
+        replica = directory.replicas.pop(number, None)
+        for served in (directory.remotes.pop(number, None), directory.departing.pop(number, None), replica):
+            if served is not None:
+                if directory.by_name.get(served.name.encode()) is served:
+                    del directory.by_name[served.name.encode()]
+                served.give_up()
+        if replica is not None:
+            self.context.tails.drop(number)
+            self.jobs.erase(replica.machine.erase, partial(self.journal.forget, number))
+        elif directory.lacking.pop(number, None):
+            self._pin()
+            self.clear_leftovers(range(number, number + 1))
+
+    def changed(
+        self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
+    ) -> None:
+        """Others have keys now, see `KeyRouter.changed`."""
+        if self.directory.changed(places, rest, ready, missing):
+            self.clients.uncover()
+            self.context.changes.lose()
+
+    # -- what the disk has
+
+    def has_stored(self, number: int) -> bool:
+        """Whether the disk has something of that keyspace."""
+        return number in self.journal.unclaimed() or self.engine.get(layout.meta_key(number)) is not None
+
+    def clear_leftovers(self, numbers: range) -> None:
+        """Remove what the disk holds of keyspaces of these numbers that are no more: of one that was dropped
+        while this node was away, or shortly before it crashed. Only once the catalogue is known."""
+        left = {number for number in self.journal.unclaimed() if number in numbers}
+        place, end = numbers.start, layout.group_start(numbers.stop)
+        while place < numbers.stop:
+            found = next(iter(self.engine.scan(layout.group_start(place), end)), None)
+            if found is None:
+                break
+            place = layout.group_of(found[0])
+            if place not in self.directory.replicas:
+                left.add(place)
+            place += 1
+        for number in sorted(left - self.directory.lacking.keys()):
+            self.context.note("leftover of a keyspace removed", number=number)
+            self.jobs.erase(CellStore(number, self.engine).erase, partial(self.journal.forget, number))
+
+    # -- building
+
+    def _log(
+        self,
+        number: int,
+        replication: str,
+        options: dict[str, Any],
+        surroundings: CoreContext,
+        ordered: bool = False,
+    ) -> LogReplica:
+        context, protocol = self.context, cast("Protocol", self.protocols[replication])
+        answers_for = (context.node, context.incarnation)
+        dormant = self.config.charters_only  # What the disk has of it may be what a node fails on.
+        engine = MemoryEngine() if dormant else self.engine
+        machine = StateMachine(number, engine, self.limits, answers_for, context.changes, ordered)
+        machine.format_1_until = self.journal.format_1_until(number)
+        recovered = Recovered(
+            records=() if dormant else self.journal.recovered(number),
+            applied=machine.applied,
+            applied_term=machine.applied_term,
+            members=machine.members,
+        )
+        core = protocol.build(surroundings, msgspec.convert(options, protocol.options), recovered)
+        name = surroundings.group
+        return LogReplica(context, self.clients, self.peers, self.jobs, number, name, protocol, core, machine)
+
+    def _registers(
+        self, number: int, replication: str, options: dict[str, Any], surroundings: CoreContext, space: str
+    ) -> KeyedReplica:
+        protocol = cast("KeyedProtocol", self.protocols[replication])
+        machine = CellStore(number, self.engine, self.limits)
+        machine.restore((record.index, record.data) for record in self.journal.recovered(number))
+        semantics = Semantics(protocol.semantics)
+        settings = msgspec.convert(options, protocol.options)
+        core = protocol.build(surroundings, settings, machine, semantics.meaning)
+        parts = self.context, self.clients, self.jobs, number, surroundings.group
+        if is_foreign(protocol):
+            return ExternalGroup(*parts, protocol, core, machine, semantics, space=space)
+        return KeyedReplica(*parts, protocol, core, machine, semantics)
+
+    def _surroundings(self, name: str, members: Members, view: View) -> CoreContext:
+        context = self.context
+
+        def stream(label: str) -> Stream:
+            return Stream(self.seed, f"{context.node}/{context.incarnation}/{name}/{label}")
+
+        def note(event: str, **fields: object) -> None:
+            context.note(event, group=name, **fields)
+
+        return CoreContext(
+            node=context.node,
+            group=name,
+            members=members,
+            stream=stream,
+            note=note,
+            view=view,
+            wall_ms=lambda: context.wall_ms,
+            silent=None if name == DEFAULT else self.peers.silent,
+        )

@@ -1,0 +1,137 @@
+"""Eviction in leaderless keyspaces: one replica deletes keys with ordinary DELs.
+
+Each replica scans its cells in small steps. One pass yields the size of the shard, and during the next pass
+the first reachable replica evicts the excess. The limit is therefore approximate: writes can exceed it for
+about two passes.
+
+Only the `allkeys-*` policies are supported. A DEL is unconditional, so under a `volatile-*` policy it could
+delete a key whose TTL was just removed on another replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from comity.formats import resp
+from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.groups.log.eviction import CHOSEN
+from comity.node.groups.memory_budget import MemoryBudget
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.store.cells import CLIENT
+from comity.store.table import TABLE
+from comity.store.uses import FEWEST, Uses
+from comity.store.working_set import weight_of
+
+STEP_CELLS, STEP_BYTES = 256, 4 << 20
+"""One step of a pass reads at most this much."""
+STEP_NS = 10 * MILLISECOND_NS
+PAUSE_NS = 100 * MILLISECOND_NS
+"""The shortest pause between passes while the shard is within its limit."""
+PAUSE_FACTOR = 3
+"""The pause is this many times as long as the pass, which bounds the CPU spent on a large shard."""
+_DEL = CommandInfo(TABLE[b"DEL"])
+
+
+class LeaderlessEviction:
+    """Keeps one replica of a leaderless shard near its `maxmemory`."""
+
+    def __init__(self, replica: KeyedReplica) -> None:
+        self.replica = replica
+        self.budget: MemoryBudget | None = None
+        self.weight = 0
+        """The size of the whole shard in bytes, estimated from the last complete pass."""
+        self._connection = Connection(-1, "", resp.RequestParser(), 0)
+        self._deleting = False
+        self._position: int | None = None
+        """The hash at which the current pass continues; None between passes."""
+        self._counted_bytes = 0
+        self._owed_bytes = 0
+        """The bytes that the current pass still has to evict."""
+        self._began_ns = 0
+        self._resume_ns = 0
+        self._measured = -1
+        """The record number of the store when the last pass began."""
+
+    def configure(self, budget: MemoryBudget | None) -> None:
+        """Apply this budget from now on, or none."""
+        self.budget, self._owed_bytes = budget, 0
+        ranked = budget is not None and budget.policy.endswith(("lru", "lfu"))
+        self.replica.uses = (self.replica.uses or Uses()) if ranked else None
+
+    def poll(self, now_ns: int, reachable: Collection[int]) -> int:
+        """Take the next step, if there is one. Returns the nanoseconds until the next call."""
+        replica, budget = self.replica, self.budget
+        if budget is None or replica.closed or replica.arriving:
+            return PAUSE_NS
+        if self._deleting:
+            return STEP_NS
+        if self._position is None:
+            self._owed_bytes = self._part_of(min(budget.excess(self), self.weight), reachable)
+            if self._owed_bytes <= 0 and (
+                now_ns < self._resume_ns or replica.machine.applied == self._measured
+            ):
+                return PAUSE_NS
+            self._position, self._counted_bytes, self._began_ns = 0, 0, now_ns
+            self._measured = replica.machine.applied
+        weights, self._position = self._scan(self._position)
+        self._evict(budget, weights)
+        if self._position is None:
+            self.weight = self._counted_bytes * self._nodes() // min(replica.most_holders, self._nodes())
+            self._resume_ns = now_ns + max(PAUSE_NS, PAUSE_FACTOR * (now_ns - self._began_ns))
+        return STEP_NS
+
+    def _part_of(self, excess: int, reachable: Collection[int]) -> int:
+        """The bytes of the shard's excess that this replica has to evict."""
+        nodes, own = self.replica.core.current.nodes, self.replica.context.node
+        if self.replica.most_holders < len(nodes):  # No replica has all keys, so each evicts some of its own.
+            return -(-excess // len(nodes))
+        first = next((node for node in nodes if node == own or node in reachable), None)
+        return excess if first == own else 0
+
+    def _nodes(self) -> int:
+        return max(1, len(self.replica.core.current.nodes))
+
+    def _scan(self, start: int) -> tuple[dict[bytes, int], int | None]:
+        """Read one step. Returns the weights of its live keys, and the hash at which the next step begins."""
+        replica = self.replica
+        found: dict[bytes, int] = {}
+        read_bytes, last = 0, -1
+        following = None
+        for visited, (place, name, cell) in enumerate(replica.machine.look(start)):
+            if (visited >= STEP_CELLS or read_bytes >= STEP_BYTES) and place != last:
+                following = place
+                break
+            read_bytes, last = read_bytes + len(cell), place
+            value = replica.core.client_value(cell) if name[:1] == CLIENT else None
+            if value is not None and replica.semantics.exists(value, replica.context.wall_ms):
+                found[name[1:]] = weight_of(name[1:], value)
+        self._counted_bytes += sum(found.values())
+        return found, following
+
+    def _evict(self, budget: MemoryBudget, weights: dict[bytes, int]) -> None:
+        """Delete the keys of one step that the policy ranks lowest."""
+        replica = self.replica
+        if self._owed_bytes <= 0 or replica.refusal() is not None:
+            return
+        keys = list(weights)
+        if (uses := replica.uses) is not None:
+            uses.most = max(FEWEST, len(replica.machine) // 4)
+            rank = uses.age if budget.policy.endswith("lru") else uses.count
+            keys.sort(key=lambda key: rank(key, replica.machine.written_at(CLIENT + key)))
+        run = CommandGroup(self._connection, replica, _DEL, LOG, replica.level, [], replica.context.now_ns)
+        for key in keys[: -(-len(keys) // CHOSEN)]:
+            if self._owed_bytes <= 0 or replica.suits(run, _DEL, [b"DEL", key]) is not None:
+                break
+            run.commands.append([b"DEL", key])
+            self._owed_bytes -= weights[key]
+            self._counted_bytes -= weights[key]
+        if run.commands:
+            run.count, run.finish, self._deleting = len(run.commands), self._deleted, True
+            replica.take(run)
+
+    def _deleted(self, replies: list[bytes]) -> None:
+        self._connection.outstanding = 0
+        self._deleting = False
+        self._measured = -1  # A DEL may have failed, so the next pass has to measure again.

@@ -1,0 +1,233 @@
+"""Reclaims expired keys and hash fields of a leaderless keyspace that no client touches again.
+
+Every replica indexes its own deadlines. It reclaims only what has expired by its own clock and by the clocks
+of a majority of the replicas, so one wrong clock deletes nothing. The method depends on the protocol:
+
+- paxos: a conditional removal runs as an ordinary round, and so sees the newest value.
+- quorum: each replica replaces its expired value by a tombstone with the same tag, which still hides older
+  values and still loses to newer ones.
+- gossip: an observed-remove, but only once the replica has every write that was accepted before the deadline.
+  Otherwise it could undo a PERSIST that it has not seen yet, or leave a concurrent INCR without its TTL.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.node.groups.keyed.deadline_index import DeadlineIndex
+from comity.node.groups.keyed.interface import KeyedReplica
+from comity.node.runtime import messages
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.replica import NEVER, Answered, KeyOperation, Outcome, ReplicaError
+from comity.replica.upkeep import StabilityCore, TrimmingCore
+from comity.store.cells import CLIENT, Put
+from comity.store.reclaim import Marker, Reclaim
+
+MARGIN_MS = 2000
+"""Data is reclaimed this long after its deadline: the clock difference at which `clocks-differ` fires."""
+STAGGER_MS = 1000
+"""Where one replica reclaims a key for all, the next one waits this much longer."""
+MARKER_MS = 60_000
+"""A gossip marker that has not become stable in this time is replaced: the replica may have started over."""
+IDLE_NS = 1000 * MILLISECOND_NS
+BUSY_NS = 20 * MILLISECOND_NS
+WINDOW = 128
+"""The most keys in one step, and the most operations in flight."""
+WINDOW_BYTES = 8 << 20
+
+
+class Reclaimer:
+    """Reclaims the expired data of one replica. It has no timer and inspects no write until a TTL is used."""
+
+    def __init__(self, served: KeyedReplica) -> None:
+        self.served = served
+        self.context = served.context
+        self.index = DeadlineIndex(served.machine, self._deadline)
+        self.due_ns = 0
+        self.watching = False
+        """Whether writes are indexed. It is set when this node coordinates a write with a TTL, a scan finds
+        one, or another replica asks for the time."""
+        self._trimming = served.core if isinstance(served.core, TrimmingCore) else None
+        self._stability = served.core if isinstance(served.core, StabilityCore) else None
+        self._atomic = served.protocol.atomic and served.semantics.kind == "register"
+        self._clocks: dict[int, int] = {}
+        """The replicas' answers to the last question for their time."""
+        self._asked_ns = -IDLE_NS
+        self._marker: tuple[bytes, int] | None = None
+        """The token of the gossip marker in flight, and the time that is safe once it is stable."""
+        self._stable_ms = 0
+        self._running: dict[bytes, int] = {}
+        """The keys with an operation in flight, and their sizes."""
+
+    def _deadline(self, cell: bytes) -> int:
+        """The first deadline in a cell, 0 for none. A damaged cell is reported when a client reads it."""
+        served = self.served
+        try:
+            if self._trimming is not None:
+                deadlines = map(served.semantics.first_deadline, self._trimming.values(cell))
+                return min(filter(None, deadlines), default=0)
+            value = cell if self._stability is not None else served.core.client_value(cell)
+            return served.semantics.first_deadline(value) if value else 0
+        except (ValueError, msgspec.MsgspecError, ReplicaError):
+            return 0
+
+    def written(self, puts: Iterable[Put]) -> None:
+        """Index the writes of a turn. The caller skips this until the keyspace is known to use TTLs."""
+        self._watch()
+        if self.index.written(puts):
+            self._arm()
+
+    def _arm(self) -> None:
+        self.due_ns = min(self.due_ns, self.context.now_ns + IDLE_NS)
+
+    def _watch(self, *, announce: bool = True) -> None:
+        """Index all writes from now on, find those that were missed, and have the other replicas do so."""
+        if not self.watching:
+            self.watching = True
+            self.rescan()
+            if announce:
+                self._ask_clocks()
+
+    def rescan(self) -> None:
+        """Look for deadlines in all cells: the replica that knew of them may have left the view."""
+        self.index.rescan()
+        self.due_ns = self.context.now_ns
+
+    def link_up(self, peer: int) -> None:
+        """Tell a replica again that the keyspace uses TTLs."""
+        if self.index.first_ms != NEVER and peer in self.served.core.current.nodes:
+            self._ask_clock(peer)
+
+    # -- clocks
+
+    def on_clock_request(self, peer: int) -> None:
+        """Send this node's time to a replica that has keys with a TTL."""
+        reply = messages.encode(messages.ClockReply(self.context.wall_ms))
+        self.context.send(peer, self.served.number, messages.KIND_CLOCK_REPLY, reply)
+        if not self.watching:
+            self._watch()
+            self.context.stirred[self.served.key] = None
+
+    def on_clock(self, peer: int, reply: messages.ClockReply) -> None:
+        """Record a replica's time."""
+        self._clocks[peer] = reply.wall_ms
+        self.due_ns = min(self.due_ns, self.context.now_ns + BUSY_NS)
+        self.context.stirred[self.served.key] = None
+
+    def _ask_clocks(self) -> None:
+        context = self.context
+        if context.now_ns - self._asked_ns < IDLE_NS:
+            return
+        self._asked_ns, self._clocks = context.now_ns, {}
+        for node in self.served.core.current.nodes:
+            if node != context.node:
+                self._ask_clock(node)
+
+    def _ask_clock(self, peer: int) -> None:
+        if self.context.format >= WITH_ENTRY_FORMATS:
+            self.context.send(peer, self.served.number, messages.KIND_CLOCK_REQUEST, b"")
+
+    def _agreed_ms(self) -> int:
+        """A time that has passed on this node and on a majority of the replicas, less the margin."""
+        nodes, own_ms = self.served.core.current.nodes, self.context.wall_ms
+        times = sorted([own_ms if node == self.context.node else self._clocks.get(node, 0) for node in nodes])
+        return min(own_ms, times[(len(times) - 1) // 2]) - MARGIN_MS if times else 0
+
+    # -- steps
+
+    def wake(self) -> None:
+        """Take one bounded step, and set the time of the next."""
+        index, context = self.index, self.context
+        before_ms, busy = self._agreed_ms(), False
+        index.scan(before_ms)
+        # Where nodes hold only some of the keys, the coordinator of a write may never index it.
+        if index.first_ms != NEVER or 0 < self.served.most_holders < len(self.served.core.current.nodes):
+            self._watch(announce=index.first_ms != NEVER)
+        if index.first_ms <= context.wall_ms - MARGIN_MS and self._may_write():
+            busy = self._reclaim(before_ms if self._stability is None else self._stable(before_ms))
+            self._ask_clocks()
+        if busy or index.scanning:
+            self.due_ns = context.now_ns + BUSY_NS
+        else:
+            self.due_ns = NEVER if index.first_ms == NEVER else context.now_ns + IDLE_NS
+
+    def _may_write(self) -> bool:
+        """Reclaiming pauses before the upgrade is finalized, during a migration, and while the disk lags."""
+        served, context = self.served, self.context
+        return (
+            (self._atomic or self._trimming is not None or self._stability is not None)
+            and context.format >= WITH_ENTRY_FORMATS
+            and context.serving
+            and not (context.stopping or context.clock_unchecked or served.jobs.behind)
+            and served.machine.written is None
+            and context.node in served.core.current.nodes
+        )
+
+    def _stable(self, before_ms: int) -> int:
+        """The latest time for which this gossip replica has all earlier writes of all replicas."""
+        assert self._stability is not None
+        if self._marker is not None and self._stability.is_stable(self._marker[0]):
+            self._stable_ms, self._marker = self._marker[1], None
+        return min(before_ms, self._stable_ms)
+
+    def _reclaim(self, before_ms: int) -> bool:
+        """Reclaim some keys that expired by that time. Returns whether the next step should follow soon."""
+        index, size = self.index, sum(self._running.values())
+        for _ in range(WINDOW - len(self._running)):
+            if size >= WINDOW_BYTES or not index.has_due(before_ms):
+                break
+            key = index.pop()
+            cell = None if key is None else self.served.machine.peek(CLIENT + key)
+            if key is not None and cell is not None:
+                size += len(cell)
+                self._reclaim_key(key, cell, before_ms)
+        if self._stability is not None and not index.has_due(before_ms):
+            self._mark()
+        return index.has_due(before_ms)
+
+    def _reclaim_key(self, key: bytes, cell: bytes, before_ms: int) -> None:
+        deadline_ms, served = self._deadline(cell), self.served
+        if not deadline_ms or key in self._running:
+            return
+        if self._trimming is None:
+            nodes = served.core.current.nodes
+            deadline_ms += (nodes.index(self.context.node) + xxh3_64_intdigest(key)) % len(nodes) * STAGGER_MS
+        if deadline_ms > before_ms:
+            self.index.add(key, deadline_ms)
+        elif self._trimming is not None:
+            remainder = partial(served.semantics.meaning.unexpired, before_ms=before_ms)
+            self._trimming.trim(self.context.now_ns, key, remainder)
+        else:
+            self._running[key] = len(cell)
+            self._write(key, Reclaim(before_ms), partial(self._reclaimed, key))
+
+    def _reclaimed(self, key: bytes, outcome: Outcome) -> None:
+        """Check the key again later: the operation may have failed, or left other fields with a TTL."""
+        del self._running[key]
+        cell = self.served.machine.peek(CLIENT + key)
+        if cell is not None and (deadline_ms := self._deadline(cell)):
+            self.index.add(key, max(deadline_ms, self.context.wall_ms - MARGIN_MS + STAGGER_MS))
+            self._arm()
+
+    def _mark(self) -> None:
+        """Write a gossip marker if keys wait for one."""
+        before_ms = self._agreed_ms()
+        waits = self._marker is not None and before_ms < self._marker[1] + MARKER_MS
+        if not waits and not self._running and self.index.has_due(before_ms):
+            key = self.index.first_key
+            self._running[key] = 0
+            self._write(key, Marker(), partial(self._marked, key, before_ms))
+
+    def _marked(self, key: bytes, before_ms: int, outcome: Outcome) -> None:
+        self._reclaimed(key, outcome)
+        if isinstance(outcome, Answered):
+            self._marker = (outcome.token, before_ms)
+
+    def _write(self, key: bytes, payload: Reclaim | Marker, then: Callable[[Outcome], None]) -> None:
+        level = self.served.levels[0]
+        self.served.ask(KeyOperation(key=key, payload=payload, writes=True, level=level), then)

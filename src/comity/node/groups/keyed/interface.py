@@ -1,0 +1,38 @@
+"""What listing and reclaiming need from the replica of a leaderless keyspace."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from comity.node.clients.connection import CommandGroup
+from comity.node.clients.manager import ClientManager
+from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.runtime.context import NodeContext
+from comity.replica import KeyedCore, KeyedProtocol, KeyOperation, Outcome
+from comity.store.cells import CellStore
+from comity.store.semantics import Semantics
+
+
+class KeyedReplica(Protocol):
+    """Implemented by `Registers`, which documents the members."""
+
+    context: NodeContext
+    clients: ClientManager
+    jobs: StorageJobs
+    number: int
+    key: int
+    core: KeyedCore
+    machine: CellStore
+    semantics: Semantics
+    protocol: KeyedProtocol
+    levels: tuple[str, ...]
+    most_holders: int
+
+    def ask(self, operation: KeyOperation, then: Callable[[Outcome], None]) -> int: ...
+
+    def catch_up(self, run: CommandGroup, then: Callable[[Outcome], None]) -> int: ...
+
+    def abandon(self, request: int) -> None: ...
+
+    def error_of(self, outcome: Outcome) -> bytes: ...

@@ -1,0 +1,83 @@
+"""KEYS, SCAN, DBSIZE and RANDOMKEY as walks over the pages of a leaderless keyspace."""
+
+from __future__ import annotations
+
+from comity.formats import resp
+from comity.node.clients.connection import CommandGroup
+from comity.node.groups.keyed.pages import END, PAGE_CELLS
+from comity.node.runtime.messages import ListedKey, PageReply
+from comity.store.commands.keys import scan_options
+from comity.store.glob import matcher
+from comity.store.listing import ANSWER_BYTES, COUNTED_EXACTLY, SPREAD
+
+HASHES = 1 << 64
+RANDOM_CELLS = 16
+
+
+class KeyWalk:
+    """The progress of one command. The constructor raises `CommandError` for bad arguments."""
+
+    def __init__(self, run: CommandGroup, number: int) -> None:
+        self.run = run
+        self.name = run.route.name
+        self.position = 0
+        self.count = PAGE_CELLS
+        """The number of cells to ask each replica for."""
+        self.pattern, self.type_name = b"*", b""
+        self.number = 0
+        """Identifies the page that is being collected."""
+        self.epoch = 0
+        self.pages: dict[int, PageReply] = {}
+        self.since_ns = run.arrived_ns
+        """When the walk last made progress."""
+        self.due_ns = run.arrived_ns
+        self.request = 0
+        """The read that a gossip listing waits for."""
+        self._found: list[bytes] = []
+        self._total = self._bytes = 0
+        self._wraps = False
+        self._scan_count = 0
+        self._parse(run.commands[0], number)
+
+    def _parse(self, args: list[bytes], number: int) -> None:
+        if self.name == "keys":
+            self.pattern = args[1]
+        elif self.name == "scan":
+            options = scan_options(args)
+            self.position, self.count = options.position, min(options.count, PAGE_CELLS)
+            self.pattern, self.type_name = options.pattern, options.type_name
+            self._scan_count = options.count
+        elif self.name == "randomkey":
+            self.position, self.count, self._wraps = number * SPREAD % HASHES, RANDOM_CELLS, True
+        matcher(self.pattern)
+
+    def take(self, keys: list[ListedKey], following: int) -> bytes | None:
+        """Consume a merged page. Returns the reply, or None if the walk continues."""
+        self.position = following
+        if self.name == "dbsize":
+            self._total += len(keys)
+            done = following == END or self._total > COUNTED_EXACTLY
+            return resp.integer(self._total * HASHES // (following or HASHES)) if done else None
+        if self.name == "randomkey":
+            return self._random(keys, following)
+        found = [resp.bulk(entry.key) for entry in keys if self.type_name in (b"", entry.type_name)]
+        self._found += found
+        self._bytes += sum(map(len, found))
+        if self.name == "scan":
+            self._scan_count -= self.count
+            if following != END and self._scan_count > 0 and self._bytes < ANSWER_BYTES // 2:
+                return None
+            return resp.array([resp.bulk(b"%d" % following), resp.array(self._found)])
+        if self._bytes > ANSWER_BYTES:
+            return resp.error(f"ERR the reply would exceed {ANSWER_BYTES} bytes; use SCAN")
+        return resp.array(self._found) if following == END else None
+
+    def _random(self, keys: list[ListedKey], following: int) -> bytes | None:
+        if keys:
+            return resp.bulk(keys[0].key)
+        self.count = min(2 * self.count, PAGE_CELLS)
+        if following == END:
+            if not self._wraps:
+                return resp.null(self.run.connection.protocol)
+            self._wraps = False
+        return None

@@ -1,0 +1,182 @@
+"""Runs KEYS, SCAN, DBSIZE and RANDOMKEY in a leaderless keyspace.
+
+A `paxos` or `quorum` replica may lack acknowledged writes, so a listing merges the pages of enough replicas
+to meet every write quorum. At the level `eventual` it settles for the replicas that answer promptly. A
+`gossip` replica lists its own keys, once it has what a read of the same session would wait for.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.node.clients.command_info import LOG
+from comity.node.clients.connection import CommandGroup
+from comity.node.groups.keyed.interface import KeyedReplica
+from comity.node.groups.keyed.key_walks import KeyWalk
+from comity.node.groups.keyed.pages import merge_pages, read_page
+from comity.node.runtime import messages
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.errors import NO_QUORUM, OVERLOADED
+from comity.node.runtime.messages import ListedKey, PageReply, PageRequest
+from comity.replica import EVENTUAL, NEVER, Answered, Outcome
+from comity.replica.upkeep import VersionedCore
+from comity.store import replies
+from comity.store.errors import CommandError
+
+RETRY_NS = 100 * MILLISECOND_NS
+MOST_WALKS = 1024
+
+
+class Listings:
+    """The walks that this node coordinates in one keyspace, and its answers to those of other nodes."""
+
+    def __init__(self, served: KeyedReplica) -> None:
+        self.served = served
+        self.context = served.context
+        self.walks: dict[KeyWalk, None] = {}
+        self._versioned = served.core if isinstance(served.core, VersionedCore) else None
+        self._silent: set[int] = set()
+        """The replicas that an `eventual` listing does not wait for until they answer again."""
+
+    @property
+    def merges(self) -> bool:
+        """Whether listings consult other replicas. Nodes of earlier releases do not know the messages."""
+        return self._versioned is not None and self.context.format >= WITH_ENTRY_FORMATS
+
+    @property
+    def due_ns(self) -> int:
+        """When the first walk needs attention."""
+        return min([walk.due_ns for walk in self.walks], default=NEVER)
+
+    def begin(self, run: CommandGroup) -> None:
+        """Start a command."""
+        served, connection = self.served, run.connection
+        if len(self.walks) >= MOST_WALKS:
+            served.clients.answer(connection, OVERLOADED)
+            return
+        try:
+            walk = KeyWalk(run, self.context.request())
+        except CommandError as error:
+            served.clients.answer(connection, replies.error(error.text))
+            return
+        connection.begin(LOG, served.number, run.count)
+        self.walks[walk] = None
+        self.context.stirred[served.key] = None
+        if served.semantics.kind == "lattice":
+            walk.due_ns = walk.since_ns + self.context.bounds.request_deadline_ns
+            walk.request = served.catch_up(run, partial(self._caught_up, walk))
+
+    def _caught_up(self, walk: KeyWalk, outcome: Outcome) -> None:
+        walk.request = 0
+        if isinstance(outcome, Answered):
+            walk.due_ns = self.context.now_ns
+            self.context.stirred[self.served.key] = None
+        else:
+            self._end(walk, self.served.error_of(outcome))
+
+    def wake(self) -> None:
+        """Advance the walks that are due, each by at most one page."""
+        now_ns = self.context.now_ns
+        for walk in [walk for walk in self.walks if walk.due_ns <= now_ns]:
+            if now_ns - walk.since_ns >= self.context.bounds.request_deadline_ns:
+                self._fail(walk, NO_QUORUM)
+            else:
+                self._collect(walk)
+
+    def give_up(self) -> None:
+        """The keyspace has left this node."""
+        for walk in list(self.walks):
+            self._fail(walk, NO_QUORUM)
+
+    def _fail(self, walk: KeyWalk, error: bytes) -> None:
+        self.served.abandon(walk.request)
+        self._end(walk, error)
+
+    def _end(self, walk: KeyWalk, reply: bytes) -> None:
+        del self.walks[walk]
+        self.served.clients.deliver([walk.run], [reply])
+        self.served.clients.defer(walk.run.connection)  # A listing is long work: one per turn.
+
+    # -- pages
+
+    def _collect(self, walk: KeyWalk) -> None:
+        """Ask the replicas that have not sent the current page."""
+        context, view = self.context, self.served.core.current
+        retry = bool(walk.number) and walk.epoch == view.epoch
+        if not retry:
+            walk.number, walk.epoch, walk.pages = context.request(), view.epoch, {}
+        request = PageRequest(
+            context.incarnation, walk.number, walk.epoch, walk.position, walk.count, walk.pattern
+        )
+        walk.due_ns = context.now_ns + RETRY_NS
+        try:
+            if context.node not in walk.pages and (page := self._page(request)):
+                walk.pages[context.node] = page
+        except CommandError as error:
+            self._fail(walk, replies.error(error.text))
+            return
+        missing = [node for node in self._peers() if node not in walk.pages]
+        if retry:
+            self._silent.update(missing)
+        if not self._covered(walk):
+            for node in missing:
+                context.send(node, self.served.number, messages.KIND_PAGE_REQUEST, messages.encode(request))
+        self._merge(walk)
+
+    def _peers(self) -> list[int]:
+        view = self.served.core.current
+        return sorted({*view.nodes, *view.outgoing} - {self.context.node}) if self.merges else []
+
+    def _covered(self, walk: KeyWalk) -> bool:
+        if self._versioned is None or not self.merges:
+            return True
+        return self._versioned.covers(walk.pages)
+
+    def _merge(self, walk: KeyWalk) -> None:
+        """Pass the page on if enough replicas have sent it."""
+        if not self._covered(walk):
+            waits = any(node not in walk.pages and node not in self._silent for node in self._peers())
+            if waits or not walk.pages or walk.run.level != EVENTUAL:
+                return
+        reply = walk.take(*merge_pages(walk.pages.values(), self.context.wall_ms))
+        walk.number, walk.pages, walk.since_ns = 0, {}, self.context.now_ns
+        walk.due_ns = self.context.now_ns + 1  # The next page waits for another turn.
+        if reply is not None:
+            self._end(walk, reply)
+
+    def _page(self, request: PageRequest) -> PageReply | None:
+        """The local page; None if it does not count in the view of the question."""
+        if request.epoch != self.served.core.current.epoch:
+            return None
+        if self._versioned is not None and not self._versioned.listable:
+            return None
+        return read_page(self.served.machine, request, self._describe)
+
+    def _describe(self, place: int, key: bytes, cell: bytes) -> ListedKey:
+        value = self.served.core.client_value(cell)
+        version = (0, 0) if self._versioned is None else self._versioned.version(cell)
+        type_name, expires_ms = (b"", 0) if value is None else self.served.semantics.describe(value)
+        return ListedKey(place, key, version, type_name, expires_ms)
+
+    def on_request(self, peer: int, request: PageRequest) -> None:
+        """Send a page to the node that coordinates a walk."""
+        try:
+            page = self._page(request)
+        except CommandError:
+            return  # The pattern is too costly for one of these keys; the coordinator gives up.
+        if page is not None:
+            self.context.send(peer, self.served.number, messages.KIND_PAGE_REPLY, messages.encode(page))
+
+    def on_reply(self, peer: int, page: PageReply) -> None:
+        """Take a replica's page."""
+        self._silent.discard(peer)
+        if page.incarnation != self.context.incarnation:
+            return
+        for walk in self.walks:
+            current = walk.number == page.number > 0 and walk.epoch == self.served.core.current.epoch
+            if current and not 0 < page.following <= walk.position:
+                walk.pages[peer] = page
+                self._merge(walk)
+                self.context.stirred[self.served.key] = None
+                return

@@ -1,0 +1,48 @@
+"""Pages of the keys of a leaderless keyspace: reading one from a replica, and merging those of several."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from comity.node.runtime.messages import ListedKey, PageReply, PageRequest
+from comity.store.cells import CLIENT, CellStore
+from comity.store.glob import matcher
+
+PAGE_CELLS = 2000
+PAGE_KEY_BYTES = 1 << 20
+PAGE_CELL_BYTES = 32 << 20
+END = 0
+"""The position after the last page, as in a SCAN cursor."""
+
+Describe = Callable[[int, bytes, bytes], ListedKey]
+"""Makes an entry from a hash, a client's key and its cell."""
+
+
+def read_page(cells: CellStore, request: PageRequest, describe: Describe) -> PageReply:
+    """The matching keys from a position on, tombstones included. Raises `CommandError` for a bad pattern."""
+    matches, most = matcher(request.pattern), max(min(request.count, PAGE_CELLS), 1)
+    keys: list[ListedKey] = []
+    key_bytes = cell_bytes = 0
+    last = -1
+    for visited, (place, name, cell) in enumerate(cells.look(request.position)):
+        full = visited >= most or key_bytes >= PAGE_KEY_BYTES or cell_bytes >= PAGE_CELL_BYTES
+        if full and place != last:
+            return PageReply(request.incarnation, request.number, keys, place)
+        last, cell_bytes = place, cell_bytes + len(cell)
+        if name[:1] == CLIENT and matches(name[1:]):
+            keys.append(describe(place, name[1:], cell))
+            key_bytes += len(name)
+    return PageReply(request.incarnation, request.number, keys, END)
+
+
+def merge_pages(pages: Collection[PageReply], now_ms: int) -> tuple[list[ListedKey], int]:
+    """The keys whose newest version exists, as far as all pages reach, and the position of the next page."""
+    following = min([page.following for page in pages if page.following != END], default=END)
+    newest: dict[bytes, ListedKey] = {}
+    for page in pages:
+        for entry in page.keys:
+            known = newest.get(entry.key)
+            if (following == END or entry.place < following) and (not known or entry.version > known.version):
+                newest[entry.key] = entry
+    live = [entry for entry in newest.values() if entry.type_name and not 0 < entry.expires_ms <= now_ms]
+    return sorted(live, key=lambda entry: entry.place), following

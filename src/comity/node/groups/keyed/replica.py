@@ -1,0 +1,633 @@
+"""A keyspace of registers on this node: its core, its cells, and the commands of this node's clients.
+
+Each command on a key is one operation, asked of the core at once; its answer comes when the protocol has
+it. Answers of a connection leave in the order of its commands. Commands on several keys are taken where the
+protocol promises nothing about several keys anyway; they are then one operation a key.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from comity.formats import resp
+from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.connection import CommandGroup
+from comity.node.clients.manager import ClientManager
+from comity.node.groups.base import PAST, RUN_COMMANDS, GroupHandle
+from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.idempotency import BY_A_NODE
+from comity.node.groups.keyed.expiry import Reclaimer
+from comity.node.groups.keyed.listings import Listings
+from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, ReplyMerger
+from comity.node.runtime import messages
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED
+from comity.node.runtime.spans import SpanContext, read_mark
+from comity.replica import (
+    CAUSAL,
+    LINEARIZABLE,
+    NEVER,
+    REASON_INVALID,
+    REASON_OVERLOADED,
+    SEQUENTIAL,
+    SESSION,
+    Answered,
+    KeyedCore,
+    KeyedProtocol,
+    KeyOperation,
+    Outcome,
+    Record,
+    Refused,
+    View,
+)
+from comity.store import listing
+from comity.store.cells import CLIENT, CellStore
+from comity.store.commands.moving import GIVE
+from comity.store.limits import FORMAT_1_REQUEST_BYTES
+from comity.store.registers import reaches
+from comity.store.semantics import KEY_TOO_LONG, Semantics
+from comity.store.table import keys_of, wrong_arity
+from comity.store.uses import Uses
+
+RUNS = 32
+"""Commands that make more than this part of `bounds.register_bytes` are taken alone."""
+
+SMALL_RUNS = 8192
+"""Those that make less than this part of it do not wait for those that make much."""
+
+LOOK_AGAIN_NS = 5_000_000
+"""How soon commands that wait for room look for it again, where no answer of this keyspace makes some."""
+
+MOST_MARKS, MARKED_NS = 100, 1_000_000_000
+"""Of traced steps that wait for a record; and for how long."""
+
+IN_ORDER = frozenset({SEQUENTIAL, CAUSAL, SESSION})
+"""Levels at which what a session does later is not seen before what it did earlier, whatever the keys."""
+
+PLAIN = frozenset({"get", "set"})
+"""Possible wherever there are registers, without options."""
+
+SUMS = frozenset({"del", "unlink", "exists", "touch"})
+ONE_BY_ONE = {"mget": b"GET", "mset": b"SET"}
+SEVERAL = SUMS | ONE_BY_ONE.keys()
+"""Commands on several keys that mean something key by key."""
+
+TOO_MUCH = "ERR the reply would exceed %d bytes: request fewer keys at a time"
+NOT_READ = (
+    b"-TRYAGAIN too many large replies are pending on this node: nothing was done; request fewer "
+    b"keys at a time\r\n"
+)
+NOT_TOLD = (
+    b"-INDETERMINATE the command was executed, but its reply was dropped because too many large "
+    b"replies are pending on this node\r\n"
+)
+
+
+class KeyedReplica(GroupHandle):
+    """The operations of one keyspace of registers, from this node's connections to its core and back."""
+
+    keyed = True
+    choosy = True
+    core: KeyedCore
+    machine: CellStore
+    uses: Uses | None = None
+    """Recent accesses to keys, while an LRU or LFU eviction policy needs them."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        clients: ClientManager,
+        jobs: StorageJobs,
+        number: int,
+        name: str,
+        protocol: KeyedProtocol,
+        core: KeyedCore,
+        machine: CellStore,
+        semantics: Semantics,
+    ) -> None:
+        super().__init__(context, number, name, protocol)
+        self.clients = clients
+        self.jobs = jobs
+        self.core = core
+        self.machine = machine
+        self.semantics = semantics
+        self.bounds = self.context.bounds
+        self.run_bytes = self.bounds.register_bytes // RUNS
+        """Of values and answers that commands of one connection taken at once make."""
+        self.large_bytes = self.run_bytes
+        """Of an answer that may be longer than was foreseen."""
+        self.small_bytes = self.bounds.register_bytes // SMALL_RUNS
+        self.runs: dict[int, KeyedRequest] = {}
+        """Not answered, in the order they came."""
+        self.others = 0
+        """Operations under way that are no client's."""
+        self.behind = 0
+        """Parts that wait for one on the same key."""
+        self.held: dict[int, KeyedRequest] = {}
+        """Of these, those that have not begun, for too much is under way."""
+        self.look_ns = NEVER
+        """When to see whether they can begin."""
+        self.waiting_bytes = 0
+        """Of all commands that are not answered."""
+        self.marks: deque[tuple[int, SpanContext]] = deque(maxlen=MOST_MARKS)
+        """Steps of which the next record is a part, and since when they are known."""
+        self.kept_bytes = 0
+        """Of large answers that wait for those before them."""
+        self.key_listings = Listings(self)
+        self.reclaimer = Reclaimer(self)
+
+    # -- commands
+
+    def suits(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
+        """Note a command that is to join a run; why it cannot."""
+        keys = keys_of(route.command, args)
+        if run.looked and (len(run.looked) >= RUN_COMMANDS or listing.LOOKING & {route.name, run.route.name}):
+            return OVERLOADED
+        if route.name not in listing.LOOKING:
+            error = self._unsuited(route, args, keys, run)
+            if error is not None:
+                return error
+            makes = self._makes(route, args, keys)
+            if run.looked and run.makes + makes > self.run_bytes:
+                return OVERLOADED
+            run.makes += makes
+        run.looked.append((route, args, keys))
+        return None
+
+    def _unsuited(
+        self, route: CommandInfo, args: list[bytes], keys: Sequence[bytes], run: CommandGroup
+    ) -> bytes | None:
+        """The error of a command that this keyspace cannot carry out; None for one it can."""
+        if route.name == "mset" and len(args) % 2 == 0:
+            return wrong_arity(route.command)
+        error = self.semantics.too_large(args, keys, self._holds)
+        if error and not (run.connection.importing and self._takes_over(error, args)):
+            return error
+        if route.name in PLAIN and len(args) <= 3:
+            return None
+        reason = self.semantics.refusal(self.protocol.atomic, args)
+        if reason is None and len(keys) != 1:
+            if route.name not in SEVERAL:
+                reason = "it accesses several keys, and this mode replicates each key separately"
+            elif run.level == LINEARIZABLE:
+                reason = "it would not be atomic on several keys; send one command per key"
+            elif route.name == "mget":
+                most = self.bounds.waiting_bytes
+                return None if self._makes(route, args, keys) <= most else resp.error(TOO_MUCH % most)
+        if reason is None:
+            return None
+        if route.name == "client" and args[2].startswith(BY_A_NODE):
+            return INDETERMINATE  # A log may have done it before its keys came here.
+        if route.name == "client":
+            reason = "CLIENT ONCE needs a log; use a raft, chain or primary-backup keyspace"
+        name = "copying this value" if "internal" in route.command.flags else route.name.upper()
+        place = f"keyspace '{self.keyspace_name}' ({self.protocol.name})"
+        return resp.error(f"ERR {name} is not supported in {place}: {reason}")
+
+    def _holds(self, key: bytes) -> bool:
+        """Whether the key exists on this replica."""
+        cell = self.machine.get(CLIENT + key)
+        return cell is not None and self._exists(cell)
+
+    def _takes_over(self, error: bytes, args: list[bytes]) -> bool:
+        """Whether a migration or a restore may bring what a client could not write: format 1 stored keys of
+        any length, and gossip strings up to the size of a request."""
+        if error == KEY_TOO_LONG:
+            return True
+        string = self.semantics.kind == "lattice" and args[0] == b"SET"
+        return string and len(args[2]) <= FORMAT_1_REQUEST_BYTES
+
+    def _makes(self, route: CommandInfo, args: list[bytes], keys: Sequence[bytes]) -> int:
+        """About how many bytes of values and answers a command makes at a time, as far as this replica knows:
+        a short one may make the value longer, or be answered with all of it."""
+        size = reaches(args)
+        for key in keys:
+            size += self.weight(key)
+        # Of several keys, one comes after the other where they are large, and only answers are kept.
+        return size if len(keys) == 1 or route.name == "mget" else min(size, self.bounds.register_bytes)
+
+    def weight(self, key: bytes) -> int:
+        """Of its value, as this replica has it."""
+        return len(self.machine.get(CLIENT + key) or b"")
+
+    def take(self, run: CommandGroup) -> None:
+        """Carry out commands of a connection, in their turn where they make much."""
+        self.commands += run.count
+        connection = run.connection
+        if run.route.name in listing.LOOKING:
+            self.key_listings.begin(run)
+            return
+        connection.begin(LOG, self.number, run.count)
+        if self.uses is not None and run.finish is None:
+            self.uses.note(run.commands, self.machine.applied)
+        run.size = sum([sum(map(len, args)) for args in run.commands])
+        self.waiting_bytes += run.size
+        quorums = (connection.read_quorum, connection.write_quorum)
+        owner = KeyedRequest(self.context.request(), run, quorums, [b""] * run.count, run.count)
+        self.runs[owner.number] = owner
+        if self._may_begin(run):
+            self._start(owner)
+        else:
+            self.held[owner.number] = owner
+        self.moment = PAST  # Every one of them may be the last for which there is room.
+        self.context.stirred[self.key] = None
+
+    def _may_begin(self, run: CommandGroup) -> bool:
+        """Whether this node has room for what they make, in memory and in its log."""
+        full = self.context.making_bytes >= self.bounds.register_bytes
+        if (full and run.makes + run.size > self.small_bytes) or self.context.clock_unchecked:
+            return False
+        return not self.jobs.behind or not any("write" in route.command.flags for route, _, _ in run.looked)
+
+    def _start(self, owner: KeyedRequest) -> None:
+        run = owner.run
+        owner.begun = True
+        self.context.making_bytes += run.makes + run.size
+        # A replica alone carries them out in order anyway; others would each go their own way.
+        owner.in_order = run.level in IN_ORDER and self.semantics.kind == "register"
+        for slot, (route, args, keys) in enumerate(run.looked):
+            writes = "write" in route.command.flags
+            if len(keys) == 1:
+                self._begin(KeyedSubRequest(owner, slot, keys[0], args, writes))
+                continue
+            owner.in_order = owner.in_order or run.makes > self.run_bytes
+            gather = ReplyMerger(route.name, writes, [b""] * len(keys), len(keys))
+            name = ONE_BY_ONE.get(route.name, args[0])
+            for position, key in enumerate(keys):
+                words = [name, key, args[2 + 2 * position]] if route.name == "mset" else [name, key]
+                self._begin(KeyedSubRequest(owner, slot, key, words, writes, gather, position))
+
+    def count_keys(self, most: int = listing.COUNTED_EXACTLY) -> tuple[int | None, bool]:
+        """(how many keys this replica has, whether that is exact)."""
+        return listing.count_cells(self.machine.look, self._exists, most)
+
+    def _exists(self, cell: bytes) -> bool:
+        value = self.core.client_value(cell)
+        return value is not None and self.semantics.exists(value, self.context.wall_ms)
+
+    def _begin(self, part: KeyedSubRequest) -> None:
+        """Ask for it now, or behind what of the same run has to come before."""
+        owner = part.owner
+        if owner.in_order or not self.protocol.atomic:
+            place = b"" if owner.in_order else part.key
+            waiting = owner.busy.get(place)
+            if waiting is not None:
+                waiting.append(part)
+                self.behind += 1
+                return
+            owner.busy[place] = deque()
+        self._ask(part)
+
+    def _ask(self, part: KeyedSubRequest) -> None:
+        owner = part.owner
+        operation = KeyOperation(
+            key=part.key,
+            payload=self.semantics.payload(owner.run.connection.protocol, [part.args], part.key),
+            writes=part.writes,
+            level=owner.run.level,
+            token=owner.run.connection.tokens.get(self.number) or self._floor(),
+            read_quorum=owner.quorums[0],
+            write_quorum=owner.quorums[1],
+        )
+        request = self.context.request()
+        self.asked[request] = partial(self._told, request, part)
+        owner.asked[request] = part
+        if owner.run.trace is not None:
+            self._trace(part, owner.run.trace.mark)
+        self.core.execute(self.context.now_ns, request, operation)
+
+    def _trace(self, part: KeyedSubRequest, parent: SpanContext) -> None:
+        """Note how long an operation takes, and have each replica note how long its disk does."""
+        part.trace = self.context.spans.begin("operation", parent, keyspace=self.name)
+        if not part.writes:
+            return
+        mark = part.trace.mark
+        self.marks.append((self.context.now_ns, mark))
+        told = messages.encode(messages.Traced(0, mark.write()))
+        for node in self.core.current.nodes:
+            if node != self.context.node:
+                self.context.send(node, self.number, messages.KIND_TRACED, told)
+
+    def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
+        """Take a trace mark for the next record, or a message about a listing or a clock."""
+        if kind == messages.KIND_TRACED:
+            found = read_mark(messages.decode(messages.Traced, body).mark)
+            if found is not None:
+                self.marks.append((self.context.now_ns, found[0]))
+        elif kind == messages.KIND_PAGE_REQUEST:
+            self.key_listings.on_request(peer, messages.decode(messages.PageRequest, body))
+        elif kind == messages.KIND_PAGE_REPLY:
+            self.key_listings.on_reply(peer, messages.decode(messages.PageReply, body))
+        elif kind == messages.KIND_CLOCK_REQUEST:
+            self.reclaimer.on_clock_request(peer)
+        elif kind == messages.KIND_CLOCK_REPLY:
+            self.reclaimer.on_clock(peer, messages.decode(messages.ClockReply, body))
+        else:
+            return False
+        return True
+
+    def link_up(self, peer: int) -> None:
+        """The peer may have missed that the keyspace uses TTLs."""
+        self.reclaimer.link_up(peer)
+
+    def adopt(self, view: View) -> None:
+        """Adopt a view. Other replicas may have been responsible for keys that expire here."""
+        if view.epoch > self.core.current.epoch:
+            self.reclaimer.rescan()
+        super().adopt(view)
+
+    def _floor(self) -> bytes:
+        """What everybody has to see."""
+        token = b""
+        for each in self.floor:
+            token = self.join_tokens(token, each)
+        return token
+
+    def ask(self, operation: KeyOperation, then: Callable[[Outcome], None]) -> int:
+        """Have the core carry out an operation that is no client's. Returns the number of the request."""
+        request = self.context.request()
+        self.others += 1
+
+        def answered(outcome: Outcome) -> None:
+            self.others -= 1
+            then(outcome)
+
+        self.asked[request] = answered
+        self.core.execute(self.context.now_ns, request, operation)
+        self.context.stirred[self.key] = None
+        return request
+
+    def catch_up(self, run: CommandGroup, then: Callable[[Outcome], None]) -> int:
+        """Wait for what a read of this session would wait for. Returns the number of the request."""
+        tokens = run.connection.tokens
+        operation = KeyOperation(
+            key=b"",
+            payload=self.semantics.payload(2, [[b"EXISTS", b""]], b""),
+            writes=False,
+            level=run.level,
+            token=tokens.get(self.number) or self._floor(),
+        )
+        return self.ask(operation, then)
+
+    def abandon(self, request: int) -> None:
+        """Stop waiting for an operation that `ask` started, if it is still in flight."""
+        if self.asked.pop(request, None) is not None:
+            self.others -= 1
+            self.core.abandon(self.context.now_ns, request)
+
+    def error_of(self, outcome: Outcome) -> bytes:
+        """The reply for an operation that did not succeed."""
+        return self._refusal(outcome) if isinstance(outcome, Refused) else INDETERMINATE
+
+    def give(self, key: bytes, then: Callable[[Outcome], None], token: bytes = b"", quorum: int = 0) -> None:
+        """Read a register as surely as can be, as the commands that make it elsewhere."""
+        operation = KeyOperation(
+            key=key,
+            payload=self.semantics.payload(2, [[GIVE, key]], key),
+            writes=False,
+            level=self.levels[0],
+            token=token or self._floor(),
+            read_quorum=quorum,
+        )
+        self.ask(operation, then)
+
+    def _told(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
+        """The core's answer to an operation."""
+        owner = part.owner
+        del owner.asked[request]
+        if part.trace is not None:
+            self.context.spans.end(part.trace)
+        if isinstance(outcome, Answered):
+            token = outcome.token
+            if token:
+                tokens = owner.run.connection.tokens
+                before = tokens.get(self.number)
+                if before != token:
+                    tokens[self.number] = self.core.join_tokens(before, token) if before else token
+            self._done(part, outcome.reply)
+        elif isinstance(outcome, Refused):
+            self._done(part, self._refusal(outcome))
+        else:
+            self._done(part, INDETERMINATE)
+
+    def _refusal(self, outcome: Refused, *, late: bool = False) -> bytes:
+        return NO_QUORUM if late else refusal_of(outcome)
+
+    def _done(self, part: KeyedSubRequest, answer: bytes) -> None:
+        owner = part.owner
+        if owner.busy:
+            place = b"" if owner.in_order else part.key
+            waiting = owner.busy.get(place)
+            if waiting:
+                self.behind -= 1
+                self._ask(waiting.popleft())
+                self.context.stirred[self.key] = None
+            else:
+                owner.busy.pop(place, None)
+        self._answer(part, answer)
+
+    def _answer(self, part: KeyedSubRequest, answer: bytes) -> None:
+        owner = part.owner
+        if len(answer) > self.large_bytes:
+            answer = self._keep(part, answer)
+        gather = part.gather
+        if gather is not None:
+            gather.answers[part.position] = answer
+            gather.missing -= 1
+            if gather.missing:
+                return
+            answer = gather.reply()
+        owner.answers[part.slot] = answer
+        owner.missing -= 1
+        if not owner.missing:
+            self._deliver(owner, owner.answers)
+
+    def _keep(self, part: KeyedSubRequest, answer: bytes) -> bytes:
+        """A large answer that others have to go before; an error where too many are kept already. It shows
+        only here how large a value is that this replica lacks."""
+        owner = part.owner
+        if self.kept_bytes + len(answer) > self.bounds.waiting_bytes:
+            return NOT_TOLD if part.writes else NOT_READ
+        owner.kept += len(answer)
+        self.kept_bytes += len(answer)
+        return answer
+
+    def _deliver(self, owner: KeyedRequest, answers: list[bytes]) -> None:
+        """All answers are there."""
+        run = owner.run
+        del self.runs[owner.number]
+        self.waiting_bytes -= run.size
+        self.kept_bytes -= owner.kept
+        if owner.begun:
+            self.context.making_bytes -= run.makes + run.size
+            if self.held:
+                self.context.stirred[self.key] = None
+        self._hand_over(owner, answers)
+
+    def _hand_over(self, owner: KeyedRequest, answers: list[bytes]) -> None:
+        self.clients.deliver([owner.run], answers)
+
+    def join_tokens(self, first: bytes, second: bytes) -> bytes:
+        """A token that says a session has seen what either says."""
+        return self.core.join_tokens(first, second) if first else second
+
+    def oldest_ns(self) -> int:
+        """When the first run arrived that is not answered."""
+        return next(iter(self.runs.values())).run.arrived_ns if self.runs else NEVER
+
+    def refusal(self) -> bytes | None:
+        """Too much waits already."""
+        many = len(self.asked) + self.behind >= self.bounds.commands_waiting
+        return OVERLOADED if many or self.waiting_bytes >= self.bounds.waiting_bytes else None
+
+    # -- the turn
+
+    def push(self, now_ns: int) -> None:
+        """Begin what had to wait, as far as there is room now."""
+        if self.key_listings.walks:
+            self.key_listings.wake()
+        if self.reclaimer.due_ns <= now_ns:
+            self.reclaimer.wake()
+        self.look_ns = NEVER
+        while self.held:
+            owner = next(iter(self.held.values()))
+            if not self._may_begin(owner.run):
+                self.look_ns = now_ns + LOOK_AGAIN_NS
+                return
+            del self.held[owner.number]
+            self._start(owner)
+
+    def records(self) -> Sequence[Record]:
+        """Everything that this turn put into the cells, as one record."""
+        if self.reclaimer.watching or self.semantics.meaning.made_deadline:
+            self.reclaimer.written(self.machine.puts)
+        record = self.machine.record()
+        if record is None:
+            return ()
+        while self.marks:
+            since_ns, mark = self.marks.popleft()
+            if self.context.now_ns - since_ns < MARKED_NS:
+                self.context.spans.write(mark, self.name)
+        self.jobs.applied(len(record[1]))
+        return (Record(*record),)
+
+    def deadline_ns(self) -> int:
+        """When the core or the first request wants attention."""
+        deadline = min(self.core.deadline_ns, self.look_ns, self.reclaimer.due_ns)
+        if self.key_listings.walks:
+            deadline = min(deadline, self.key_listings.due_ns)
+        if self.runs:
+            deadline = min(deadline, self.oldest_ns() + self.bounds.request_deadline_ns)
+        return deadline
+
+    def wake(self, now_ns: int) -> None:
+        """Time for the core, and for giving up on what waited too long."""
+        if self.core.deadline_ns <= now_ns:
+            self.core.wake(now_ns)
+        limit = now_ns - self.bounds.request_deadline_ns
+        while self.oldest_ns() <= limit:
+            self._give_up(next(iter(self.runs.values())), now_ns)
+
+    def _give_up(self, owner: KeyedRequest, now_ns: int) -> None:
+        """Answer everything of a run with what is known: what waited behind another was never asked for."""
+        if self.held.pop(owner.number, None) is not None:
+            self._deliver(owner, [OVERLOADED] * owner.missing)
+            return
+        behind = [part for waiting in owner.busy.values() for part in waiting]
+        asked, owner.asked, owner.busy = owner.asked, {}, {}
+        self.behind -= len(behind)
+        for request, part in asked.items():
+            del self.asked[request]
+            outcome = self.core.abandon(now_ns, request)
+            self._answer(
+                part, self._refusal(outcome, late=True) if isinstance(outcome, Refused) else INDETERMINATE
+            )
+        for part in behind:
+            self._answer(part, NO_QUORUM)
+
+    def recall(self) -> None:
+        """Others may have the keys now: put back what has not begun."""
+        held, self.held = self.held, {}
+        for owner in held.values():
+            del self.runs[owner.number]
+            self.waiting_bytes -= owner.run.size
+        self.clients.put_back([owner.run for owner in held.values()])
+
+    def give_up(self) -> None:
+        """The keyspace is no more: nobody will ask its core again."""
+        for owner in list(self.runs.values()):
+            self._give_up(owner, self.context.now_ns)
+        self.key_listings.give_up()
+
+    # -- the state
+
+    def compact(self, now_ns: int) -> None:
+        """The cells' own position says it all."""
+        self.machine.synced()
+
+    def compaction_index(self) -> int:
+        """Records up to the durable state are needed no more."""
+        return self.machine.durable
+
+    # -- who
+
+    @property
+    def drives(self) -> bool:
+        """Any replica can see to it that its keys get into another group."""
+        return self.context.node in self.core.current.nodes
+
+    @property
+    def idle(self) -> bool:
+        """Whether no operation is under way."""
+        return not self.runs and not self.key_listings.walks
+
+    @property
+    def view(self) -> View | None:
+        """The view in force on this node."""
+        return self.core.current
+
+    def digest(self) -> tuple[int, bytes]:
+        """(number of the last record, digest of what clients' keys hold here)."""
+        return self.machine.applied, self.machine.digest(self._data)
+
+    def _data(self, cell: bytes) -> bytes | None:
+        return self.core.client_value(cell)
+
+    def status(self) -> dict[str, Any]:
+        """For /status."""
+        view = self.core.current
+        return {
+            "protocol": self.protocol.name,
+            **self.core.status(),
+            "level": self.level,
+            "epoch": view.epoch,
+            "nodes": list(view.nodes),
+            "settled": self.core.settled,
+            "waiting_commands": len(self.asked) + self.behind,
+            "store": self.machine.stats(),
+        }
+
+    def check(self) -> None:
+        """Audit the core and the bookkeeping of operations."""
+        self.core.check()
+        assert self.behind >= 0, "more operations went on than waited"
+        assert self.waiting_bytes == sum(owner.run.size for owner in self.runs.values()), (
+            f"{self.waiting_bytes} bytes wait, and those of runs are others"
+        )
+        kept = sum(owner.kept for owner in self.runs.values())
+        assert self.kept_bytes == kept, f"{self.kept_bytes} bytes of answers are counted, {kept} are kept"
+        assert len(self.asked) - self.others == sum(len(owner.asked) for owner in self.runs.values()), (
+            "operations are under way that belong to no run, or are no more"
+        )
+
+
+def refusal_of(outcome: Refused) -> bytes:
+    """The reply where a core has done nothing."""
+    if outcome.reason == REASON_INVALID:
+        return resp.error(f"ERR {outcome.detail}")
+    if outcome.reason == REASON_OVERLOADED:
+        return resp.error(f"TRYAGAIN {outcome.detail or 'overloaded'}: nothing was done; try again later")
+    return resp.error(f"CLUSTERDOWN {outcome.detail or 'no quorum'}: nothing was done; try again later")

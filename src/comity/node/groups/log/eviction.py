@@ -1,0 +1,127 @@
+"""Keyspaces that are caches: how much they hold, and what goes when that is too much (`maxmemory`).
+
+Who leads chooses, from some keys drawn at random, and the log says it: so all replicas let go of the same.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from xxhash import xxh3_64_intdigest
+
+from comity.formats import resp
+from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.memory_budget import EMPTY_BYTES, MemoryBudget
+from comity.replica import LINEARIZABLE
+from comity.store.commands.eviction import NAME
+from comity.store.layout import HASH_BYTES, Cell
+from comity.store.table import INTERNAL
+from comity.store.uses import FEWEST, Uses
+from comity.store.working_set import weight_of
+
+SAMPLE = 64
+AT_ONCE = 16
+"""Samples from which keys are chosen at a time."""
+CHOSEN = 4
+"""One of so many keys of a sample goes."""
+_ROUTE = CommandInfo(INTERNAL[NAME])
+OVERFULL = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
+
+
+class Eviction:
+    """Keeps one log about as small as it is to be."""
+
+    def __init__(self, log: GroupHandle) -> None:
+        self.log = log
+        self.context = log.context
+        self.machine = log.machine
+        self.budget: MemoryBudget | None = None
+        """None where the keyspace has no limit."""
+        self.policy = "noeviction"
+        self._draws = 0
+        self._under_way = False
+        self._itself = Connection(-1, "", resp.RequestParser(), 0)
+
+    def configure(self, budget: MemoryBudget | None) -> None:
+        """Apply this budget from now on, or none."""
+        self.budget = budget
+        self.policy = "noeviction" if budget is None else budget.policy
+        self.machine.uses = (self.machine.uses or Uses()) if self.policy.endswith(("lru", "lfu")) else None
+        if budget is not None:
+            self.context.stirred[self.log.key] = None
+
+    @property
+    def weight(self) -> int:
+        """The approximate size of the keys and values, in bytes."""
+        weight: int = self.machine.context.weight
+        return max(0, weight)
+
+    @property
+    def size(self) -> int:
+        """About how many bytes the keys take."""
+        return EMPTY_BYTES + self.weight
+
+    def excess(self) -> int:
+        """The bytes that this log has to evict; zero or less if it has none to evict."""
+        return 0 if self.budget is None or self.policy == "noeviction" else self.budget.excess(self)
+
+    def refusal(self) -> bytes | None:
+        """Why nothing more is taken; None where there is room, or will be."""
+        if self.budget is None:
+            return None
+        if self.policy == "noeviction":
+            return OVERFULL if self.budget.is_full(self) else None
+        context = self.machine.context
+        mortal = context.expiry.count if self.policy.startswith("volatile") else context.keys
+        return OVERFULL if not mortal and self.excess() > 0 else None
+
+    # -- what goes
+
+    def consider(self) -> None:
+        """Let go of keys, where there are too many and this node leads."""
+        if self._under_way or self.log.sealed or (excess := self.excess()) <= 0:
+            return
+        if self.machine.uses is not None:
+            self.machine.uses.most = max(FEWEST, self.machine.context.keys // 4)
+        words = [NAME]
+        for _ in range(AT_ONCE):
+            for key, cell in self._chosen():
+                words += (key, b"%d" % cell[1])
+                excess -= weight_of(key, cell[0])
+                if excess <= 0:
+                    break
+            if excess <= 0:
+                break
+        if len(words) > 1:
+            size = sum(map(len, words))
+            run = CommandGroup(
+                self._itself, self.log, _ROUTE, LOG, LINEARIZABLE, [words], self.context.now_ns, size
+            )
+            run.finish = self._done
+            self._under_way = True
+            self.log.take(run)
+
+    def _chosen(self) -> list[tuple[bytes, Cell]]:
+        """Those of some keys that go first; drawn at random, for they lie by their hash."""
+        self._draws += 1
+        context = self.machine.context
+        start = xxh3_64_intdigest(b"%d" % self._draws) if context.keys > SAMPLE else 0
+        found = [(place[HASH_BYTES:], cell) for place, cell in islice(context.walk(start), SAMPLE)]
+        if self.policy.startswith("volatile"):
+            found = [(key, cell) for key, cell in found if cell[2]]
+            if not found and (first := context.expiry.first()) is not None:
+                return [(first[1], context.dirty.get(first[1]) or context.load(first[1]))]
+        uses = self.machine.uses
+        if self.policy == "volatile-ttl":
+            found.sort(key=lambda each: each[1][2])
+        elif uses is not None:
+            rank = uses.age if self.policy.endswith("lru") else uses.count
+            found.sort(key=lambda each: rank(each[0], each[1][1]))
+        return found[: -(-len(found) // CHOSEN)]
+
+    def _done(self, replies: list[bytes]) -> None:
+        self._itself.outstanding = 0
+        self._under_way = False
+        self.context.stirred[self.log.key] = None  # There may be more.

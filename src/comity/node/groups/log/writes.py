@@ -1,0 +1,509 @@
+"""The writes of this node's clients on their way into a log: gathered, batched, proposed, answered.
+
+See `log` for what a batch is and why it may be sent as often as needed.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+
+from comity.node.clients.command_info import LOG
+from comity.node.clients.connection import CommandGroup
+from comity.node.clients.manager import ClientManager
+from comity.node.groups.base import PAST, GroupHandle
+from comity.node.groups.log.linger import BatchLinger
+from comity.node.groups.log.tracing import EntryTracer
+from comity.node.runtime import messages
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, NOT_KEPT
+from comity.node.runtime.spans import ActiveSpan, read_mark
+from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
+from comity.store.batches import LOCKED, SEALED, encode_batch, encode_proposal, is_from
+from comity.store.commands.voting import DECIDE
+
+
+class BatchBuilder(msgspec.Struct, eq=False):
+    """Commands gathered for the next batch, and whose they are."""
+
+    protocol: int
+    version: int = 0
+    """Of the map by which they came here, once they are on their way."""
+    commands: list[list[bytes]] = []
+    runs: list[CommandGroup] = []
+    size: int = 0
+
+    def remove_late(self, limit_ns: int) -> list[CommandGroup]:
+        """Take out the runs that arrived by then, with their commands; those runs."""
+        late: list[CommandGroup] = []
+        runs: list[CommandGroup] = []
+        commands: list[list[bytes]] = []
+        position = 0
+        for run in self.runs:
+            if run.arrived_ns <= limit_ns:
+                late.append(run)
+            else:
+                runs.append(run)
+                commands.extend(self.commands[position : position + run.count])
+            position += run.count
+        if late:
+            self.size = self.size * len(commands) // len(self.commands)
+            self.runs, self.commands = runs, commands
+        return late
+
+
+class InflightBatch(msgspec.Struct, eq=False):
+    """A batch that has a sequence and no answer yet."""
+
+    sequence: int
+    builder: BatchBuilder
+    payload: bytes
+    sent: bool = False
+    """Whether it is on its way to the leader of now."""
+    exposed: bool = False
+    """Whether it may be in a log somewhere."""
+    refused: bool = False
+    """Whether this node's core did not take it when it was last proposed."""
+    awaited: bool = True
+    """Whether anybody waits for it."""
+    closed_ns: int = 0
+    """When nothing could join it any more."""
+    trace: ActiveSpan | None = None
+
+
+class Forwarded(NamedTuple):
+    """A batch of another node, to be proposed here."""
+
+    peer: int
+    batch: bytes
+    trace: str
+
+
+class WritePipeline:
+    """The writes of one log on this node, until they are applied here and answered."""
+
+    def __init__(self, log: GroupHandle, clients: ClientManager, entries: EntryTracer) -> None:
+        self.log = log
+        self.entries = entries
+        self.context = log.context
+        self.bounds = log.context.bounds
+        self.entry_bytes = self.bounds.frame_bytes
+        """No further batch joins an entry beyond that."""
+        self.clients = clients
+        self.builders = {2: BatchBuilder(2), 3: BatchBuilder(3)}
+        """Where commands gather for the next batch, by the RESP version of their connections."""
+        self.sealed: deque[BatchBuilder] = deque()
+        """Full ones, in order."""
+        self.waiting = 0
+        """Commands in both."""
+        self.pending: dict[int, InflightBatch] = {}
+        """Batches without an answer, by their sequence."""
+        self.forwarded: list[Forwarded] = []
+        self.forwarded_size = 0
+        self.sequence = 0
+        self.answered = 0
+        """The last sequence that was answered."""
+        self.refusals = 0
+        """See `Batch.refusals`."""
+        self.resend_ns = NEVER
+        self.resend_wait_ns = self.bounds.resend_ns
+        self.recalled = False
+        """Whether batches are under way from before others may have got the keys: nothing overtakes them."""
+        self.gathering = BatchLinger()
+        self.tick_index = 0
+        """Where the last entry is that was proposed only to tell the log the time."""
+
+    # -- commands coming in
+
+    def take(self, run: CommandGroup) -> None:
+        """Put a run of commands into the next batch."""
+        connection = run.connection
+        connection.begin(LOG, self.log.number, run.count)
+        self.waiting += run.count
+        bounds = self.bounds
+        builder = self.builders[connection.protocol]
+        if builder.size + run.size > bounds.batch_bytes:
+            builder = self._spread(run, builder)
+        else:
+            builder.commands += run.commands
+            builder.runs.append(run)
+            builder.size += run.size
+        if len(builder.commands) >= bounds.batch_commands or builder.size >= bounds.batch_bytes:
+            self.seal(builder)
+        if self.waiting >= bounds.commands_waiting:
+            self.log.moment = PAST  # The next command must see that it is full.
+
+    def _spread(self, run: CommandGroup, builder: BatchBuilder) -> BatchBuilder:
+        """Put the commands of a large run into as many batches as they need; the last one."""
+        connection = run.connection
+        part: CommandGroup | None = None
+        for command in run.commands:
+            size = sum(map(len, command))
+            if builder.commands and builder.size + size > self.bounds.batch_bytes:
+                self.seal(builder)
+                builder, part = self.builders[connection.protocol], None
+            if part is None:
+                part = msgspec.structs.replace(run, commands=[], count=0)
+                builder.runs.append(part)
+            part.count += 1
+            part.commands.append(command)
+            builder.commands.append(command)
+            builder.size += size
+        return builder
+
+    def seal(self, builder: BatchBuilder) -> None:
+        """Close a builder; the next command of its protocol opens another."""
+        if builder.commands:
+            self.sealed.append(builder)
+            self.builders[builder.protocol] = BatchBuilder(builder.protocol)
+            self.log.moment = PAST
+
+    @property
+    def waiting_bytes(self) -> int:
+        """Bytes of commands not yet in a batch."""
+        gathered = self.builders[2].size + self.builders[3].size
+        return gathered + sum([builder.size for builder in self.sealed]) if self.sealed else gathered
+
+    def expiry_due(self) -> bool:
+        """Whether this node leads and a key is due that the log does not know to be expired."""
+        if self.log.leader != self.context.node:
+            return False
+        due = self.log.machine.next_expiry_ms()
+        return due is not None and due <= self.context.wall_ms
+
+    # -- the turn
+
+    def push(self, now_ns: int, leader: int) -> None:
+        """Hand what has gathered to the core or to the leader; called each turn."""
+        self.gathering.consider(now_ns, self.waiting)
+        if self.pending or self.sealed or self.waiting:
+            self._close_batches(leader)
+        if leader == self.context.node and self.context.barred is not None:
+            self.context.barred[self.log.key] = None
+        elif leader == self.context.node:
+            self._propose(now_ns)
+        elif leader and self.pending:
+            self._forward(leader, now_ns)
+
+    def leader_changed(self) -> None:
+        """Somebody else leads now, or nobody."""
+        self.tick_index = 0  # That entry may have been lost with the leader.
+        self.resend_wait_ns = self.bounds.resend_ns
+        self.resend_ns = NEVER
+        self.send_again()
+
+    def send_again(self) -> None:
+        """Send all batches again: those that were sent may be lost."""
+        for pending in self.pending.values():
+            pending.sent = False
+
+    @property
+    def held(self) -> bool:
+        """Whether commands gather still: few wait, and a batch is under way, or others are about to come."""
+        if self.sealed or self.waiting >= self.bounds.batch_ahead_commands:
+            return False
+        for pending in self.pending.values():
+            if pending.awaited:
+                return True
+        return self.gathering.holds(self.waiting)
+
+    def _close_batches(self, leader: int) -> None:
+        limit = self.bounds.batches_in_flight
+        while len(self.pending) < limit:
+            if not self.sealed:
+                if self.held:
+                    return
+                for builder in self.builders.values():
+                    self.seal(builder)
+                if not self.sealed:
+                    return
+            if not leader:
+                return
+            builder = self.sealed.popleft()
+            builder.version = self.context.version
+            self.waiting -= len(builder.commands)
+            self.sequence += 1
+            after = next(reversed(self.pending)) if self.pending else self.answered
+            payload = self._encode(self.sequence, after, builder)
+            awaited = any(args[0] != DECIDE for args in builder.commands)
+            pending = InflightBatch(
+                self.sequence, builder, payload, awaited=awaited, closed_ns=self.context.now_ns
+            )
+            self.pending[self.sequence] = pending
+            if self.context.spans.open:
+                self._trace(pending)
+            metrics = self.context.metrics
+            metrics.batches += 1
+            metrics.batched_commands += len(builder.commands)
+
+    def _trace(self, pending: InflightBatch) -> None:
+        """Note what becomes of a batch, where it has a command in it that is traced."""
+        runs = [run for run in pending.builder.runs if run.connection.trace and run.trace]
+        if not runs:
+            return
+        marks = [run.trace.mark for run in runs if run.trace is not None]
+        spans, count = self.context.spans, len(pending.builder.commands)
+        for run, mark in zip(runs, marks, strict=True):
+            if run.arrived_ns < pending.closed_ns:
+                spans.note("batch wait", mark, run.arrived_ns, keyspace=self.log.name)
+        pending.trace = spans.join("batch", marks, pending.closed_ns, keyspace=self.log.name, commands=count)
+
+    def _encode(self, sequence: int, after: int, builder: BatchBuilder) -> bytes:
+        return encode_batch(
+            self.context.node,
+            self.context.incarnation,
+            sequence,
+            after,
+            builder.protocol,
+            builder.commands,
+            builder.version,
+            self.refusals,
+        )
+
+    def _propose(self, now_ns: int) -> None:
+        if self.context.clock_unchecked:
+            return
+        batches: list[bytes] = []
+        origins: list[Forwarded] = []
+        own: list[InflightBatch] = []
+        room = self.entry_bytes
+        log = self.log
+        forwarded, self.forwarded = self.forwarded, []
+        self.forwarded_size = 0
+        for each in forwarded:
+            if batches and len(each.batch) > room:
+                self._propose_batches(batches, own, origins, now_ns)
+                batches, origins, room = [], [], self.entry_bytes
+            batches.append(each.batch)
+            origins.append(each)
+            room -= len(each.batch)
+        for pending in self.pending.values():
+            if pending.sent:
+                continue
+            if batches and len(pending.payload) > room:
+                self._propose_batches(batches, own, origins, now_ns)
+                batches, origins, own, room = [], [], [], self.entry_bytes
+            pending.sent = True
+            own.append(pending)
+            batches.append(pending.payload)
+            room -= len(pending.payload)
+            if pending.refused:
+                break  # What follows may only be in the log behind it: first see whether it is taken now.
+        if not batches and not (
+            self.expiry_due() and not log.committed and self.tick_index <= log.machine.applied
+        ):
+            return
+        self._propose_batches(batches, own, origins, now_ns)
+
+    def _propose_batches(
+        self, batches: list[bytes], own: list[InflightBatch], origins: list[Forwarded], now_ns: int
+    ) -> None:
+        """One entry for the log."""
+        stamp = self.context.wall_ms  # The state machine ignores a stamp that is behind the log's time.
+        request = self.context.request()
+        self.log.asked[request] = partial(self._proposed, own, origins)
+        self.log.core.propose(now_ns, request, encode_proposal(stamp, batches, self.context.format))
+
+    def _forward(self, leader: int, now_ns: int) -> None:
+        if now_ns >= self.resend_ns:
+            self.context.metrics.resent_batches += len(self.pending)
+            self.resend_wait_ns = min(self.resend_wait_ns * 2, self.bounds.request_deadline_ns)
+            for pending in self.pending.values():
+                pending.sent = False
+        # In order, and nothing sent before: where one is lost those behind it are passed over, and time
+        # has all of them sent again.
+        unsent = [pending for pending in self.pending.values() if not pending.sent]
+        if not unsent:
+            return
+        for pending in unsent:
+            pending.sent = pending.exposed = True
+            trace = pending.trace.mark.write() if pending.trace is not None else ""
+            forward = messages.encode(messages.Forward([pending.payload], trace))
+            self.context.send(leader, self.log.number, messages.KIND_FORWARD, forward)
+        self.context.metrics.forwarded_batches += len(unsent)
+        if len(unsent) == len(self.pending):
+            self.resend_ns = now_ns + self.resend_wait_ns
+
+    # -- what other hosts send
+
+    def on_forward(self, peer: int, body: bytes | memoryview) -> None:
+        """Batches of another node's clients, to be proposed if this node leads."""
+        forward = messages.decode(messages.Forward, body)
+        if self.log.core.leader != self.context.node:
+            decline = messages.encode(messages.NotLeader(self.log.core.leader))
+            self.context.send(peer, self.log.number, messages.KIND_DECLINE, decline)
+            return
+        if not all(is_from(batch, peer) for batch in forward.batches):
+            # Of another's it could say what no batch of that node would ever come after.
+            self.context.metrics.peer_messages_refused += 1
+            return
+        size = sum(map(len, forward.batches))
+        if self.forwarded and self.forwarded_size + size > self.bounds.forwarded_bytes:
+            return  # the origin sends it again, later
+        self.forwarded_size += size
+        self.forwarded.extend(Forwarded(peer, batch, forward.trace) for batch in forward.batches)
+        self.log.core.awaited(self.context.now_ns, peer)
+
+    def on_decline(self, peer: int, body: bytes | memoryview) -> None:
+        """The node asked does not lead: ask again soon, by then the core may know who does."""
+        messages.decode(messages.NotLeader, body)
+        if peer == self.log.leader and self.pending:
+            self.resend_ns = min(self.resend_ns, self.context.now_ns + 20 * MILLISECOND_NS)
+
+    # -- what becomes of them
+
+    def _proposed(self, own: list[InflightBatch], origins: list[Forwarded], outcome: Outcome) -> None:
+        """The core took an entry of own batches and those of other nodes, or refused it."""
+        if isinstance(outcome, Refused):
+            if own:
+                self._refused(own)
+            if outcome.reason == REASON_NOT_LEADER:
+                decline = messages.encode(messages.NotLeader(outcome.leader))
+                for peer in dict.fromkeys([each.peer for each in origins]):
+                    self.context.send(peer, self.log.number, messages.KIND_DECLINE, decline)
+            self.resend_ns = min(self.resend_ns, self.context.now_ns + 5 * MILLISECOND_NS)
+            return
+        for pending in own:
+            pending.exposed = True
+            if pending.refused:
+                pending.refused = False
+                self.context.stirred[self.log.key] = None  # what follows it may go now
+        if isinstance(outcome, Accepted):
+            self.tick_index = max(self.tick_index, outcome.index)
+            marks = [pending.trace.mark for pending in own if pending.trace is not None]
+            marks += [found[0] for each in origins if each.trace and (found := read_mark(each.trace))]
+            if marks and outcome.index:
+                self.entries.begin(outcome.index, marks)
+
+    def _refused(self, own: list[InflightBatch]) -> None:
+        for pending in own:
+            pending.refused = True
+        for pending in self.pending.values():
+            if pending.sequence >= own[0].sequence:
+                pending.sent = False  # Of those behind it some may be in the log: there they are passed over.
+
+    def answer(self, sequence: int, replies: list[bytes] | None) -> None:
+        """A batch was applied: its replies, None where they are not kept any more."""
+        pending = self.pending.pop(sequence, None)
+        if pending is None:
+            return
+        self.answered = max(self.answered, sequence)
+        self.recalled = self.recalled and bool(self.pending)
+        self.resend_wait_ns = self.bounds.resend_ns
+        self.resend_ns = self.context.now_ns + self.resend_wait_ns if self.pending else NEVER
+        runs = pending.builder.runs
+        now_ns, count = self.context.now_ns, len(pending.builder.commands)
+        if pending.trace is None and now_ns - runs[0].arrived_ns >= self.clients.onlookers.least_ns:
+            self.clients.traced.slow(runs[0])
+            self._trace(pending)
+        self.gathering.answered(now_ns, runs[0].arrived_ns, count, self.waiting)
+        if self.waiting and not self.held:
+            self.context.stirred[self.log.key] = None
+        if pending.trace is not None:
+            self.context.spans.end(pending.trace)
+        if replies is LOCKED:
+            self.refusals = self.log.machine.refusals(self.context.node)
+            self.recall()  # What came later stays behind it.
+        if replies is SEALED or replies is LOCKED:
+            self.clients.put_back(runs, first=True)
+        elif replies is None or len(replies) != len(pending.builder.commands):
+            self.clients.deliver_error(runs, NOT_KEPT)
+        else:
+            self.clients.deliver(runs, replies)
+
+    def recall(self) -> None:
+        """Put back what is in no batch yet."""
+        builders = (*self.sealed, *self.builders.values())
+        runs = [run for builder in builders for run in builder.runs]
+        self.sealed.clear()
+        self.builders = {protocol: BatchBuilder(protocol) for protocol in self.builders}
+        self.waiting = 0
+        self.recalled = bool(self.pending)
+        self.clients.put_back(runs)
+
+    def installed(self, last: int, replaces: bool) -> None:
+        """A snapshot has all batches up to that sequence in it: what they were answered is not known."""
+        for sequence in [sequence for sequence in self.pending if sequence <= last]:
+            self.answer(sequence, None)
+        if replaces:
+            # What was answered from the history that is gone is not there to be followed.
+            self.answered = last
+            self._renumber()
+
+    # -- time
+
+    def oldest_ns(self) -> int:
+        """When the first command arrived that is not answered; NEVER for none."""
+        oldest = NEVER
+        for pending in self.pending.values():
+            for run in pending.builder.runs:
+                if not run.done:
+                    oldest = min(oldest, run.arrived_ns)
+                    break
+        for builder in (*self.sealed, *self.builders.values()):
+            if builder.runs:
+                oldest = min(oldest, builder.runs[0].arrived_ns)
+        return oldest
+
+    def deadline_ns(self) -> int:
+        """When batches are to be sent again."""
+        if not self.pending or not self.log.leader:
+            return NEVER
+        if self.log.leader != self.context.node:
+            return self.resend_ns
+        # A leader's own are in its log, unless the core refused them.
+        for pending in self.pending.values():
+            if not pending.sent:
+                return max(self.resend_ns, self.context.now_ns + MILLISECOND_NS)
+        return NEVER
+
+    def expire(self, limit: int) -> None:
+        """Give up on what arrived until then, each with what is known of it."""
+        abandoned = []
+        reduced = False
+        for pending in self.pending.values():
+            builder = pending.builder
+            if pending.exposed or pending.sent:
+                late = [run for run in builder.runs if run.arrived_ns <= limit and not run.done]
+                self.clients.deliver_error(late, INDETERMINATE)
+            else:
+                # What is reported as not done must not be done with the rest of the batch.
+                late = builder.remove_late(limit)
+                self.clients.deliver_error(late, NO_QUORUM)
+                reduced |= bool(late)
+            if all(run.done for run in builder.runs):
+                abandoned.append(pending.sequence)
+        for sequence in abandoned:
+            pending = self.pending.pop(sequence)
+            if pending.trace is not None:
+                self.context.spans.end(pending.trace, "timed out")
+        if abandoned or reduced:
+            self._renumber()
+        self._expire_waiting(limit)
+
+    def _renumber(self) -> None:
+        """Number the batches anew: none must wait for one that was abandoned."""
+        after = self.answered
+        self.resend_wait_ns = self.bounds.resend_ns
+        for pending in self.pending.values():
+            pending.payload = self._encode(pending.sequence, after, pending.builder)
+            pending.sent = False
+            after = pending.sequence
+
+    def _expire_waiting(self, limit: int) -> None:
+        for builder in (*self.sealed, *self.builders.values()):
+            late = builder.remove_late(limit)
+            self.waiting -= sum(run.count for run in late)
+            self.clients.deliver_error(late, NO_QUORUM)
+        self.sealed = deque(builder for builder in self.sealed if builder.commands)
+
+    def check(self) -> None:
+        """Audit the bookkeeping of batches."""
+        assert len(self.pending) <= self.bounds.batches_in_flight, "more batches in flight than allowed"
+        assert list(self.pending) == sorted(self.pending), "pending batches are out of order"
+        assert self.waiting == sum(len(b.commands) for b in (*self.sealed, *self.builders.values())), (
+            f"waiting counts {self.waiting} commands"
+        )

@@ -1,0 +1,164 @@
+"""Which keyspace a key belongs to, and who serves it: a replica on this node, or other nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from comity.node.clients.command_info import READ, CommandInfo
+from comity.node.groups.base import REMOTE, GroupHandle
+from comity.store.listing import LISTING, keyspace_of
+from comity.store.table import keys_of
+
+
+class KeyRouter:
+    """All groups that one node knows, and who has which keys."""
+
+    default: GroupHandle
+    """The log of the control group. Keys without a keyspace of their own are there, unless they have
+    moved."""
+
+    def __init__(self) -> None:
+        self.replicas: dict[int, GroupHandle] = {}
+        """Groups that this node holds a replica of, by number."""
+        self.lacking: dict[int, str] = {}
+        """Groups whose protocol this node does not have, each with a sentence that says so."""
+        self.remotes: dict[int, GroupHandle] = {}
+        """Groups that other nodes serve, by number. This node may still hold a replica from before."""
+        self.departing: dict[int, GroupHandle] = {}
+        """Groups that are served here again, and whose commands from before other nodes still answer."""
+        self.by_name: dict[bytes, GroupHandle] = {}
+        """The replica, or the other nodes, that serve a group for this node's clients."""
+        self.places: dict[bytes, GroupHandle] = {}
+        """Who has the keys of each keyspace beside `default`."""
+        self.chartered: dict[bytes, GroupHandle] = {}
+        """Keyspaces in which the control group has no say, by name."""
+        self.rest: GroupHandle
+        """Who has those of `default`."""
+        self.only: GroupHandle | None = None
+        """Who has all keys, where that is one group: then nobody has to look at keys."""
+        self.unknown: GroupHandle
+        """Keys belong here while this node does not know their keyspace yet."""
+        self.several: GroupHandle
+        """Commands belong here whose keys are in several groups."""
+        self.held: GroupHandle
+        """Keys belong here while they are between two groups."""
+        self.leaving: Collection[int] = ()
+        """Groups that may still hold keys which others have now."""
+        self.ready = False
+        self._missing: Collection[bytes] = ()
+
+    def hold(self, served: GroupHandle) -> None:
+        """Begin to hold a replica, and let it serve this node's clients."""
+        self.replicas[served.number] = served
+        self.by_name[served.name.encode()] = served
+
+    def changed(
+        self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
+    ) -> bool:
+        """Others may have keys now; whether they do. places, rest: who. ready: whether this node knows all
+        there are; missing: names of keyspaces that are yet to be created."""
+        same = (places, rest, ready) == (self.places, self.rest, self.ready)
+        self.places, self.rest = places, rest
+        self.ready, self._missing = ready, missing
+        whole = rest.of(b"") is rest and not (places or missing or rest.sealed)
+        self.only = rest if ready and whole else None
+        return not same
+
+    def retreat(self) -> None:
+        """Run chartered keyspaces, and no others."""
+        self.replicas.clear()
+        self.replicas.update({served.number: served for served in self.chartered.values()})
+
+    def hand_over(self) -> None:
+        """Give leadership of every group to whoever can take it."""
+        for served in self.replicas.values():
+            served.hand_over()
+
+    # -- who serves what
+
+    def everyone(self) -> tuple[GroupHandle, ...]:
+        """Everything that this node's clients may wait for."""
+        return (*self.replicas.values(), *self.remotes.values(), *self.departing.values())
+
+    def planned(self, key: int) -> GroupHandle | None:
+        """The group that turns and deadlines are planned for under this key; None where it is gone."""
+        if key < REMOTE:
+            return self.replicas.get(key)
+        return self.remotes.get(key - REMOTE) or self.departing.get(key - REMOTE)
+
+    def known_as(self, number: int) -> list[GroupHandle]:
+        """All that may be waited for in a group."""
+        found = (self.replicas.get(number), self.remotes.get(number), self.departing.get(number))
+        return [served for served in found if served is not None]
+
+    def serving(self, number: int) -> GroupHandle:
+        """The group with this number, as it serves this node's clients."""
+        return self.remotes.get(number) or self.replicas.get(number) or self.unknown
+
+    def of_key(self, key: bytes) -> GroupHandle:
+        """Who has a key: it is of the keyspace named before its first colon where there is one, else of the
+        default."""
+        name, colon, _ = key.partition(b":")
+        if colon:
+            found = self.places.get(name)
+            if found is not None:
+                return found.of(key)
+            if not self.ready or name in self._missing:
+                return self.unknown
+        return self.rest.of(key)
+
+    def of_command(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
+        """Who has all keys of a command."""
+        if self.only is not None:
+            return self.only
+        if route.only_first:
+            # Of OBJECT, only its HELP has none.
+            return self.of_key(args[route.first_key]) if len(args) > route.first_key else self.rest.of(b"")
+        if not route.first_key:
+            return self.of_all(self.about(route, args)) if route.everywhere else self.rest.of(b"")
+        if route.ranged:
+            return self.of_all([served for served, _, _ in self.between(args[1], args[2])])
+        return self.of_all([self.of_key(key) for key in keys_of(route.command, args)])
+
+    def between(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
+        """(who, from where, up to where) of the keys from one up to another, in the keyspace of the first."""
+        name, colon, _ = start.partition(b":")
+        if colon and name not in self.places and (not self.ready or name in self._missing):
+            return self.unknown.between(start, end)
+        return (self.places.get(name, self.rest) if colon else self.rest).between(start, end)
+
+    def within(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
+        """Who has all keys of a command of a transaction: there one about all keys is about `default`."""
+        if route.everywhere and (route.name not in LISTING or keyspace_of(args) is None):
+            return self.of_all(self.rest.groups)
+        return self.of_command(route, args)
+
+    def about(self, route: CommandInfo, args: list[bytes]) -> Sequence[GroupHandle]:
+        """The groups that a command without a key concerns: those of the keyspace that its pattern names, or
+        all. What deletes all keys deletes those of `default`: applications do that to empty a cache."""
+        name = keyspace_of(args) if route.name in LISTING else None
+        if name is None:
+            return self.groups() if route.kind == READ else self.rest.groups
+        if name not in self.places and (not self.ready or name in self._missing):
+            return (self.unknown,)
+        return self.places.get(name, self.rest).groups
+
+    def groups(self) -> Sequence[GroupHandle]:
+        """Everybody who has keys."""
+        if not self.ready:
+            return (self.unknown,)
+        return [group for place in (self.rest, *self.places.values()) for group in place.groups]
+
+    def part_of_all(self, key: int) -> GroupHandle:
+        """The group that is planned for under this key, where it has keys still."""
+        found = self.planned(key)
+        return found if found is not None and found in self.groups() else self.unknown
+
+    def of_all(self, found: Iterable[GroupHandle]) -> GroupHandle:
+        """The one of these that are all the same, the default for none."""
+        different = {served.number: served for served in found}
+        if self.held.number in different:
+            return self.held
+        if len(different) > 1:
+            return self.several
+        return different.popitem()[1] if different else self.rest.of(b"")

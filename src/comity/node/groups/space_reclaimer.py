@@ -1,0 +1,227 @@
+"""Returns the disk space of deleted data to the file system.
+
+Write traffic rotates the write-ahead log (WAL) and makes RocksDB compact its tables. Deleting data causes
+almost no traffic, so the reclaimer starts both itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.runtime.config import SECOND_NS
+from comity.replica import NEVER
+from comity.replica.logged.core import LoggedCore
+from comity.store import layout
+from comity.store.engines import Tables
+from comity.store.errors import EngineError
+
+INTERVAL_NS = 5 * SECOND_NS
+SHORT_INTERVAL_NS = SECOND_NS
+"""The interval while the WAL is being shortened, and while the disk is full."""
+RETRY_NS = 15 * SECOND_NS
+"""The delay after a failed compaction."""
+REST_FACTOR, MOST_REST_NS = 10, 30 * SECOND_NS
+"""Unless the disk is full, a compaction is followed by a pause of this many times its last step."""
+
+WAL_BYTES = 2 << 20
+"""A WAL of this size is not worth shortening."""
+COPY_BYTES = 2 << 20
+"""A replicated log up to this size is copied into a new segment, so that it pins no older one."""
+ROTATION_INTERVALS = 8
+"""The WAL is left alone if the current write rate replaces it within this many intervals."""
+PASSES = 3
+"""Shortening the WAL takes a sync, the truncation of the replicated logs, and a rotation, in that order."""
+
+GARBAGE_BYTES = 256 << 10
+"""Less deleted data than this never causes a compaction."""
+REWRITE_FACTOR, FULL_DISK_REWRITE_FACTOR = 8, 64
+"""How many bytes of tables a compaction may rewrite for each byte that it frees."""
+
+
+@dataclass(slots=True)
+class _Usage:
+    """The logical size of a group at its last flush, and the maximum since its last compaction."""
+
+    size: int
+    peak: int
+    absolute: bool
+    """False for registers, which only know how much they have grown since the node started."""
+
+
+@dataclass(eq=False)
+class Reclaimer:
+    """Shortens the WAL and compacts the tables of groups that have shrunk or were dropped."""
+
+    jobs: StorageJobs
+    tables: Tables | None = None
+    """None for an engine that has no files."""
+    due_ns: int = NEVER
+    copy_bytes: int = 0
+    """The size up to which the next segment includes a copy of each replicated log."""
+    _passes: int = 0
+    _written: int = 0
+    """`Journal.bytes_written` at the previous wake."""
+    _usage: dict[int, _Usage] = field(default_factory=dict)
+    _erased: int = 0
+    """How many of the journal's forgotten groups have been queued for compaction."""
+    _ranges: dict[bytes, bytes] = field(default_factory=dict)
+    """The ranges of engine keys to compact, as end -> start."""
+    _compacting: bool = False
+    _retry_ns: int = 0
+    _swept: bool = False
+    """Whether garbage from before this start has been queued for compaction."""
+
+    def attach(self, tables: Tables) -> None:
+        """Manage these tables. Call this right after the host has started and holds its groups."""
+        self.tables = tables
+        self._measure()
+        live = sum(usage.size for usage in self._usage.values())
+        # Registers do not store their size, so it is unknown after a restart.
+        known = all(served.logged for served in self.jobs.replicas.values())
+        if known and tables.table_bytes(*layout.ALL_GROUPS) > 2 * live + WAL_BYTES:
+            self._sweep()
+
+    def flush_begins(self) -> None:
+        """Record the sizes that the flush writes, and schedule a wake."""
+        if self.tables is not None:
+            self._measure()
+        elif self.jobs.journal.size <= WAL_BYTES:
+            return
+        self.due_ns = min(self.due_ns, self.jobs.context.now_ns + self._interval_ns)
+
+    def wake(self) -> None:
+        """Take the next step for the WAL and for the tables."""
+        jobs = self.jobs
+        self.due_ns = NEVER
+        if jobs.context.stopping:
+            return
+        full = bool(jobs.disk.troubles)
+        written, self._written = jobs.journal.bytes_written - self._written, jobs.journal.bytes_written
+        if not self._passes and jobs.journal.size > WAL_BYTES + (0 if full else ROTATION_INTERVALS * written):
+            self._passes = PASSES
+        if self._passes:
+            self._passes -= 1
+            self._shorten_wal(full)
+        if self.tables is not None:
+            if full and jobs.unsynced_bytes:
+                jobs.flush_soon()
+            self._find_garbage(self.tables, full)
+            self._compact(self.tables)
+        if self._passes or self._ranges or jobs.journal.size > WAL_BYTES or (full and self.tables):
+            self.due_ns = jobs.context.now_ns + self._interval_ns
+
+    @property
+    def _interval_ns(self) -> int:
+        return SHORT_INTERVAL_NS if self._passes or self.jobs.disk.troubles else INTERVAL_NS
+
+    # -- the WAL
+
+    def _shorten_wal(self, full: bool) -> None:
+        jobs, journal = self.jobs, self.jobs.journal
+        most = 0 if full else COPY_BYTES
+        for served in jobs.replicas.values():
+            self._truncate(served, most)
+        copies = {number: served.copied(most) for number, served in jobs.replicas.items()}
+        copied = sum(len(record.data) for records in copies.values() for record in records)
+
+        def compacted(number: int) -> int:
+            if number not in jobs.replicas:
+                return 0
+            return NEVER if copies[number] else jobs.replicas[number].compaction_index()
+
+        if journal.removable_bytes(compacted) > copied + WAL_BYTES // 2:
+            self.copy_bytes = most
+            journal.rotate()
+        elif journal.current_bytes > copied + WAL_BYTES // 2:
+            journal.rotate()  # Otherwise new records would keep pinning the segment.
+        if self._passes and jobs.unsynced_bytes:
+            jobs.sync()
+
+    def _truncate(self, served: GroupHandle, most: int) -> None:
+        """Drop the applied entries of a log that is too large to copy, unless a live follower needs them."""
+        core, context = served.core, self.jobs.context
+        if isinstance(core, LoggedCore) and not served.installing and core.log.size_bytes > most:
+            core.compact_unneeded(context.now_ns, served.machine.durable)
+            context.stirred[served.key] = None
+
+    # -- the tables
+
+    def _measure(self) -> None:
+        before, self._usage = self._usage, {}
+        for number, served in self.jobs.replicas.items():
+            size = served.machine.context.weight if served.logged else served.machine.growth
+            peak = max(size, before[number].peak if number in before else 0)
+            self._usage[number] = _Usage(size, peak, served.logged)
+
+    def _sweep(self) -> None:
+        self._swept = True
+        self._queue(*layout.ALL_GROUPS)
+
+    def _queue(self, start: bytes, end: bytes) -> None:
+        self._ranges[end] = start
+
+    def _find_garbage(self, tables: Tables, full: bool) -> None:
+        if full and not self._swept:
+            self._sweep()
+        forgotten = self.jobs.journal.forgotten
+        for number in forgotten[self._erased :]:
+            self._queue(*layout.group_range(number))
+        self._erased = len(forgotten)
+        factor = FULL_DISK_REWRITE_FACTOR if full else REWRITE_FACTOR
+        for number, usage in self._usage.items():
+            freed, keys = usage.peak - usage.size, layout.group_range(number)
+            if freed < GARBAGE_BYTES:
+                continue
+            # The tables of a small group may hold mostly data of other groups.
+            halved = usage.absolute and freed >= max(usage.size, WAL_BYTES)
+            if halved or freed * factor >= tables.table_bytes(*keys):
+                usage.peak = usage.size
+                self._queue(*keys)
+
+    def _compact(self, tables: Tables) -> None:
+        """Queue one step of a compaction. Flushes run between the steps."""
+        context = self.jobs.context
+        if self._compacting or not self._ranges or context.stopping or context.now_ns < self._retry_ns:
+            return
+        end, began_ns = next(iter(self._ranges)), context.now_ns
+        step = _Step(tables.compact, self._ranges.pop(end), end)
+
+        def then() -> None:
+            self._compacting = False
+            if step.start < end:
+                self._ranges.setdefault(end, step.start)  # A newer request covers the whole range.
+            if step.error:
+                context.note("compaction failed and will be retried", error=step.error)
+                self._retry_ns = context.now_ns + RETRY_NS
+                self.due_ns = min(self.due_ns, self._retry_ns)
+            elif not self._ranges and not self.jobs.disk.troubles:
+                rest_ns = min(REST_FACTOR * (context.now_ns - began_ns), MOST_REST_NS)
+                self._retry_ns = context.now_ns + rest_ns
+            self._compact(tables)
+
+        self._compacting = True
+        self.jobs.add("sync", self.jobs.engine.sync, lambda: None)  # Reopens the engine after a failure.
+        self.jobs.add("compact", step.run, then)
+
+
+@dataclass(slots=True)
+class _Step:
+    """One step of a compaction. It advances `start` or sets `error`."""
+
+    compact: Callable[[bytes, bytes], bytes]
+    start: bytes
+    end: bytes
+    error: str = ""
+
+    def run(self) -> None:
+        """Run in the engine's thread. The job queue must not retry a failed step: the flush that waits
+        behind it may hold the deletions that make room."""
+        try:
+            self.start = self.compact(self.start, self.end)
+        except EngineError as error:
+            if error.damage:
+                raise
+            self.error = error.what

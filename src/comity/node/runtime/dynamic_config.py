@@ -1,0 +1,332 @@
+"""Settings that can change while a cluster runs: CONFIG SET has them kept, on all nodes.
+
+They are part of the catalogue, in the log of the control group. Each has the name, the default and the
+notation that Redis has for it. One of a keyspace has that before it, as a key: `sessions:maxmemory`.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from comity.formats.versions import WITH_ELEMENTS, WITH_REVISIONS
+from comity.node.status.alert_rules import RULES, silences
+from comity.security.redaction import redact_url
+from comity.store.commands import encodings
+
+VALUE_BYTES = 256
+UNITS = {"": 1, "b": 1, "k": 1000, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
+EVENTS = "g$lshzxetd"
+"""The classes of notifications that `A` stands for."""
+POLICIES = (
+    *("noeviction", "allkeys-lru", "allkeys-lfu", "allkeys-random"),
+    *("volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"),
+)
+
+
+class SettingError(ValueError):
+    """A value that a setting cannot have."""
+
+
+class Setting(NamedTuple):
+    """A setting. read: the value as it is kept. Raises `SettingError`."""
+
+    default: str
+    read: Callable[[str], str]
+    summary: str
+    of_keyspace: bool = False
+    """Whether each keyspace may have its own."""
+    of_node: bool = False
+    """Whether a node may have an exception. Not where all must agree, or where a leader acts for all."""
+    recorded: bool = True
+    """False for what a program keeps here: that is in no history, and never undone."""
+    since: int = WITH_ELEMENTS
+    """The format from which on all nodes know it. It cannot be set before."""
+
+
+def number(least: int = 0, most: int = 1 << 62) -> Callable[[str], str]:
+    """A whole number."""
+
+    def read(text: str) -> str:
+        try:
+            found = int(text) if len(text) < 20 else most + 1
+        except ValueError:
+            raise SettingError("argument couldn't be parsed into an integer") from None
+        if not least <= found <= most:
+            raise SettingError(f"argument must be between {least} and {most} inclusive")
+        return str(found)
+
+    return read
+
+
+def memory(text: str) -> str:
+    """A size, such as 100mb."""
+    digits = text.rstrip("bkmgBKMG")
+    if (
+        not (digits.isascii() and digits.isdigit())
+        or len(digits) > 18
+        or text[len(digits) :].lower() not in UNITS
+    ):
+        raise SettingError("argument must be a memory value")
+    return str(int(digits) * UNITS[text[len(digits) :].lower()])
+
+
+def one_of(*words: str) -> Callable[[str], str]:
+    """One of these words."""
+
+    def read(text: str) -> str:
+        if text.lower() not in words:
+            raise SettingError(f"argument(s) must be one of the following: {', '.join(words)}")
+        return text.lower()
+
+    return read
+
+
+def events(text: str) -> str:
+    """The classes of events that are told of."""
+    if not set(text) <= set(EVENTS) | set("AKEnm"):
+        raise SettingError("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
+    wanted = set(text) | set(EVENTS if "A" in text else "")
+    classes = "A" if set(EVENTS) <= wanted else "".join(each for each in EVENTS if each in wanted)
+    return classes + "".join(each for each in "KEmn" if each in wanted)
+
+
+def addresses(text: str) -> str:
+    """Addresses and networks, such as `10.0.0.0/8 192.168.1.7`."""
+    networks(text)
+    return text
+
+
+def networks(text: str) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
+    """Those that a text names. Raises `SettingError`."""
+    try:
+        return [ipaddress.ip_network(word, strict=False) for word in text.split()]
+    except ValueError as error:
+        raise SettingError(f"argument must be addresses or networks, such as 10.0.0.0/8: {error}") from None
+
+
+def where_to_tell(text: str) -> str:
+    """Addresses of alerts."""
+    for address in text.split():
+        parts = urlsplit(address)
+        shown = redact_url(address) if "@" in parts.netloc or not parts.hostname else address
+        if parts.scheme not in ("http", "https", "smtp") or not parts.hostname:
+            raise SettingError(f"{shown!r} is neither http(s)://... nor smtp://server/name@example.org")
+        if parts.scheme == "smtp" and "@" not in parts.path:
+            raise SettingError(f"{shown!r} has no recipient; use smtp://server/name@example.org")
+    return text
+
+
+def collector(text: str) -> str:
+    """The address of one."""
+    parts = urlsplit(text)
+    if text and (parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc):
+        raise SettingError("argument must be http(s)://host:port")
+    return text
+
+
+def alerts(text: str) -> str:
+    """Names of alerts."""
+    for word in text.split():
+        if not silences(word):
+            names = ", ".join(rule.name for rule in RULES)
+            raise SettingError(f"{word!r} is neither an alert nor ALERT@UNIX_SECONDS; valid alerts: {names}")
+    return text
+
+
+def anything(text: str) -> str:
+    """Whatever it is."""
+    return text
+
+
+SETTINGS = {
+    "maxmemory": Setting(
+        "0",
+        memory,
+        "Approximate size limit of a keyspace in bytes; 0 means no limit. Without a keyspace "
+        "prefix, it applies to `default`.",
+        of_keyspace=True,
+    ),
+    "maxmemory-policy": Setting(
+        "noeviction", one_of(*POLICIES), "Eviction policy when `maxmemory` is reached.", of_keyspace=True
+    ),
+    "notify-keyspace-events": Setting(
+        "", events, "Event classes that are published as keyspace notifications."
+    ),
+    "slowlog-log-slower-than": Setting(
+        "100000",
+        number(-1),
+        "Slow log threshold in microseconds, from a command's arrival to its reply; -1 "
+        "disables the slow log.",
+        of_node=True,
+    ),
+    "slowlog-max-len": Setting(
+        "128", number(0, 100_000), "Maximum number of slow log entries.", of_node=True
+    ),
+    "acllog-max-len": Setting("128", number(0, 100_000), "Maximum number of ACL LOG entries.", of_node=True),
+    "comity-balance": Setting(
+        "yes",
+        one_of("yes", "no"),
+        "Rebalance shards across nodes automatically.",
+    ),
+    "comity-shard-bytes": Setting(
+        str(4 << 30),
+        memory,
+        "Size above which a hash-partitioned shard is split automatically; 0 disables splitting.",
+    ),
+    "comity-alert-to": Setting(
+        "",
+        where_to_tell,
+        "Alert destinations: a webhook (`https://...`, JSON by POST) or email "
+        "(`smtp://server:port/name@example.org`).",
+    ),
+    "comity-alerts-off": Setting(
+        "",
+        alerts,
+        "Silenced alerts, such as `slow-disk`, each optionally with an end time. See `comity alerts`.",
+    ),
+    "comity-backup-of": Setting(
+        "",
+        anything,
+        "The cluster's identifier in its backups. Set by `comity backup`.",
+        recorded=False,
+        since=WITH_REVISIONS,
+    ),
+    "comity-backup-run": Setting(
+        "",
+        anything,
+        "Identifier of the running backup. Set by `comity backup`.",
+        recorded=False,
+        since=WITH_REVISIONS,
+    ),
+    "comity-trace-one-in": Setting(
+        "1000",
+        number(0, 1 << 31),
+        "Trace one in N commands. With 0, only slow, failed and explicitly traced commands are traced.",
+        of_node=True,
+    ),
+    "comity-traces-to": Setting(
+        "",
+        collector,
+        "OpenTelemetry collector that receives spans by OTLP over HTTP, such as `http://collector:4318`.",
+        of_node=True,
+    ),
+    "comity-allow": Setting(
+        "",
+        addresses,
+        "IP addresses and networks allowed to use the Redis and admin ports; empty allows all.",
+        of_node=True,
+    ),
+    "comity-connections-per-address": Setting(
+        "0", number(), "Maximum client connections per remote address; 0 means no limit.", of_node=True
+    ),
+    "comity-requests-per-user": Setting(
+        "0",
+        number(),
+        "Rate limit per user and node, in requests per second; 0 means no limit.",
+        of_node=True,
+    ),
+    "comity-bytes-per-user": Setting(
+        "0", number(), "Rate limit per user and node, in bytes per second; 0 means no limit.", of_node=True
+    ),
+    "comity-login-seconds": Setting(
+        "30",
+        number(1, 86_400),
+        "Seconds that a client has to authenticate before it is disconnected.",
+        of_node=True,
+    ),
+    "comity-audit-commands": Setting(
+        "",
+        anything,
+        "Additional commands or categories to record in the audit log, such as `get @write=orders:*`.",
+        of_node=True,
+    ),
+    "comity-audit-failure": Setting(
+        "go-on",
+        one_of("go-on", "refuse"),
+        "Behavior when the audit log cannot be written: `go-on` keeps serving, `refuse` rejects commands.",
+        of_node=True,
+    ),
+    "latency-monitor-threshold": Setting(
+        "0",
+        number(),
+        "Threshold in milliseconds for recording LATENCY events; 0 disables the monitor.",
+        of_node=True,
+    ),
+    "timeout": Setting(
+        "0", number(0, 1 << 31), "Idle timeout for clients in seconds; 0 disables it.", of_node=True
+    ),
+    "comity-script-milliseconds": Setting(
+        "500",
+        number(1, 60_000),
+        "Time limit of a script in milliseconds. A running script blocks its node.",
+        of_node=True,
+    ),
+    "tracking-table-max-keys": Setting(
+        "1000000",
+        number(),
+        "Maximum number of keys tracked for client-side caching; 0 means no limit.",
+        of_node=True,
+    ),
+    **{
+        name.decode(): Setting(
+            str(limit), number(-1 << 31), "Affects only the encoding that OBJECT ENCODING reports."
+        )
+        for name, limit in encodings.LIMITS.items()
+    },
+    **{
+        name.decode(): Setting(value.decode(), anything, "Accepted for Redis compatibility; has no effect.")
+        for name, value in encodings.IGNORED.items()
+    },
+}
+
+
+class DynamicConfig:
+    """The settings in force on one node."""
+
+    def __init__(self) -> None:
+        self.given: Mapping[str, str] = {}
+        """Those that are not at their default."""
+        self._watchers: list[Callable[[], None]] = []
+
+    def watch(self, changed: Callable[[], None]) -> None:
+        """Have this called now, and after each change."""
+        self._watchers.append(changed)
+        changed()
+
+    def adopt(self, given: Mapping[str, str]) -> bool:
+        """These settings are in force; whether they are others than before."""
+        if given == self.given:
+            return False
+        self.given = given
+        for changed in self._watchers:
+            changed()
+        return True
+
+    def text(self, name: str, keyspace: str = "") -> str:
+        """The value of a setting."""
+        full = f"{keyspace}:{name}" if keyspace else name
+        return self.given.get(full, SETTINGS[name].default)
+
+    def number(self, name: str, keyspace: str = "") -> int:
+        """The value of one that is a number."""
+        return int(self.text(name, keyspace))
+
+
+def setting_of(name: str) -> Setting:
+    """The setting with a name as it is kept."""
+    return SETTINGS[name.rpartition(":")[2]]
+
+
+def read_setting(name: str, text: str | None) -> tuple[str, str | None]:
+    """(the name, the value) as they are kept; no value stays none. Raises `SettingError`."""
+    keyspace, colon, plain = name.rpartition(":")
+    plain = plain.lower().replace("ziplist", "listpack")
+    setting = SETTINGS.get(plain)
+    if setting is None or (colon and not setting.of_keyspace):
+        raise SettingError("")
+    if text and len(text) > VALUE_BYTES:
+        raise SettingError(f"a value has at most {VALUE_BYTES} characters")
+    return keyspace + colon + plain, None if text is None else setting.read(text)

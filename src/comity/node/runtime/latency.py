@@ -1,0 +1,47 @@
+"""What took longer than people want to wait, by the second: LATENCY."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from comity.node.runtime.dynamic_config import DynamicConfig
+
+KEPT = 160
+"""Of each event, as Redis keeps them."""
+NEVER_NS = 1 << 62
+COMMAND = "command"
+DISK = "aof-fsync-always"
+"""A write of the log, by the name of Redis."""
+
+
+class LatencyMonitor:
+    """The worst of each second, where that was over the threshold."""
+
+    def __init__(self, settings: DynamicConfig) -> None:
+        self.settings = settings
+        self.events: dict[str, deque[tuple[int, int]]] = {}
+        """(Unix seconds, milliseconds), the newest last."""
+        self.worst: dict[str, int] = {}
+        self.least_ns = NEVER_NS
+        settings.watch(self._configure)
+
+    def _configure(self) -> None:
+        self.least_ns = self.settings.number("latency-monitor-threshold") * 1_000_000 or NEVER_NS
+
+    def note(self, event: str, took_ns: int, wall_ms: int) -> None:
+        """Something took so long."""
+        if took_ns < self.least_ns:
+            return
+        second, took_ms = wall_ms // 1000, took_ns // 1_000_000
+        series = self.events.setdefault(event, deque(maxlen=KEPT))
+        if series and series[-1][0] == second:
+            took_ms = max(took_ms, series.pop()[1])
+        series.append((second, took_ms))
+        self.worst[event] = max(self.worst.get(event, 0), took_ms)
+
+    def reset(self, events: list[str]) -> int:
+        """Forget some events, all where none is named; how many."""
+        found = [event for event in events or list(self.events) if event in self.events]
+        for event in found:
+            del self.events[event], self.worst[event]
+        return len(found)

@@ -1,0 +1,220 @@
+"""Sees to it that somebody is told of what is wrong, and told once.
+
+Whoever leads the control group looks at all nodes every few seconds. What is wrong for long enough becomes an
+entry in the catalogue, and then it is told; that it was told is an entry, too. So a leader that comes next
+goes on where the last one was, and at worst tells again what that one had no time to note. The one thing that
+no leader can tell is that there is none: each node does that by itself.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+
+from comity.formats import resp
+from comity.keyspaces.definition import Alert, with_alerts
+from comity.node.control.metadata_group import ControlGroup
+from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.messages import NodeStatus
+from comity.node.status.alert_rules import RULES, AlertInput, silences
+from comity.node.status.cluster import ClusterStatus
+from comity.replica import NEVER
+
+LOOK_NS = 5 * SECOND_NS
+ENDS_NS = 30 * SECOND_NS
+"""What was not found for so long is over."""
+LEADERLESS_NS = 30 * SECOND_NS
+MOST = 200
+"""Alerts at a time."""
+LEADERLESS = "no-control-group"
+
+
+def _nobody(addresses: str, text: bytes, done: Callable[[bool], None]) -> None:
+    """Where there is no shell to tell anybody."""
+
+
+@dataclass(eq=False)
+class AlertManager:
+    """Of one node."""
+
+    context: NodeContext
+    control: ControlGroup
+    sights: ClusterStatus
+    due_ns: int = NEVER
+    """When `wake` wants to be called."""
+    tell: Callable[[str, bytes, Callable[[bool], None]], None] = _nobody
+    """Called with where to tell it, what, and what to call with whether anybody was told. A shell puts its
+    own here."""
+    _found_ns: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """By alert, since when it is found, and when it was found last."""
+    _said: dict[int, tuple[NodeStatus, ...]] = field(default_factory=dict)
+    """By node, its last two words: the newest may have come late, and the next be lost."""
+    _texts: Mapping[str, str] = field(default_factory=dict)
+    """What is wrong now."""
+    _looked_ns: int = 0
+    _changing: bool = False
+    """Whether the catalogue is."""
+    _telling: set[str] = field(default_factory=set)
+    """Alerts that somebody is being told of."""
+    _told: set[str] = field(default_factory=set)
+    """Those that somebody was told of, and the catalogue does not know it yet."""
+    _led_ns: int = 0
+    """When there was last a leader."""
+    _alone: bool = False
+    """Whether this node has told that there is none."""
+
+    def start(self) -> None:
+        """Begin to look."""
+        self._led_ns = self.context.now_ns
+        self.due_ns = self.context.now_ns + LOOK_NS
+
+    def wake(self) -> None:
+        """Look."""
+        now_ns = self.context.now_ns
+        self.due_ns = now_ns + LOOK_NS
+        self._look_for_a_leader(now_ns)
+        if not self.control.leads:
+            self._found_ns.clear()
+            self._told.clear()
+            self._said.clear()
+            self._looked_ns = 0
+            return
+        self.sights.look()
+        fresh = self.sights.fresh()
+        for node, (_, sight) in fresh.items():
+            last = self._said.get(node, ())[-1:]
+            if not last or last[0].at_ms != sight.at_ms:
+                self._said[node] = (*last, sight)
+        if self._looked_ns:  # Before, most have not answered yet.
+            self._find(now_ns, self._wrong(self._picture(now_ns, fresh)))
+            self._settle(now_ns)
+        self._looked_ns = now_ns
+        for name, alert in self.control.catalogue.alerts.items():
+            if not alert.told and name not in self._telling | self._told:
+                self._tell(name, alert)
+
+    def _look_for_a_leader(self, now_ns: int) -> None:
+        """Every node by itself."""
+        leader = self.control.directory.default.leader
+        if leader:
+            self._led_ns, self._alone = now_ns, False
+        elif now_ns - self._led_ns > LEADERLESS_NS and not self._alone:
+            self._alone = True
+            seconds = LEADERLESS_NS // SECOND_NS
+            text = f"node {self.context.node} has had no metadata group leader for {seconds} s"
+            self._send(f"{LEADERLESS} cluster", text, self.context.wall_ms, firing=True)
+
+    def _find(self, now_ns: int, found: Mapping[str, str]) -> None:
+        """Note since when what is wrong now is so."""
+        known = self.control.catalogue.alerts
+        for name in known:
+            self._found_ns.setdefault(name, (now_ns, now_ns))  # The leader before has found it.
+        for name in found:
+            since_ns, last_ns = self._found_ns.get(name, (now_ns, now_ns))
+            interrupted = name not in known and now_ns - last_ns > 2 * LOOK_NS
+            self._found_ns[name] = (now_ns if interrupted else since_ns, now_ns)
+        self._texts = found
+
+    def _settle(self, now_ns: int) -> None:
+        """Have the catalogue say what has begun, what is over, and what was told. One change at a time: the
+        next look finds what is left."""
+        known = self.control.catalogue.alerts
+        patience = {rule.name: rule.patience_s * SECOND_NS for rule in RULES}
+        begun = {
+            name: Alert(self.context.wall_ms, text)
+            for name, text in self._texts.items()
+            if name not in known and now_ns - self._found_ns[name][0] >= patience[name.partition(" ")[0]]
+        }
+        begun = dict(list(begun.items())[: max(0, MOST - len(known))])
+        over = {name for name, (_, last_ns) in self._found_ns.items() if now_ns - last_ns >= ENDS_NS}
+        self._found_ns = {
+            name: found for name, found in self._found_ns.items() if name in known or name not in over
+        }
+        self._told &= known.keys()
+        ended, told = over & known.keys(), set(self._told)
+        if self._changing or not (begun or ended or told):
+            return
+        self._changing = True
+        edit = partial(with_alerts, begun=begun, ended=ended, told=told)
+
+        def done(reply: bytes) -> None:
+            self._changing = False
+            self._look_soon()
+            if reply == resp.OK:
+                self._told -= told
+                for name in ended:
+                    self._found_ns.pop(name, None)
+                    self._send(name, "resolved", self.context.wall_ms, firing=False)
+
+        self.control.change(edit, "the alerts", lambda catalogue: edit(catalogue) is catalogue, done)
+
+    def _picture(self, now_ns: int, seen: Mapping[int, tuple[int, NodeStatus]]) -> AlertInput:
+        heard_ns, up = now_ns - 3 * LOOK_NS, {*self.sights.peers.up, self.context.node}
+        fresh = {node: each for node, each in seen.items() if node in up and each[0] > heard_ns}
+        catalogue = self.control.catalogue
+        pairs = {node: said for node, said in self._said.items() if len(said) > 1}
+        return AlertInput(
+            members=self.control.members.everyone(),
+            sights={node: sight for node, (_, sight) in fresh.items()},
+            before={node: said[0] for node, said in pairs.items()},
+            passed_s={node: (said[1].at_ms - said[0].at_ms) / 1000 for node, said in pairs.items()},
+            wall_s=self.context.wall_ms / 1000,
+            ahead_ms={
+                node: sight.at_ms - self.context.wall_ms + (now_ns - at_ns) // MILLISECOND_NS
+                for node, (at_ns, sight) in fresh.items()
+            },
+            names={0: "default", **{group.number: group.name for group in catalogue.keyspaces.values()}},
+            commands_waiting=self.context.bounds.commands_waiting,
+            ineffective_settings=self.sights.ineffective_settings(),
+        )
+
+    def _wrong(self, picture: AlertInput) -> dict[str, str]:
+        off = silences(self.context.settings.text("comity-alerts-off"))
+        silent = {name for name, until_s in off.items() if not until_s or picture.wall_s < until_s}
+        found: dict[str, str] = {}
+        for rule in RULES:
+            if rule.name in silent:
+                continue
+            try:
+                found |= {f"{rule.name} {subject}": text for subject, text in rule.find(picture).items()}
+            except Exception as error:  # noqa: BLE001 - who looks for faults must not be one
+                self.context.defect(error, rule=rule.name)
+        return found
+
+    def _look_soon(self) -> None:
+        self.due_ns = min(self.due_ns, self.context.now_ns + SECOND_NS // 10)
+
+    def _tell(self, name: str, alert: Alert) -> None:
+        """Of one that is in the catalogue."""
+        self._telling.add(name)
+        self.context.note("alert", alert=name, text=alert.text)
+
+        def then(told: bool) -> None:
+            self._telling.discard(name)
+            now = self.control.catalogue.alerts.get(name)
+            if told and now is not None and now.since_ms == alert.since_ms:
+                self._told.add(name)
+                self._look_soon()
+
+        self._send(name, alert.text, alert.since_ms, firing=True, then=then)
+
+    def _send(
+        self, name: str, text: str, since_ms: int, firing: bool, then: Callable[[bool], None] = lambda _: None
+    ) -> None:
+        addresses = self.context.settings.text("comity-alert-to")
+        if not addresses:
+            then(True)
+            return
+        rule, _, subject = name.partition(" ")
+        message = {
+            "alert": rule,
+            "subject": subject,
+            "text": text,
+            "firing": firing,
+            "since_ms": since_ms,
+            "node": self.context.node,
+        }
+        self.tell(addresses, json.dumps(message).encode(), then)

@@ -1,0 +1,392 @@
+"""When somebody should look: each rule as it is found here, and as Prometheus would find it.
+
+A new alert is a function below and its entry in `RULES`; its page in the docs and its Prometheus rule are
+made from that.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from comity.node.runtime.messages import GroupStatus, NodeStatus
+from comity.node.runtime.metrics import BUCKETS_NS
+
+SLOW_NS = 100_000_000
+LEAST_SLOW = 3
+"""Writes of the log between two looks: one or two are no more than a disk that has paused."""
+DISK_PART = 10
+CERTIFICATE_S = 14 * 86_400
+CLOCKS_MS = 2_000
+FULL = 0.8
+BUSY = 0.8
+HOT = 0.5
+HOT_KEY = 0.25
+RESENT_PER_S = 0.2
+DAY_S = 86_400
+MOST_DIGITS = 15
+BACKUP_S = 30
+OLD_S = 3600
+"""What was seen so long ago says nothing of now."""
+
+
+class AlertInput(NamedTuple):
+    """What is known of the cluster. before: what each node had said before that, passed_s earlier. ahead_ms:
+    how far the clock of each node is ahead of this one's. names: of groups, by number."""
+
+    members: Sequence[int]
+    sights: Mapping[int, NodeStatus]
+    before: Mapping[int, NodeStatus]
+    passed_s: Mapping[int, float]
+    wall_s: float
+    ahead_ms: Mapping[int, int]
+    names: Mapping[int, str]
+    commands_waiting: int
+    ineffective_settings: Mapping[str, Sequence[str]] = {}
+    """By keyspace, a sentence for each setting that has no effect there."""
+
+
+Found = dict[str, str]
+"""What it is about -> what is wrong."""
+
+
+class Rule(NamedTuple):
+    """patience_s: for how long it has to be so. expression: for Prometheus. remedy: what to do."""
+
+    name: str
+    summary: str
+    remedy: str
+    expression: str
+    find: Callable[[AlertInput], Found]
+    patience_s: int = 15
+
+
+def node_away(picture: AlertInput) -> Found:
+    """Nobody hears of a member."""
+    return {f"node {node}": "unreachable" for node in picture.members if node not in picture.sights}
+
+
+def not_ready(picture: AlertInput) -> Found:
+    """A node answers and cannot serve."""
+    return {f"node {node}": sight.health for node, sight in picture.sights.items() if not sight.ready}
+
+
+def unserved(picture: AlertInput) -> Found:
+    """No replica of a group can serve it."""
+    groups: dict[int, list[GroupStatus]] = {number: [] for number in picture.names}
+    for sight in picture.sights.values():
+        for group in sight.groups:
+            groups.setdefault(group.number, []).append(group)
+    return {
+        f"keyspace {picture.names.get(number, number)}": known[0].trouble
+        if known
+        else "all of its replicas are unreachable"
+        for number, known in groups.items()
+        if all(group.trouble for group in known)
+    }
+
+
+def slow_disk(picture: AlertInput) -> Found:
+    """One write of the log in a hundred takes long."""
+    found = {}
+    for node, sight in picture.sights.items():
+        last = picture.before.get(node)
+        if last is None or last.incarnation != sight.incarnation:
+            continue
+        counts = [now - then for now, then in zip(sight.sync[1:], last.sync[1:], strict=True)]
+        slow = sum(counts[sum(edge <= SLOW_NS for edge in BUCKETS_NS) :])
+        if slow >= LEAST_SLOW and 100 * slow > sum(counts):
+            text = f"{slow} of {sum(counts)} WAL fsyncs took over {SLOW_NS // 1_000_000} ms"
+            found[f"node {node}"] = text
+    return found
+
+
+def disk_full_soon(picture: AlertInput) -> Found:
+    """Little room is left."""
+    return {
+        f"node {node}": f"{sight.disk_free_bytes >> 20:,} MiB of {sight.disk_bytes >> 20:,} MiB free"
+        for node, sight in picture.sights.items()
+        if DISK_PART * sight.disk_free_bytes < sight.disk_bytes
+    }
+
+
+def certificate_ends(picture: AlertInput) -> Found:
+    """A node will not be heard any more."""
+    found = {}
+    for node, sight in picture.sights.items():
+        left_s = sight.certificate_ends_s - picture.wall_s
+        if sight.certificate_ends_s and left_s < CERTIFICATE_S:
+            ended = "has expired" if left_s <= 0 else f"expires in {int(left_s // DAY_S)} days"
+            found[f"node {node}"] = f"its certificate {ended}"
+    return found
+
+
+def promise_broken(picture: AlertInput) -> Found:
+    """`comity watch` has seen it."""
+    return {
+        f"keyspace {verdict.keyspace}": f"is not {verdict.level}; the history is in {verdict.history}"
+        for sight in picture.sights.values()
+        for verdict in sight.verdicts
+        if not verdict.holds and picture.wall_s - verdict.at_s < OLD_S
+    }
+
+
+def clocks_differ(picture: AlertInput) -> Found:
+    """Keys expire by the clock of who leads, and leases are as long as clocks are right."""
+    return {
+        f"node {node}": f"its clock is {abs(ahead) / 1000:.1f} s {'ahead' if ahead > 0 else 'behind'}"
+        for node, ahead in picture.ahead_ms.items()
+        if abs(ahead) > CLOCKS_MS
+    }
+
+
+def setting_ineffective(picture: AlertInput) -> Found:
+    """A setting has no effect in the replication mode of a keyspace."""
+    return {f"keyspace {name}": "; ".join(texts) for name, texts in picture.ineffective_settings.items()}
+
+
+def log_time_ahead(picture: AlertInput) -> Found:
+    """Find the logs whose time is ahead of the clocks, so that their keys do not expire."""
+    return {
+        f"keyspace {picture.names.get(group.number, group.number)}": (
+            f"its log clock is {group.ahead_ms // 1000:,} s ahead of the node clocks, so its keys do "
+            "not expire"
+        )
+        for sight in picture.sights.values()
+        for group in sight.groups
+        if group.ahead_ms
+    }
+
+
+def queue_full_soon(picture: AlertInput) -> Found:
+    """More is asked than can be done."""
+    return {
+        f"keyspace {picture.names.get(group.number, group.number)}": (
+            f"{group.waiting:,} commands are queued on node {node}"
+        )
+        for node, sight in picture.sights.items()
+        for group in sight.groups
+        if group.waiting > FULL * picture.commands_waiting
+    }
+
+
+def messages_lost(picture: AlertInput) -> Found:
+    """What is not answered in time is sent again."""
+    found = {}
+    for node, sight in picture.sights.items():
+        last = picture.before.get(node)
+        passed_s = picture.passed_s.get(node, 0.0)
+        if last is not None and last.incarnation == sight.incarnation and passed_s > 0:
+            rate = (sight.resent - last.resent) / passed_s
+            if rate > RESENT_PER_S:
+                found[f"node {node}"] = f"{60 * rate:.0f} batches per minute timed out and were resent"
+    return found
+
+
+def busy(last: NodeStatus, sight: NodeStatus, passed_s: float) -> bool:
+    """Whether a node can do no more: it works, or waits for a processor, nearly all the time."""
+    worked_ns = sight.spent_ns - last.spent_ns + sight.lacked_ns - last.lacked_ns
+    return last.incarnation == sight.incarnation and passed_s > 0 and worked_ns / 1e9 / passed_s > BUSY
+
+
+def hot_key(picture: AlertInput) -> Found:
+    """Much of the work of a node that can do no more is for one key."""
+    return {
+        f"node {node}": f"CPU is saturated, and {key.share:.0%} of commands access one key"
+        for node, sight in picture.sights.items()
+        if node in picture.before and busy(picture.before[node], sight, picture.passed_s[node])
+        for key in sight.keys
+        if key.share > HOT_KEY
+    }
+
+
+def hot_shard(picture: AlertInput) -> Found:
+    """One group has most of the work of a node that can do no more."""
+    found = {}
+    for node, sight in picture.sights.items():
+        last = picture.before.get(node)
+        if last is None or not busy(last, sight, picture.passed_s[node]):
+            continue
+        known = {group.number: group.commands for group in last.groups}
+        new = Counter(
+            {group.number: max(0, group.commands - known.get(group.number, 0)) for group in sight.groups}
+        )
+        ((number, most),) = new.most_common(1) or ((0, 0),)
+        if len(new) > 1 and most > HOT * new.total() > 0:
+            name = picture.names.get(number, number)
+            found[f"keyspace {name}"] = (
+                f"receives {most / new.total():.0%} of the commands on node {node}, whose CPU is saturated"
+            )
+    return found
+
+
+def backup_old(picture: AlertInput) -> Found:
+    """By what the node says that has heard of it last."""
+    told = [(sight.backup.age_ms, sight.backup.trouble) for sight in picture.sights.values() if sight.backup]
+    age_ms, trouble = min(told, default=(0, ""))
+    text = f"no complete recovery point in the last {age_ms // 1000} s: {trouble or 'the target is slow'}"
+    return {"cluster": text} if age_ms > 1000 * BACKUP_S else {}
+
+
+def backup_refuted(picture: AlertInput) -> Found:
+    """It was restored to see whether it can be."""
+    reason = max((sight.backup.refuted for sight in picture.sights.values() if sight.backup), default="")
+    return {"cluster": reason} if reason else {}
+
+
+_BUSY = (
+    "(rate(process_cpu_seconds_total{job='comity'}[2m]) + rate(comity_processor_lacked_seconds_total[2m]))"
+)
+RULES = (
+    Rule(
+        "node-away",
+        "A cluster member is unreachable.",
+        "Check that its process is running, and read its log. Keyspaces stay available while they have "
+        "a quorum. If the node is permanently lost, [replace it](../operating/replacing-a-node.md).",
+        "up{job='comity'} == 0",
+        node_away,
+    ),
+    Rule(
+        "node-not-ready",
+        "A node is running but cannot serve every keyspace.",
+        "Request `/health` on its admin port for the reason.",
+        "comity_ready == 0",
+        not_ready,
+        30,
+    ),
+    Rule(
+        "keyspace-unserved",
+        "A keyspace or one of its shards is unavailable on every node.",
+        "Usually too many replicas are down. Find their nodes with `comity shards` and restart them.",
+        "max by (keyspace) (comity_served) == 0",
+        unserved,
+    ),
+    Rule(
+        "slow-disk",
+        "More than 1% of WAL fsyncs take over 100 ms, which can delay writes.",
+        "Check the disk for competing I/O and hardware errors. The cluster moves leaders off the node "
+        "where it can.",
+        "histogram_quantile(0.99, sum by (instance, le) (rate(comity_journal_sync_seconds_bucket[1m]))) > "
+        "0.1",
+        slow_disk,
+        30,
+    ),
+    Rule(
+        "disk-full-soon",
+        "Less than 10% of a node's disk is free. A node with a full disk rejects writes.",
+        "Free some space or enlarge the disk. `comity shards` lists the shards.",
+        "comity_disk_free_bytes < comity_disk_bytes / 10",
+        disk_full_soon,
+        60,
+    ),
+    Rule(
+        "certificate-ends",
+        "A node's TLS certificate expires within 14 days or has expired. Peers and clients reject an "
+        "expired certificate.",
+        "Run `comity certs renew`. Nodes reload [certificates](../operating/tls.md) without a restart.",
+        "comity_certificate_ends_seconds - time() < 14 * 86400",
+        certificate_ends,
+        0,
+    ),
+    Rule(
+        "promise-broken",
+        "The consistency probe (`comity probe`) observed replies that violate a keyspace's guarantee.",
+        "Keep the history file and inspect it with `comity check --html`. Please report it: the cause "
+        "is a bug in comity, or a faulty disk or memory.",
+        "min by (keyspace) (comity_promise_holds) == 0",
+        promise_broken,
+        0,
+    ),
+    Rule(
+        "clocks-differ",
+        "A node's system clock differs from the cluster time by more than 2 s. The node uses the time "
+        "of the majority until its clock is correct.",
+        "Check that `chronyd` or `systemd-timesyncd` is running on the node.",
+        "abs(comity_time_seconds - scalar(quantile(0.5, comity_time_seconds))) > 2",
+        clocks_differ,
+        30,
+    ),
+    Rule(
+        "setting-ineffective",
+        "A setting has no effect in the replication mode of a keyspace.",
+        "`KEYSPACE EXPLAIN` names the setting. Reset it, or change the keyspace to a mode that "
+        "[supports the feature](features.md). If this is intended, add the alert to `comity-alerts-off`.",
+        "max(comity_ineffective_settings) > 0",
+        setting_ineffective,
+        0,
+    ),
+    Rule(
+        "log-time-ahead",
+        "The clock of a replicated log is more than 5 s ahead of the node clocks, because most clocks "
+        "were ahead or are behind now. Its keys do not expire until the clocks catch up.",
+        "Correct the clocks, then run `comity fix-clock` ([details](../operating/clocks.md)).",
+        "max by (keyspace) (comity_log_ahead_seconds) > 0",
+        log_time_ahead,
+        0,
+    ),
+    Rule(
+        "queue-full-soon",
+        "A command queue is more than 80% full. A full queue rejects commands with `-TRYAGAIN`.",
+        "Reduce the load, or [shard the keyspace](../operating/scaling.md) across more nodes.",
+        "comity_waiting_commands > 0.8 * scalar(max(comity_waiting_commands_most))",
+        queue_full_soon,
+        5,
+    ),
+    Rule(
+        "messages-lost",
+        "Command batches time out and are resent. The network is losing messages, or a node is overloaded.",
+        "Look for a slow node on the dashboard, and check the network between the machines.",
+        f"rate(comity_resent_batches_total[1m]) > {RESENT_PER_S}",
+        messages_lost,
+        30,
+    ),
+    Rule(
+        "hot-shard",
+        "One shard receives most of the commands on a node whose CPU is saturated.",
+        "[Split the keyspace](../operating/scaling.md) into more shards.",
+        f"{_BUSY} > {BUSY}",
+        hot_shard,
+        60,
+    ),
+    Rule(
+        "hot-key",
+        "One key receives more than 25% of the commands on a node whose CPU is saturated.",
+        "Find the key in the dashboard's Commands view. Use [client-side "
+        "caching](../developing/caching.md), or spread the value over several keys.",
+        f"comity_hottest_key_share > {HOT_KEY} and on (instance) ({_BUSY} > {BUSY})",
+        hot_key,
+        60,
+    ),
+    Rule(
+        "backup-old",
+        "The latest complete recovery point is more than 30 s old.",
+        "Run `comity backup status` for [the cause](../operating/backup.md#troubleshooting). Usually "
+        "the backup process stopped, the target rejects writes, or a keyspace is unavailable.",
+        f"min(comity_backup_age_seconds) > {BACKUP_S}",
+        backup_old,
+        0,
+    ),
+    Rule(
+        "backup-unverified",
+        "The periodic test restore of the backup failed.",
+        "Run `comity backup verify` for details. The backup takes new snapshots automatically, so "
+        "later recovery points do not depend on the damaged data.",
+        "max(comity_backup_unverified) > 0",
+        backup_refuted,
+        0,
+    ),
+)
+
+
+def silences(text: str) -> dict[str, int]:
+    """Of which alerts nobody wants to hear, and until when (Unix seconds, 0 for ever), as in `slow-disk
+    node-away@1798125000`. What cannot be read is left out: a node of another version may know it."""
+    names = {rule.name for rule in RULES}
+    found = {}
+    for word in text.split():
+        name, at, until_s = word.partition("@")
+        timed = until_s.isdecimal() and len(until_s) < MOST_DIGITS
+        if name in names and (timed or not at):
+            found[name] = int(until_s or 0)
+    return found

@@ -1,0 +1,297 @@
+"""How the whole cluster is, as any node can tell it: for the dashboard and for `comity top`.
+
+Nobody is asked while nobody looks. Where somebody does, this node asks its peers, now and then, and tells
+what it has heard of them; so the first answer has less in it than the next.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from comity.keyspaces import definition, moves
+from comity.keyspaces.definition import Catalogue
+from comity.node.clients.manager import ClientManager
+from comity.node.commands.keyspace_info import begins_at
+from comity.node.control.metadata_group import ControlGroup
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.peers import Peers
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime import messages
+from comity.node.runtime.backup_messages import Progress
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.event_log import KEPT
+from comity.node.runtime.messages import Event, GroupStatus, NodeStatus, SlowCommand, StatusRequest, Verdict
+from comity.node.runtime.metrics import BUCKETS_NS, Histogram
+from comity.node.status.alert_rules import RULES, silences
+from comity.node.status.ineffective_settings import ineffective_settings
+from comity.observe.messages import message_of
+from comity.placement import WHOLE, Shards
+
+ASK_NS = 700 * MILLISECOND_NS
+"""A peer is asked again no sooner."""
+FRESH_NS = 30_000 * MILLISECOND_NS
+"""What a peer has said is told no longer."""
+TOLD_EVENTS = 200
+"""To a peer that asks, of those that are new to it."""
+TOLD_SLOW = 16
+TOLD_REQUESTS = 20
+SHOWN = 200
+"""Characters of a slow command."""
+MOST_VERDICTS = 1000
+REMEDIES = {rule.name: re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", rule.remedy) for rule in RULES}
+"""What to do, as text without links."""
+COUNTS = len(BUCKETS_NS) + 2
+"""Of a histogram: its sum, its buckets, and what was slower."""
+
+
+class Resources(msgspec.Struct, frozen=True):
+    """What a shell knows of its process and of its disk."""
+
+    spent_ns: int = 0
+    lacked_ns: int = 0
+    memory_bytes: int = 0
+    disk_bytes: int = 0
+    disk_free_bytes: int = 0
+    certificate_ends_s: int = 0
+
+
+@dataclass(eq=False)
+class ClusterStatus:
+    """That of this node, and of its peers as far as they were asked."""
+
+    context: NodeContext
+    version: str
+    directory: KeyRouter
+    clients: ClientManager
+    peers: Peers
+    control: ControlGroup
+    health: Callable[[], tuple[bool, str]]
+    resources: Callable[[], Resources] = Resources
+    """A shell puts its own here."""
+    backup: Callable[[], Progress | None] = lambda: None
+    verdicts: dict[str, Verdict] = field(default_factory=dict)
+    """By keyspace, what `comity watch` has told this node."""
+    _seen: dict[int, tuple[int, NodeStatus]] = field(default_factory=dict)
+    """By peer, when it has told what."""
+    _heard: deque[Event] = field(default_factory=lambda: deque(maxlen=2 * KEPT))
+    """Events of all nodes, as this one came to know them."""
+    _count: int = 0
+    """How many these were since this node started."""
+    _newest: dict[int, int] = field(default_factory=dict)
+    """By node, the time of the last of them."""
+    _asked_ns: dict[int, int] = field(default_factory=dict)
+
+    # -- this node
+
+    def mine(self, since: int = 0) -> NodeStatus:
+        """How it is here. since: events are told that came later."""
+        context, metrics, spent = self.context, self.context.metrics, self.resources()
+        ready, health = self.health()
+        return NodeStatus(
+            node=context.node,
+            version=self.version,
+            incarnation=context.incarnation,
+            at_ms=context.system_ms,
+            uptime_s=(context.now_ns - context.began_ns) // 1_000_000_000,
+            ready=ready,
+            health=health,
+            clients=len(self.clients.connections),
+            linked=tuple(sorted(self.peers.up)),
+            resent=metrics.resent_batches,
+            errors=dict(metrics.errors),
+            latency={name: _counts(each) for name, each in metrics.latency.items() if each.count},
+            sync=_counts(metrics.sync),
+            groups=tuple(_group(served) for served in self.directory.replicas.values()),
+            slow=tuple(self._slow()),
+            events=tuple(context.events.since(since)[-TOLD_EVENTS:]),
+            verdicts=tuple(self.verdicts.values()),
+            backup=self.backup(),
+            keys=tuple(self.clients.traced.keys.told()),
+            requests=tuple(context.spans.newest(TOLD_REQUESTS)),
+            **msgspec.structs.asdict(spent),
+        )
+
+    def _slow(self) -> Iterable[SlowCommand]:
+        for slow in list(self.clients.onlookers.slow)[:TOLD_SLOW]:
+            words = b" ".join(slow.words).decode("utf-8", "backslashreplace")
+            yield SlowCommand(slow.wall_s, slow.took_us, words[:SHOWN], slow.address)
+
+    def ineffective_settings(self) -> dict[str, list[str]]:
+        """By keyspace, a sentence for each setting that has no effect there."""
+        return ineffective_settings(self.context.settings, self.control.catalogue, self.directory)
+
+    def judge(self, verdict: Verdict) -> None:
+        """Take what `comity watch` has found."""
+        if verdict.keyspace in self.verdicts or len(self.verdicts) < MOST_VERDICTS:
+            before = self.verdicts.get(verdict.keyspace)
+            self.verdicts[verdict.keyspace] = verdict
+            if not verdict.holds and (before is None or before.holds):
+                self.context.note(
+                    "promise broken",
+                    keyspace=verdict.keyspace,
+                    promised=verdict.level,
+                    history=verdict.history,
+                )
+
+    # -- peers
+
+    def look(self) -> None:
+        """Somebody wants to know: ask those who were not asked just now."""
+        now_ns = self.context.now_ns
+        for peer in self.peers.up:
+            if now_ns - self._asked_ns.get(peer, -ASK_NS) >= ASK_NS:
+                self._asked_ns[peer] = now_ns
+                question = StatusRequest(self._newest.get(peer, 0))
+                self.context.send(peer, 0, messages.KIND_LOOK, messages.encode(question))
+
+    def on_look(self, peer: int, number: int, body: bytes | memoryview) -> None:
+        """A peer asks."""
+        sight = self.mine(messages.decode(StatusRequest, body).since)
+        self.context.send(peer, 0, messages.KIND_SIGHT, messages.encode(sight))
+
+    def on_sight(self, peer: int, number: int, body: bytes | memoryview) -> None:
+        """A peer has answered."""
+        sight = messages.decode(NodeStatus, body)
+        if any(len(counts) != COUNTS for counts in (sight.sync, *sight.latency.values())):
+            raise msgspec.ValidationError("the latency histogram has different buckets")
+        self._seen[peer] = (self.context.now_ns, sight)
+        self._hear(peer, sight.events)
+
+    def _hear(self, node: int, events: Iterable[Event]) -> None:
+        """Of one node, in their order; what was known is not new."""
+        last = self._newest.get(node, 0)
+        new = [event for event in events if event.at > last]
+        if new:
+            self._newest[node] = new[-1].at
+            self._heard += new
+            self._count += len(new)
+
+    def fresh(self) -> dict[int, tuple[int, NodeStatus]]:
+        """By node, when it has said what, but for what was too long ago; this one says it now."""
+        now_ns = self.context.now_ns
+        found = {peer: seen for peer, seen in self._seen.items() if now_ns - seen[0] < FRESH_NS}
+        return {**found, self.context.node: (now_ns, self.mine(self._newest.get(self.context.node, 0)))}
+
+    # -- the cluster
+
+    def cluster(self, since: int = 0) -> dict[str, Any]:
+        """All that is known here, for JSON. since: `heard` of an answer of before; events are told that this
+        node has heard of later, in no order."""
+        self.look()
+        now_ns, sights = self.context.now_ns, self.fresh()
+        mine = sights[self.context.node][1]
+        self._hear(mine.node, mine.events)
+        new = self._count - since if since <= self._count else self._count
+        catalogue = self.control.catalogue
+        return {
+            "node": mine.node,
+            "at_ms": self.context.system_ms,
+            "logs_ahead_ms": {
+                log.name: log.ahead_ms() for log in self.directory.replicas.values() if log.ahead_ms()
+            },
+            "nodes": [
+                {"node": node, **addresses, **_told(sights.get(node), now_ns)}
+                for node, addresses in self.peers.addresses().items()
+            ],
+            "edges_ns": BUCKETS_NS,
+            "leader": self.directory.default.leader,
+            "version": catalogue.version,
+            "keyspaces": list(self._keyspaces(catalogue)),
+            "alerts": [
+                {"name": name, "since_ms": alert.since_ms, "text": alert.text}
+                for name, alert in catalogue.alerts.items()
+            ],
+            "ineffective_settings": self.ineffective_settings(),
+            "remedies": REMEDIES,
+            "silences": {
+                name: until_s
+                for name, until_s in silences(self.context.settings.text("comity-alerts-off")).items()
+                if not until_s or until_s > self.context.wall_ms // 1000
+            },
+            "decisions": [{"at_ms": at_ms, "reason": reason} for at_ms, reason in catalogue.decisions],
+            "events": [_event(event) for event in list(self._heard)[-new:]] if new else [],
+            "heard": self._count,
+        }
+
+    def _keyspaces(self, catalogue: Catalogue) -> Iterable[dict[str, Any]]:
+        """Each with its shards, and where they begin."""
+        groups = {group.number: group for group in catalogue.keyspaces.values()}
+        placed, default = catalogue.placed(), self.directory.default
+        for name in [definition.DEFAULT, *sorted(placed.keys() - {*catalogue.kept, definition.DEFAULT})]:
+            shards = placed.get(name, Shards(WHOLE, (b"",), (default.number,)))
+            first, move = groups.get(shards.groups[0]), catalogue.moves.get(name)
+            yield {
+                "name": name,
+                "replication": first.replication if first is not None else default.protocol.name,
+                "level": first.level if first is not None else default.level,
+                "state": moves.state_of(catalogue, name),
+                "stage": move.stage if move is not None else "",
+                "trouble": catalogue.troubles.get(name, ""),
+                "partition": shards.partition,
+                "shards": [
+                    {"number": number, "start": begins_at(shards, start)}
+                    for start, number in zip(shards.starts, shards.groups, strict=True)
+                ],
+            }
+        for served in self.directory.chartered.values():
+            yield {
+                "name": served.name,
+                "replication": served.protocol.name,
+                "level": served.level,
+                "state": "active",
+                "stage": "",
+                "trouble": ", ".join(
+                    f"node {node} sent conflicting votes" for node in served.core.ledger.double_votes
+                ),
+                "partition": WHOLE,
+                "shards": [{"number": served.number, "start": ""}],
+            }
+
+
+def _event(event: Event) -> dict[str, Any]:
+    """For JSON. at: as text, for it is too large a number for JavaScript."""
+    return {
+        "at": str(event.at),
+        "message": message_of(event.name, event.fields),
+        **{name: getattr(event, name) for name in ("node", "level", "name", "fields")},
+    }
+
+
+def _told(seen: tuple[int, NodeStatus] | None, now_ns: int) -> dict[str, Any]:
+    """What a node has said, but its events, and how long ago."""
+    if seen is None:
+        return {}
+    at_ns, sight = seen
+    told: dict[str, Any] = msgspec.to_builtins(sight)
+    del told["events"]
+    return {"age_ms": (now_ns - at_ns) // MILLISECOND_NS, "sight": told}
+
+
+def _group(served: GroupHandle) -> GroupStatus:
+    """A group as it is here."""
+    status = served.status()
+    last, peers = status.get("last", 0), status.get("peers", {})
+    return GroupStatus(
+        number=served.number,
+        role=str(status.get("role", "")),
+        leader=served.leader,
+        lacks={
+            int(node): last - peer["match"] for node, peer in peers.items() if peer.get("match", last) < last
+        },
+        waiting=int(status.get("waiting_commands", 0)),
+        bytes=served.size(),
+        commands=served.commands,
+        trouble=served.health(),
+        ahead_ms=served.ahead_ms(),
+    )
+
+
+def _counts(histogram: Histogram) -> tuple[int, ...]:
+    return (histogram.sum_ns, *histogram.buckets)

@@ -1,0 +1,70 @@
+"""Settings that are accepted but have no effect in the replication mode of a keyspace.
+
+`KEYSPACE EXPLAIN`, `comity doctor` and the alert `setting-ineffective` all report what this module finds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from comity.keyspaces.choices import AnyProtocol, is_foreign, is_log
+from comity.keyspaces.definition import DEFAULT, Catalogue
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.dynamic_config import DynamicConfig
+from comity.placement import HASH
+
+
+def is_enforced(protocol: AnyProtocol, policy: str) -> bool:
+    """Whether a replication mode enforces `maxmemory` with this eviction policy."""
+    return is_log(protocol) or (policy.startswith("allkeys") and not is_foreign(protocol))
+
+
+def ineffective_settings(
+    settings: DynamicConfig, catalogue: Catalogue, directory: KeyRouter
+) -> dict[str, list[str]]:
+    """For each keyspace that has such settings, one sentence per setting."""
+    found: dict[str, list[str]] = {}
+    if not settings.given:
+        return found
+    if any(f"{DEFAULT}:{name}" in settings.given for name in ("maxmemory", "maxmemory-policy")):
+        found[DEFAULT] = ["settings with the prefix `default:` have no effect: set them without a prefix"]
+    for served in directory.chartered.values():
+        if settings.number("maxmemory", served.name):
+            found[served.name] = [f"{served.name}:maxmemory has no effect: Byzantine keyspaces never evict"]
+    for name, shards in catalogue.placed().items():
+        number = shards.groups[0]
+        protocol = directory.serving(number).protocol
+        if number not in directory.lacking and not is_log(protocol):
+            found[name] = list(_without_log(settings, name, protocol, hashed=shards.partition == HASH))
+    if settings.text("notify-keyspace-events"):
+        voters = directory.default.core.members.voters
+        for name, nodes in _nodes_without_replica(catalogue, directory, voters).items():
+            where = ", ".join(map(str, sorted(nodes)))
+            found.setdefault(name, []).append(
+                f"notify-keyspace-events has no effect for keys that a node does not hold (node {where})"
+            )
+    return {name: sentences for name, sentences in found.items() if sentences}
+
+
+def _nodes_without_replica(
+    catalogue: Catalogue, directory: KeyRouter, voters: Collection[int]
+) -> dict[str, set[int]]:
+    """For each log-replicated keyspace, the nodes that lack a replica of at least one of its shards."""
+    found: dict[str, set[int]] = {}
+    for group in catalogue.keyspaces.values():
+        if directory.serving(group.number).logged and (others := set(voters).difference(group.nodes)):
+            found.setdefault(group.keyspace, set()).update(others)
+    return found
+
+
+def _without_log(settings: DynamicConfig, name: str, protocol: AnyProtocol, *, hashed: bool) -> Iterator[str]:
+    policy, mode = settings.text("maxmemory-policy", name), protocol.name
+    if settings.number("maxmemory", name) and not is_enforced(protocol, policy):
+        if is_foreign(protocol):
+            yield f"{name}:maxmemory has no effect: an external backend stores the keys"
+        else:
+            yield f"{name}:maxmemory has no effect with {policy}: {mode} supports only the allkeys policies"
+    if settings.text("notify-keyspace-events"):
+        yield f"notify-keyspace-events has no effect: {mode} keyspaces send no keyspace notifications"
+    if hashed and "comity-shard-bytes" in settings.given and settings.number("comity-shard-bytes"):
+        yield f"comity-shard-bytes has no effect: {mode} shards are not split by size"

@@ -1,0 +1,117 @@
+"""What a node says of itself: whether it can serve, and everything that `comity status` shows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from comity.node.auth.acl import DEFAULT, AccessControl
+from comity.node.clients.audit import AuditTrail
+from comity.node.clients.manager import ClientManager
+from comity.node.control.reconciler import CatalogueReconciler
+from comity.node.groups.peers import Peers
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.config import HostConfig
+from comity.node.runtime.context import NodeContext
+from comity.node.storage.health import DiskHealth
+from comity.node.storage.wal import WriteAheadLog
+
+
+@dataclass(eq=False)
+class LocalStatus:
+    """Looks at the parts of one node."""
+
+    context: NodeContext
+    config: HostConfig
+    journal: WriteAheadLog
+    directory: KeyRouter
+    clients: ClientManager
+    peers: Peers
+    disk: DiskHealth
+    access: AccessControl
+    audit: AuditTrail
+    keyspaces: CatalogueReconciler
+    fatal: Callable[[], str | None]
+    """Why the node must not go on."""
+
+    @property
+    def open(self) -> bool:
+        """Whether other machines reach ports of this node, and everybody there may do everything."""
+        default = self.access.users[DEFAULT]
+        return self.config.insecure and default.everything and default.user.nopass
+
+    def health(self) -> tuple[bool, str]:
+        """Whether this node can serve every keyspace, and why not."""
+        trouble = self._trouble()
+        if not trouble:
+            return (
+                True,
+                "ready; insecure: anyone who can reach a port has full access" if self.open else "ready",
+            )
+        refusal = self.peers.refusal()
+        return False, f"{trouble}; {refusal}" if refusal else trouble
+
+    def _trouble(self) -> str:
+        if fatal := self.fatal():
+            return f"stopped: {fatal}"
+        if not self.context.serving:
+            return "starting: the write-ahead log is not open yet"
+        if self.context.bootstrapping:
+            return "starting: waiting for the other initial members to connect"
+        if self.context.stopping:
+            return "stopping"
+        if self.config.charters_only:
+            return "this node serves only signed requests for Byzantine keyspaces"
+        if self.peers.removed:
+            return "this node is not a member of the cluster: it was removed, or is still being added"
+        if self.audit.trouble:
+            return f"the audit log cannot be written: {self.audit.trouble}"
+        for served in self.directory.replicas.values():
+            reason = served.health() if served.number not in self.directory.remotes else ""
+            if reason:
+                return f"keyspace {served.keyspace_name} {reason}"
+        if not self.keyspaces.control.ready:
+            return "starting: this node has not loaded the list of keyspaces yet"
+        return (
+            ""
+            if self.keyspaces.format.settled()
+            else "starting: the nodes are negotiating the cluster format version"
+        )
+
+    def status(self) -> dict[str, Any]:
+        """For /status and COMITY.STATUS."""
+        healthy, text = self.health()
+        context, config, journal = self.context, self.config, self.journal
+        return {
+            "node": config.node,
+            "cluster": config.cluster,
+            "version": config.version,
+            "incarnation": context.incarnation,
+            "uptime_s": (context.now_ns - context.began_ns) // 1_000_000_000,
+            "format": context.format,
+            "newest_format": config.formats.newest,
+            "ready": healthy,
+            "health": text,
+            "lacking": sorted(set(self.directory.lacking.values())),
+            "insecure": self.open,
+            "stopping": context.stopping,
+            "links": {peer: peer in self.peers.up for peer in sorted(self.peers.links)},
+            "addresses": self.peers.addresses(),
+            "groups": {served.name: served.status() for served in self.directory.replicas.values()},
+            "elsewhere": {remote.name: remote.status() for remote in self.directory.remotes.values()},
+            "catalogue": {
+                "version": self.keyspaces.control.catalogue.version,
+                "confirmed": self.keyspaces.confirmed,
+                "settings": self.keyspaces.configured.status(),
+            },
+            "connections": len(self.clients.connections),
+            "disk": self.disk.reason or "ok",
+            "journal": {
+                "segments": journal.segments,
+                "bytes": journal.size,
+                "frames": journal.frames_written,
+                "recovered_frames": journal.frames_recovered,
+            },
+            "store": self.directory.default.machine.stats(),
+        }

@@ -1,0 +1,356 @@
+"""The node's one write-ahead log, shared by all groups: which segment gets what, and when it may go.
+
+No I/O here: `WriteAheadLog` says what to append (`JournalWrite`) and the shell appends it. One frame holds
+all records of a turn, of every group, so one fdatasync serves them all. At most one write is
+outstanding; what comes meanwhile waits for the next (group commit).
+
+A segment begins with a checkpoint of every group (its hard state and compaction point), so older
+segments are needed only for the entries they hold and go once those are compacted. A checkpoint with
+entries has all that a group needs: then no older segment is needed for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import msgspec
+
+from comity.formats import wal
+from comity.formats.errors import CutLog
+from comity.formats.versions import FIRST
+from comity.node.runtime.turn import Envelope, JournalWrite
+from comity.replica import Record
+from comity.store.engines.sealed import Sealer
+
+HOST_GROUP = 0xFFFF_FFFF
+"""The pseudo-group under which the host keeps records of its own."""
+
+
+class Boot(msgspec.Struct, frozen=True, array_like=True, tag="boot"):
+    """The host's own record, first in every segment."""
+
+    incarnation: int
+    """Which start of this node this is, counted from 1."""
+    format: int = FIRST
+    """The newest in which anything here is written."""
+
+
+class BootWithDirectories(Boot, frozen=True, array_like=True, tag="boot"):
+    """A `Boot` with one more field, which older releases ignore. It may also occur inside a segment."""
+
+    directories: dict[int, str] = {}
+    """The name of each member's data directory, see `WriteAheadLog.directories`."""
+
+
+_boot_encoder = msgspec.msgpack.Encoder()
+_boot_decoder = msgspec.msgpack.Decoder(BootWithDirectories)
+
+
+def _unnumbered_boot(incarnation: int) -> bytes:
+    return _boot_encoder.encode(("boot", incarnation))
+
+
+class _Segment(msgspec.Struct, eq=False):
+    name: str
+    size: int = 0
+    highest: dict[int, int] = {}
+    unnumbered: bool = False
+    """Whether its `Boot` names no format, see `WriteAheadLog.unnumbered`."""
+
+    def note(self, group: int, index: int) -> None:
+        if index > self.highest.get(group, 0):
+            self.highest[group] = index
+
+
+class _Batch(msgspec.Struct, eq=False):
+    """Records that become durable together, and the messages that wait for them."""
+
+    size: int = 0
+    records: list[tuple[int, int, bytes]] = []
+    counts: dict[int, int] = {}
+    gated: list[tuple[int, Envelope]] = []
+
+
+class Written(msgspec.Struct, frozen=True):
+    """The result of a durable write: records written so far per group, and the messages it frees."""
+
+    counts: dict[int, int]
+    freed: list[tuple[int, Envelope]]
+
+
+class WriteAheadLog:
+    """The segments of one node and the write in flight.
+
+    truncations: (segment, valid bytes) the shell has to cut to before anything is written; zero
+    bytes means the file goes. removable segments travel with the next write.
+    """
+
+    def __init__(self) -> None:
+        self.truncations: list[tuple[str, int]] = []
+        self.cipher: Sealer | None = None
+        """What is written, and read, where only who has the key may."""
+        self.incarnation = 0
+        self.format = 0
+        """In which this node writes, see `comity.formats.versions`; 0 until it first starts."""
+        self.unnumbered = False
+        """Whether the log has format 1 and belongs to a cluster that the first release began. That release
+        wrote `Boot` without a format, and so does this node until the upgrade is finalized."""
+        self.directories: dict[int, str] = {}
+        """The name of the data directory of each other node that is or was a member."""
+        self.pinned = False
+        """Whether no segment may go, for groups are not run that have records there."""
+        self.frames_recovered = 0
+        self.bytes_written = 0
+        self.frames_written = 0
+        self._recovered: dict[int, list[Record]] = {}
+        self._segments: list[_Segment] = []
+        self._current: _Segment | None = None
+        self._next_sequence = 1
+        self._open = _Batch()
+        self._flying: _Batch | None = None
+        self._flying_sequence = 0
+        self._totals: dict[int, int] = {}
+        self._forgotten: dict[int, None] = {}
+        self._opening = False
+
+    @classmethod
+    def recover(
+        cls, segments: Iterable[tuple[str, bytes]], durable: int = 0, cipher: Sealer | None = None
+    ) -> WriteAheadLog:
+        """Read what a data directory holds. Raises `formats.errors.CorruptLog`.
+
+        durable: the sequence of a frame that is known to have been, 0 where that is not known. What a crash
+        tears off is never that old; a log that ends before it was cut by something else.
+        """
+        journal = cls()
+        journal.cipher = cipher
+        ordered = sorted(segments)
+        expected: int | None = None
+        for position, (name, data) in enumerate(ordered):
+            last = position == len(ordered) - 1
+            scan = wal.scan(name, data, expected, last, cipher.open if cipher is not None else None)
+            if scan.torn_bytes or not scan.frames:
+                journal.truncations.append((name, scan.valid_bytes if scan.frames else 0))
+            if not scan.frames:
+                continue
+            segment = _Segment(name)
+            segment.size = scan.valid_bytes
+            for frame in scan.frames:
+                expected = frame.sequence + 1
+                journal.frames_recovered += 1
+                for group, index, record in frame.records:
+                    segment.note(group, index)
+                    journal._restore(segment, group, index, record)
+            journal._segments.append(segment)
+            journal._next_sequence = expected if expected is not None else 1
+        if not journal._segments and ordered:
+            # Only torn first segments: never reuse a sequence that may have been seen.
+            journal._next_sequence = max(wal.first_sequence(name) for name, _ in ordered)
+        journal.unnumbered = journal.format == FIRST and any(each.unnumbered for each in journal._segments)
+        end = journal._next_sequence - 1
+        if end < durable:
+            name = journal._segments[-1].name if journal._segments else wal.segment_name(1)
+            size = journal._segments[-1].size if journal._segments else 0
+            raise CutLog(name, size, f"it ends with frame {end}, but frames up to {durable} were durable")
+        return journal
+
+    def _restore(self, segment: _Segment, group: int, index: int, record: bytes) -> None:
+        if group == HOST_GROUP:
+            boot = _boot_decoder.decode(record)
+            self.incarnation = max(self.incarnation, boot.incarnation)
+            self.format = max(self.format, boot.format)
+            self.directories.update(boot.directories)
+            segment.unnumbered = record == _unnumbered_boot(boot.incarnation)
+        else:
+            self._recovered.setdefault(group, []).append(Record(index, record))
+
+    def recovered(self, group: int) -> Sequence[Record]:
+        """The records of a group found on disk, oldest first; handed out once."""
+        return self._recovered.pop(group, ())
+
+    def unclaimed(self) -> Sequence[int]:
+        """Groups with records on disk that nobody has asked for."""
+        return tuple(sorted(self._recovered))
+
+    def forget(self, group: int) -> None:
+        """A group is no more, nor will be: its records, those on their way too, pin no segment."""
+        self._forgotten[group] = None
+        self._recovered.pop(group, None)
+        for segment in self._segments:
+            segment.highest.pop(group, None)
+
+    def begin(self) -> None:
+        """Start a new incarnation; its record is part of the first segment opened."""
+        self.incarnation += 1
+        self._current = None
+        self._opening = True
+
+    def change_format(self, number: int, unnumbered: bool = False) -> None:
+        """Write in another format from the next segment on, which begins now."""
+        self.format, self.unnumbered = number, unnumbered
+        self._current = None
+        self._opening = True
+
+    def record_directories(self, names: Mapping[int, str]) -> None:
+        """Log the names of members' data directories, ahead of any record that their messages cause."""
+        self.directories.update(names)
+        self.add(HOST_GROUP, [Record(0, data) for data in self._boot_records()])
+
+    def _boot_records(self) -> list[bytes]:
+        """The host's own records. In an unnumbered log, the last one must have the first release's form."""
+        records = []
+        if self.directories:
+            boot = BootWithDirectories(self.incarnation, self.format, self.directories)
+            records.append(_boot_encoder.encode(boot))
+        if self.unnumbered:
+            records.append(_unnumbered_boot(self.incarnation))
+        return records or [_boot_encoder.encode(Boot(self.incarnation, self.format))]
+
+    def rotate(self) -> None:
+        """Begin a new segment now. The segments that no group needs are removed with that write."""
+        self._current = None
+        self._opening = True
+
+    def format_1_until(self, group: int) -> int:
+        """The last index of a group that is logged in unnumbered format 1: 0 for none, and beyond every
+        index while that format is still written."""
+        if self.unnumbered:
+            return 1 << 62
+        return max((each.highest.get(group, 0) for each in self._segments if each.unnumbered), default=0)
+
+    # -- writing
+
+    def add(self, group: int, records: Sequence[Record]) -> None:
+        """Queue records of a group, in order, for the next write."""
+        batch = self._open
+        for record in records:
+            batch.records.append((group, record.index, record.data))
+            batch.size += len(record.data)
+        total = self._totals.get(group, 0) + len(records)
+        self._totals[group] = total
+        batch.counts[group] = total
+
+    def gate(self, peer: int, envelope: Envelope) -> bool:
+        """Hold a message until every record queued so far is durable. False: nothing to wait for."""
+        if self._open.records:
+            self._open.gated.append((peer, envelope))
+        elif self._flying is not None:
+            self._flying.gated.append((peer, envelope))
+        else:
+            return False
+        return True
+
+    @property
+    def idle(self) -> bool:
+        """Nothing queued and nothing in flight."""
+        return self._flying is None and not self._open.records
+
+    @property
+    def flying(self) -> bool:
+        """Whether a write is in flight."""
+        return self._flying is not None
+
+    @property
+    def waiting_bytes(self) -> int:
+        """Bytes that wait for the next write."""
+        return self._open.size
+
+    @property
+    def due(self) -> bool:
+        """Whether the next write can begin."""
+        return self._flying is None and bool(self._open.records or self._opening)
+
+    def write(
+        self,
+        segment_bytes: int,
+        checkpoint: Callable[[], Sequence[tuple[int, Record]]],
+        compacted: Callable[[int], int],
+    ) -> JournalWrite | None:
+        """The next write, if one is due and none is in flight.
+
+        checkpoint: every group's checkpoint records, asked for when a segment opens.
+        compacted: the compaction index of a group.
+        """
+        if not self.due:
+            return None
+        self._opening = False
+        batch, self._open = self._open, _Batch()
+        sequence = self._next_sequence
+        self._next_sequence += 1
+        current = self._current
+        creates = current is None or current.size >= segment_bytes
+        removes: tuple[str, ...] = ()
+        records = batch.records
+        if current is None or creates:
+            # The new boot records supersede queued ones, which may name an earlier format.
+            records = [record for record in records if record[0] != HOST_GROUP]
+            head = [(HOST_GROUP, 0, boot) for boot in self._boot_records()]
+            for group, record in checkpoint():
+                head.append((group, record.index, record.data))
+                if record.index:
+                    for segment in self._segments:
+                        segment.highest.pop(group, None)
+            records = head + records
+            current = self._current = _Segment(wal.segment_name(sequence), unnumbered=self.unnumbered)
+            removes = () if self.pinned else self._removable(compacted)
+            self._segments.append(current)
+        for group, index, _ in records:
+            if group not in self._forgotten:
+                current.note(group, index)
+        data = wal.encode_frame(sequence, records, self.cipher.seal if self.cipher is not None else None)
+        current.size += len(data)
+        self.bytes_written += len(data)
+        self.frames_written += 1
+        self._flying = batch
+        self._flying_sequence = sequence
+        return JournalWrite(sequence, current.name, data, creates, removes)
+
+    def written(self, sequence: int) -> Written | None:
+        """A write is durable; None for a sequence that is not in flight."""
+        batch = self._flying
+        if batch is None or sequence != self._flying_sequence:
+            return None
+        self._flying = None
+        return Written(batch.counts, batch.gated)
+
+    def _removable(self, compacted: Callable[[int], int]) -> tuple[str, ...]:
+        """Oldest segments that no group needs. Only a prefix may go: replay needs the order."""
+        names = tuple(segment.name for segment in self._unneeded(compacted))
+        del self._segments[: len(names)]
+        return names
+
+    def removable_bytes(self, compacted: Callable[[int], int]) -> int:
+        """The size of the segments that a rotation would remove."""
+        return 0 if self.pinned else sum(segment.size for segment in self._unneeded(compacted))
+
+    def _unneeded(self, compacted: Callable[[int], int]) -> Iterable[_Segment]:
+        for segment in self._segments:
+            if any(
+                index > compacted(group)
+                for group, index in segment.highest.items()
+                if group != HOST_GROUP and index
+            ):
+                break
+            yield segment
+
+    # -- looking inside
+
+    @property
+    def forgotten(self) -> Sequence[int]:
+        """The groups that were passed to `forget`, in that order."""
+        return tuple(self._forgotten)
+
+    @property
+    def current_bytes(self) -> int:
+        """The size of the segment that is being written."""
+        return 0 if self._current is None else self._current.size
+
+    @property
+    def segments(self) -> int:
+        """How many segments are on disk."""
+        return len(self._segments)
+
+    @property
+    def size(self) -> int:
+        """Bytes of all segments."""
+        return sum(segment.size for segment in self._segments)

@@ -1,0 +1,518 @@
+"""Transactions whose keys are in several groups: this node sees to those of its clients, and to those that
+others have left undecided in groups that it leads.
+
+The rules are in `comity.protocols.two_phase`. Each group carries out its part when it votes, on a state of
+its own, and keeps the keys locked until all have voted; the answers come with the votes.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+import msgspec
+
+from comity.formats import resp
+from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_TRANSACTIONS
+from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.connection import NOBODY, CommandGroup, Connection
+from comity.node.dispatch.local import Commands
+from comity.node.dispatch.removals import only_remove
+from comity.node.groups.base import RUN_COMMANDS, GroupHandle
+from comity.node.groups.internal_requests import asker, bring
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.errors import HELD, INDETERMINATE, OVERLOADED
+from comity.node.runtime.spans import ActiveSpan
+from comity.node.txn.model import Txn, TxnBatch, TxnParticipant
+from comity.node.txn.wait_queue import QueuedTxn, TxnWaitQueue
+from comity.protocols.two_phase import Decided, Name, Request, Step, TwoPhase
+from comity.replica import LINEARIZABLE, NEVER
+from comity.store.commands import moving, voting
+from comity.store.commands.once_parts import encode_part
+from comity.store.ledger import Ledger
+from comity.store.receipts import digest_of
+from comity.store.scripts.effects import Read
+
+LEFT_MS = 300
+"""A group that has voted, and has not heard of the outcome for so long, asks for it."""
+KEPT_MS = 30_000
+"""Outcomes that nobody has told it to forget for so long it tells all participants again."""
+TELL_NS = MILLISECOND_NS
+"""So long an outcome may wait for another transaction with which it can travel."""
+LOOK_NS = 100 * MILLISECOND_NS
+"""So often is looked who waits too long."""
+AGAIN_NS = MILLISECOND_NS
+MOST_AGAIN_NS = 32 * MILLISECOND_NS
+"""A transaction that met another one is begun again after about so long."""
+
+CHARTERED = (
+    b"-CROSSSLOT keyspace '%b' (%b) does not support transactions with other keyspaces: nothing was "
+    b"done; send its commands separately\r\n"
+)
+LOSES = (
+    b"-ERR keyspace '%b' (%b) can lose acknowledged writes, so it can be in no transaction with "
+    b"other keyspaces or shards: nothing was done; send its commands separately\r\n"
+)
+NO_LOG = (
+    b"-ERR keyspace '%b' (%b) is leaderless, so it can be in no transaction with other keyspaces or "
+    b"shards: nothing was done; use a raft, chain or primary-backup keyspace\r\n"
+)
+CONTENDED = (
+    b"-TRYAGAIN the transaction kept conflicting with other transactions: nothing was done; try "
+    b"again later\r\n"
+)
+
+OBJECTIONS = frozenset({voting.CHANGED, voting.LOCKED, moving.MOVED, voting.REFUSED, voting.FORGOTTEN})
+"""Votes against a transaction."""
+
+
+@dataclass(eq=False)
+class TxnCoordinator(Commands):
+    """All that this node sees to."""
+
+    gone: Callable[[int], bool]
+    """Whether there was such a group, and is none any more."""
+    core: TwoPhase = field(init=False)
+    waits: bool = False
+    """Whether the next turn has something to do here."""
+    _ready: list[Txn] = field(default_factory=list)
+    """Those whose turn it is."""
+    _works: dict[Name, TxnBatch] = field(default_factory=dict)
+    _telling: dict[Name, TxnBatch] = field(default_factory=dict)
+    """Those whose keys are still locked."""
+    _outcomes: list[Request] = field(default_factory=list)
+    """Of transactions that are answered, to be told to the groups soon."""
+    _held_bytes: int = 0
+    """Of the commands of all transactions that are not answered."""
+    _tell_ns: int = NEVER
+    _look_ns: int = NEVER
+    _turns: TxnWaitQueue = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.core = TwoPhase(self.context.node, self.context.incarnation)
+        self._turns = TxnWaitQueue(self._ledgers)
+
+    def _ledgers(self) -> list[Ledger]:
+        """Those of the groups of which this node has a replica, where keys are locked."""
+        replicas = self.directory.replicas.values()
+        return [served.machine.context.ledger for served in replicas if served.locking]
+
+    # -- what clients send
+
+    def refusal(
+        self, served: Iterable[GroupHandle], growing: Iterable[GroupHandle] = (), removes: bool = False
+    ) -> bytes | None:
+        """Why these groups cannot take part in one transaction now; None where they can. growing: those that
+        would have more data. removes: the transaction only removes data."""
+        for each in growing:
+            if (overfull := each.overfull()) is not None:
+                return overfull
+        for each in served:
+            if (refusal := self.gate.refusal(each, write=True, removes=removes)) is not None:
+                return refusal
+            name = each.keyspace_name.encode(), each.protocol.name.encode()
+            if not each.logged:
+                return NO_LOG % name
+            if each in self.directory.chartered.values():
+                return CHARTERED % name
+            if each.loses:
+                return LOSES % name
+        return None
+
+    @property
+    def possible(self) -> bool:
+        """Whether all nodes know such transactions."""
+        return self.context.format >= WITH_TRANSACTIONS
+
+    def execute(
+        self,
+        connection: Connection,
+        route: CommandInfo,
+        commands: Sequence[tuple[GroupHandle, list[bytes]] | bytes],
+        watches: Sequence[tuple[GroupHandle, Read]],
+        join: Callable[[list[bytes]], bytes],
+        back: Callable[[], None],
+        adds: bool,
+        begin: Callable[[Txn], None] | None = None,
+        once: bytes = b"",
+    ) -> bytes | None:
+        """Carry out commands of several groups at once, each with its group, or a reply that is known. Why
+        that cannot be, None where it is under way.
+
+        adds: whether any of them adds data. begin: who sees to it, where that is somebody else. once: a name
+        under which it is done once only.
+        """
+        groups: dict[int, GroupHandle] = {}
+        parts: dict[int, TxnParticipant] = {}
+        replies: list[bytes] = []
+        size = 0
+        for place, each in enumerate(commands):
+            if isinstance(each, bytes):
+                replies.append(each)
+                continue
+            replies.append(b"")
+            served, args = each
+            number = served.number
+            if number not in groups:
+                groups[number], parts[number] = served, TxnParticipant()
+            part = parts[number]
+            part.commands.append(args)
+            part.places.append(place)
+            size += sum(map(len, args))
+        for served, watch in watches:
+            groups[served.number] = served
+            parts.setdefault(served.number, TxnParticipant()).watches.append(watch)
+        removes = bool(self.gate.disk.troubles) and all(only_remove(part.commands) for part in parts.values())
+        refusal = self.refusal(groups.values(), groups.values() if adds else (), removes)
+        if refusal is not None:
+            if refusal is not HELD:
+                return refusal
+            connection.outstanding += 1
+            back()
+            return None
+        if self._held_bytes + size > self.context.bounds.waiting_bytes:
+            return OVERLOADED
+        if once:
+            self._name_parts(parts.values(), commands, once)
+        run = CommandGroup(
+            connection, self.gate.transactions, route, LOG, LINEARIZABLE, [], self.context.now_ns, size
+        )
+        run.finish = partial(self._finished, run)
+        self._held_bytes += size
+        connection.begin(LOG, NOBODY)
+        alone = bool(once or watches)
+        (begin or self.begin)(
+            Txn(run, dict(sorted(parts.items())), replies, join, back, self.context.version, alone=alone)
+        )
+        return None
+
+    def _name_parts(
+        self,
+        parts: Iterable[TxnParticipant],
+        commands: Sequence[tuple[GroupHandle, list[bytes]] | bytes],
+        once: bytes,
+    ) -> None:
+        """Prefix each part with what identifies it when the transaction is retried."""
+        # Replies that the node already knows, such as that of TIME, may differ between attempts.
+        logged = [
+            None if isinstance(each, bytes) else [each[1][0].upper(), *each[1][1:]] for each in commands
+        ]
+        digest = digest_of(logged) if self.context.format >= WITH_ENTRY_FORMATS else None
+        for part in parts:
+            identity = [] if digest is None else [encode_part(digest, part.places)]
+            part.commands.insert(0, [voting.ONCE, once, *identity])
+
+    def _finished(self, run: CommandGroup, replies: list[bytes]) -> list[bytes]:
+        """It is answered, or goes elsewhere."""
+        self._held_bytes -= run.size
+        return replies
+
+    def begin(self, work: Txn, not_before_ns: int = 0, *, again: bool = False) -> None:
+        """Have all groups vote, when it is its turn. again: it has met others."""
+        for part in work.parts.values():
+            part.answered = False  # What an attempt before was answered does not count for this one.
+        keys = [key for part in work.parts.values() for key in part.look()]
+        if work.turn:
+            self._turns.exchange(work.turn, keys)
+            self._ready.append(work)
+        else:
+            see_again = again and work.again is not None
+            begin = partial(self._see_again, work, keys) if see_again else partial(self._ready.append, work)
+            refuse = partial(self.clients.deliver, [work.run], [CONTENDED])
+            turn = QueuedTxn(keys, work.run.arrived_ns, begin, refuse, not_before_ns, work.company())
+            self._turns.wait(turn)
+        self._stir()
+
+    def _stir(self) -> None:
+        self.waits = True
+        if self._look_ns == NEVER:
+            self._look_ns = self.context.now_ns + LOOK_NS
+
+    @staticmethod
+    def _see_again(work: Txn, keys: Collection[bytes]) -> None:
+        """Its keys have changed: what is to be done follows from what they are now."""
+        assert work.again is not None
+        work.again(keys)
+
+    def end_turn(self, keys: Collection[bytes]) -> None:
+        """Nothing is done with these after all."""
+        self._turns.end(keys)
+        self._stir()
+
+    def _vote(self) -> None:
+        """Have the groups vote on all whose turn it is. What many clients want of the same groups is one
+        transaction to these."""
+        together: dict[Hashable, list[Txn]] = {}
+        for work in self._ready:
+            together.setdefault(work.company() or id(work), []).append(work)
+        self._ready.clear()
+        for works in together.values():
+            parts = works[0].parts
+            keys = {number: [key for work in works for key in work.parts[number].locks] for number in parts}
+            # Who has met others before has the groups vote in one order that all keep to.
+            name = self.core.begin(list(parts), in_turn=works[0].tries > 0)
+            joint = self._works[name] = self._telling[name] = TxnBatch(works, keys)
+            traces = [trace for work in works if (trace := work.run.trace) is not None]
+            if traces:
+                marks = [trace.mark for trace in traces]
+                self.context.spans.note("lock wait", marks[0], works[0].run.arrived_ns)
+                joint.trace = self.context.spans.join("transaction", marks, groups=len(parts))
+
+    # -- on its way
+
+    def consider(self) -> None:
+        """Do what the protocol asks for. What comes together in a turn goes to each group together."""
+        core, turns = self.core, self._turns
+        while self.waits:
+            self.waits = self.context.unlocked = False
+            for turn in turns.next(self.context.now_ns):
+                turn.begin()
+            if self._ready:
+                self._vote()
+            decided, core.decided = core.decided, []
+            for each in decided:
+                self._decided(each)
+            requests, core.requests = core.requests, []
+            if not turns.waiting:
+                # Nobody waits for these keys: the outcomes travel with the next transaction.
+                self._outcomes += [request for request in requests if request.step is Step.DECIDE]
+                requests = [request for request in requests if request.step is not Step.DECIDE]
+            if turns.waiting or any(request.step is Step.PREPARE for request in requests):
+                requests = self._take_outcomes() + requests
+            elif self._outcomes:
+                self._tell_ns = min(self._tell_ns, self.context.now_ns + TELL_NS)
+            if requests:
+                self._send(requests)
+
+    def _take_outcomes(self) -> list[Request]:
+        outcomes, self._outcomes = self._outcomes, []
+        self._tell_ns = NEVER
+        return outcomes
+
+    def _send(self, requests: Sequence[Request]) -> None:
+        """Ask groups, each for all at once."""
+        asked: dict[tuple[int, int], list[Request]] = {}
+        for request in requests:
+            joint = self._telling.get(request.name)
+            protocol = 2 if joint is None else joint.works[0].run.connection.protocol
+            asked.setdefault((request.participant, protocol), []).append(request)
+        for (participant, protocol), some in asked.items():
+            served = self.directory.serving(participant)
+            if served is self.directory.unknown and self.gone(participant):
+                self._let_be(some)
+                continue
+            part: deque[Request] = deque()
+            commands: list[list[bytes]] = []
+            room = self.context.bounds.frame_bytes
+            for request in some:
+                command = self._command(request)
+                size = sum(map(len, command))
+                if commands and (size > room or len(commands) == RUN_COMMANDS):
+                    self._ask(served, protocol, part, commands)
+                    part, commands, room = deque(), [], self.context.bounds.frame_bytes
+                part.append(request)
+                commands.append(command)
+                room -= size
+            self._ask(served, protocol, part, commands)
+
+    def _let_be(self, requests: Sequence[Request]) -> None:
+        """A group is no more. It went when nobody had to ask any more for what it had voted for: the rest it
+        has not done."""
+        for name, participant, step in [(each.name, each.participant, each.step) for each in requests]:
+            if step in (Step.PREPARE, Step.ASK):
+                self.core.voted(name, participant, yes=False)
+            else:
+                self.core.did(self.context.now_ns, name, participant, step)
+                self._told(name, participant)
+        self._stir()
+
+    def _command(self, request: Request) -> list[bytes]:
+        name, step = request.name, request.step
+        if step is Step.FORGET:
+            return voting.encode_forget(name, exactly=name in self.core.affairs)
+        participants = self.core.affairs[name].participants if name in self.core.affairs else ()
+        if step is Step.DECIDE:
+            return voting.encode_decide(name, participants, request.committed, request.floor)
+        joint = self._works.get(name)
+        if step is Step.ASK or joint is None:
+            return voting.encode_ask(name, participants)
+        watches, commands = joint.asked_of(request.participant)
+        return voting.encode_prepare(name, participants, joint.works[0].version, watches, commands)
+
+    def _ask(
+        self, served: GroupHandle, protocol: int, asked: deque[Request], commands: list[list[bytes]]
+    ) -> None:
+        trace = self._trace(asked, served)
+        connection = asker(self.context, protocol, trace)
+        if served is self.directory.unknown or bring(
+            served, connection, commands, partial(self._answered, asked, served, connection)
+        ):
+            for request in asked:
+                self.core.failed(self.context.now_ns, request.name, request.participant)
+            if trace is not None:
+                self.context.spans.end(trace, "unavailable")
+
+    def _trace(self, requests: Iterable[Request], served: GroupHandle) -> ActiveSpan | None:
+        """Note how long a group takes, where any of that is traced."""
+        for request in requests:
+            joint = self._telling.get(request.name)
+            if joint is not None and joint.trace is not None:
+                return self.context.spans.begin(
+                    request.step.name.lower(), joint.trace.mark, keyspace=served.name
+                )
+        return None
+
+    def _answered(
+        self, asked: deque[Request], served: GroupHandle, connection: Connection, replies: list[bytes]
+    ) -> None:
+        """A group has done some of what it was asked for, or could not."""
+        served.seen_by(connection)
+        for reply in replies:
+            self._hear(asked.popleft(), reply, connection.tokens)
+        if connection.trace is not None and not asked:
+            self.context.spans.end(connection.trace)
+        self._stir()
+
+    def _hear(self, request: Request, reply: bytes, tokens: dict[int, bytes]) -> None:
+        now_ns, core = self.context.now_ns, self.core
+        name, step, participant = request.name, request.step, request.participant
+        if step in (Step.DECIDE, Step.FORGET):
+            if reply == resp.OK:
+                core.did(now_ns, name, participant, step)
+                self._told(name, participant)
+            else:
+                core.failed(now_ns, name, participant)
+        elif reply == voting.COMMITTED:
+            core.knows(name, committed=True)
+        elif reply == resp.OK or reply[:1] == b"$":
+            joint = self._works.get(name)
+            if joint is not None and reply != resp.OK:
+                joint.hear(participant, reply, tokens)
+            core.voted(name, participant, yes=True)
+        elif reply in OBJECTIONS:
+            joint = self._works.get(name)
+            if joint is not None:
+                joint.objection = reply if reply == voting.FORGOTTEN else joint.objection or reply
+            core.voted(name, participant, yes=False)
+        elif reply.startswith(voting.FOR_CLIENTS):
+            joint = self._works.get(name)
+            if joint is not None:
+                joint.objection = b"-" + reply[len(voting.FOR_CLIENTS) :]
+            core.voted(name, participant, yes=False)
+        else:
+            core.failed(now_ns, name, participant)
+
+    def _told(self, name: Name, participant: int) -> None:
+        """A group knows the outcome, and has unlocked what was locked for it."""
+        joint = self._telling.get(name)
+        if joint is not None and participant in joint.keys:
+            keys = joint.keys.pop(participant)
+            self._turns.end(keys)
+            served = self.directory.replicas.get(participant)
+            if served is not None and served.logged and (hindered := served.machine.context.ledger.hindered):
+                if hindered != {self.context.node}:
+                    self._turns.leave(keys, self.context.now_ns)
+                hindered.clear()
+            if not joint.keys:
+                del self._telling[name]
+
+    def _decided(self, decided: Decided) -> None:
+        """It is certain what becomes of transactions: their clients can be told."""
+        joint = self._works.pop(decided.name, None)
+        if joint is None:
+            return
+        if joint.trace is not None:
+            self.context.spans.end(joint.trace, "" if decided.committed else "aborted")
+        works = [work for work in joint.works if not work.run.done]
+        if decided.committed:
+            self.clients.deliver([work.run for work in works], [work.answer() for work in works])
+            return
+        for work in works:
+            if len(joint.works) > 1 and joint.objection not in OBJECTIONS:
+                work.alone = True  # Perhaps the reason was another.
+                self._objected(work, voting.REFUSED)
+            else:
+                self._objected(work, joint.objection)
+
+    def _objected(self, work: Txn, objection: bytes) -> None:
+        """It has not come to be. objection: why not."""
+        connection, now_ns = work.run.connection, self.context.now_ns
+        if objection == voting.FORGOTTEN:
+            self.clients.deliver([work.run], [INDETERMINATE])
+        elif objection == voting.CHANGED and work.again is None:
+            self.clients.deliver([work.run], [resp.null_array(connection.protocol)])
+        elif objection == moving.MOVED:
+            work.run.done = True
+            if work.run.finish is not None:
+                work.run.finish([])
+            work.back()
+        elif objection and objection not in OBJECTIONS:
+            self.clients.deliver([work.run], [objection])
+        elif now_ns - work.run.arrived_ns > self.context.bounds.request_deadline_ns or connection.closed:
+            self.clients.deliver([work.run], [CONTENDED])
+        else:
+            work.tries += 1
+            # Where this node has all of the groups, it learns when the keys are free.
+            blind = any(number not in self.directory.replicas for number in work.parts)
+            most_ns = min(AGAIN_NS << min(work.tries, 8), MOST_AGAIN_NS) if blind else AGAIN_NS
+            drawn = int.from_bytes(self.context.draw(2), "big")
+            after_ns = now_ns + (most_ns * drawn >> 16)
+            self.begin(msgspec.structs.replace(work, turn=()), after_ns, again=True)
+
+    # -- what others have left
+
+    def settle(self, number: int) -> None:
+        """See to what a group that this node leads has heard nothing of for long."""
+        served = self.directory.replicas.get(number)
+        if served is None or not served.logged:
+            return
+        ledger, now_ms = served.machine.context.ledger, self.context.wall_ms
+        for name, vote in list(ledger.votes.items()):
+            if now_ms - vote.tried_ms >= LEFT_MS and name not in self.core.affairs:
+                self.context.note("transaction left undecided", transaction=list(name), group=served.name)
+                self.core.resolve(name, vote.participants)
+        for name, outcome in list(ledger.outcomes.items()):
+            if now_ms - outcome.at_ms >= KEPT_MS:
+                self.core.resolve(name, outcome.participants, outcome.committed)
+
+    # -- time
+
+    @property
+    def due_ns(self) -> int:
+        """When something is to be asked again, or begun again, or given up."""
+        context, turns = self.context, self._turns
+        if context.undecided or (context.hindered and self._outcomes) or (context.unlocked and turns.waiting):
+            return context.now_ns
+        return min(turns.due_ns, self._tell_ns, self._look_ns, self.core.due_ns)
+
+    def wake(self) -> None:
+        """That time has come."""
+        now_ns = self.context.now_ns
+        undecided, self.context.undecided = self.context.undecided, {}
+        for number in undecided:
+            self.settle(number)
+        if now_ns >= self._look_ns:
+            self._look_ns = NEVER
+            self._refuse_late(now_ns - self.context.bounds.request_deadline_ns)
+        if (now_ns >= self._tell_ns or self.context.hindered) and self._outcomes:
+            self._send(self._take_outcomes())
+        self.context.hindered = False
+        self.core.wake(now_ns)
+        if self._works or self._turns.waiting or self.core.requests:
+            self._stir()
+
+    def _refuse_late(self, late_ns: int) -> None:
+        """Who has asked by then waits no more."""
+        for turn in self._turns.late(late_ns):
+            turn.give_up()
+        for name, joint in list(self._works.items()):
+            late = [work.run for work in joint.works if work.run.arrived_ns <= late_ns]
+            if late:
+                self.clients.deliver_error(late, INDETERMINATE)
+                self.core.give_up(name)
+            if len(late) == len(joint.works):
+                self._works.pop(name, None)
+                if joint.trace is not None:
+                    self.context.spans.end(joint.trace, "timed out")

@@ -1,0 +1,362 @@
+"""MULTI, EXEC, DISCARD, WATCH, UNWATCH: optimistic transactions, decided in the log.
+
+WATCH reads the version of each key at a linearizable index; EXEC travels as one command with those
+versions, and the state machine runs it only if none of them has changed. So the check and the
+commands are one step on every replica. Where other nodes hold the keyspace, both are relayed to one of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from comity.formats import resp
+from comity.node.clients.command_info import ADDS, HERE, LOG, READ, CommandInfo
+from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.commands.catalogue_updates import TOO_OLD
+from comity.node.dispatch.dispatcher import check_once, is_once
+from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.removals import only_remove
+from comity.node.dispatch.tracking import keys_read
+from comity.node.groups.base import GroupHandle
+from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
+from comity.node.txn.coordinator import TxnCoordinator
+from comity.node.txn.cross_shard import CrossShardExecutor
+from comity.node.txn.read_only import ReadOnlyTxns
+from comity.node.txn.scripts import ScriptExecutor
+from comity.replica import LINEARIZABLE
+from comity.store.commands.transactions import encode_exec
+from comity.store.commands.voting import versions_in
+from comity.store.scripts.effects import Read
+from comity.store.scripts.trial import Trial
+from comity.store.table import keys_of
+
+IMMEDIATE = frozenset(
+    {
+        "client",
+        "command",
+        "config",
+        "echo",
+        "info",
+        "ping",
+        "publish",
+        "select",
+        "spublish",
+        "time",
+        "unwatch",
+    }
+)
+"""Commands that this node answers itself, in a transaction too."""
+
+ARGUMENT_BYTES = 50
+"""What an argument takes in memory beside its own bytes."""
+
+QUEUED = b"+QUEUED\r\n"
+ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
+NO_LOG = (
+    b"-ERR keyspace '%b' is leaderless and does not support transactions: nothing was done; use a "
+    b"raft, chain or primary-backup keyspace\r\n"
+)
+SCRIPTS_ELSEWHERE = (
+    b"-ERR a transaction that contains scripts must run on a replica of the keyspace: nothing was "
+    b"done; KEYSPACE INFO lists the replicas\r\n"
+)
+ALL_KEYS = (
+    b"-CROSSSLOT a command on all keys can be in no transaction that spans keyspaces or shards: "
+    b"nothing was done; send it separately\r\n"
+)
+UNANSWERED = b"-ERR '%b' is not supported in a transaction\r\n"
+NOT_ONCE = (
+    b"-ERR '%b' cannot be in a transaction with CLIENT ONCE, because it is a script or accesses "
+    b"several keyspaces or shards: nothing was done\r\n"
+)
+TOO_LARGE = b"-ERR transaction is too large: at most %d commands and %d bytes may be queued\r\n"
+
+Queued = list[tuple[CommandInfo, list[bytes]]]
+
+
+@dataclass(eq=False)
+class MultiExec(Commands):
+    """The transaction commands of all clients of one node."""
+
+    own: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
+    """Carries out what this node answers itself."""
+    scripts: ScriptExecutor = field(init=False)
+    """Carries out transactions with scripts in them."""
+    across: TxnCoordinator = field(init=False)
+    """Carries out those whose keys are in several groups,"""
+    collects: ReadOnlyTxns = field(init=False)
+    """those that only read,"""
+    gathering: CrossShardExecutor = field(init=False)
+    """and those with commands that look at several of them at once."""
+
+    def __post_init__(self) -> None:
+        self.handlers: dict[str, Handler] = {
+            "multi": _multi,
+            "exec": _outside,
+            "discard": _outside,
+            "watch": self._watch,
+            "unwatch": _unwatch,
+        }
+
+    def take(self, run: CommandGroup) -> None:
+        """A command between MULTI and EXEC."""
+        connection, route, args = run.connection, run.route, run.commands[0]
+        if route.name == "exec":
+            reply = self._execute(connection, route)
+        elif is_once(args) and len(args) == 5 and args[4].upper() == b"EXEC" and route.name == "client":
+            reply = check_once(self.gate.routes, [*args[:4], b"GET", b"key"])
+            reply = reply or self._execute(connection, self.gate.routes.by_name[b"EXEC"], once=args[2:4])
+        elif route.name == "discard":
+            connection.forget_transaction()
+            reply = resp.OK
+        elif route.name == "multi":
+            reply = resp.error("ERR MULTI calls can not be nested")
+        elif route.name == "watch":
+            reply = resp.error("ERR WATCH inside MULTI is not allowed")
+        elif route.name in ("quit", "reset"):
+            reply = self.own(connection, route, args)
+        elif route.kind == HERE and route.name not in IMMEDIATE:
+            connection.queued_error = True
+            reply = resp.error("ERR Command not allowed inside a transaction")
+        else:
+            reply = self._queue(connection, route, args)
+        if reply is not None:
+            self.clients.answer(connection, reply)
+
+    def _queue(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> bytes:
+        queued, bounds = connection.queued, self.context.bounds
+        assert queued is not None
+        if route.does == ADDS and (refusal := self.directory.within(route, args).overfull()):
+            connection.queued_error = True
+            return refusal
+        size = sum(map(len, args)) + ARGUMENT_BYTES * len(args)
+        before = connection.queued_bytes
+        connection.queued_bytes += size
+        connection.queue_bytes = max(0, connection.queue_bytes - size)
+        if len(queued) >= bounds.transaction_commands or connection.queued_bytes > bounds.transaction_bytes:
+            error = self._too_large()
+        elif before >> 16 != connection.queued_bytes >> 16 and self.clients.holds_too_much(connection):
+            error = OVERLOADED
+        else:
+            queued.append((route, args))
+            return QUEUED
+        connection.queued_error = True
+        queued.clear()
+        connection.queued_bytes = 0
+        return error
+
+    def _too_large(self) -> bytes:
+        return TOO_LARGE % (self.context.bounds.transaction_commands, self.context.bounds.transaction_bytes)
+
+    def _execute(
+        self, connection: Connection, route: CommandInfo, once: Sequence[bytes] = ()
+    ) -> bytes | None:
+        """EXEC: the queued commands as one command in the log. once: as whose request, and which; then it is
+        a transaction over several groups, also where there is one."""
+        commands, watches = connection.queued or [], connection.watches.copy()
+        failed = connection.queued_error
+        connection.forget_transaction()
+        if failed:
+            return ABORTED
+        if not commands and not watches:
+            return resp.array([])
+        served = self._keyspace(commands, watches)
+        back = partial(self._return, connection, commands, watches, once)
+        if (once or served is self.directory.several) and self.across.possible:
+            return self._across(connection, route, commands, watches, back, b"\0".join(once))
+        if once:
+            return TOO_OLD
+        removes = bool(self.gate.disk.troubles) and only_remove(args for _, args in commands)
+        if (refusal := self._refusal(served, write=True, removes=removes)) is HELD:
+            connection.outstanding += 1
+            back()
+            return None
+        if refusal is not None:
+            return refusal
+        if any(number != self.directory.of_key(key).number for number, key in watches):
+            return resp.null_array(connection.protocol)  # Others have them now, with versions of their own.
+        if any(route.does == ADDS for route, _ in commands) and (refusal := served.overfull()) is not None:
+            return b"-EXECABORT Transaction discarded because of: " + refusal[1:]
+        known = self._known(connection, commands)
+        if known is None:
+            return self._too_large()
+        versions = [(key, version, bucket) for (_, key), (version, bucket) in watches.items()]
+        if any(route.scripted for route, _ in commands):
+            if served.core is None:
+                return SCRIPTS_ELSEWHERE
+            self.scripts.transaction(connection, served, route, known, versions, back)
+            return None
+        done = partial(self._executed, connection, commands, back)
+        self._submit(connection, served, route, LOG, encode_exec(versions, known), done)
+        return None
+
+    def _across(
+        self,
+        connection: Connection,
+        route: CommandInfo,
+        commands: Queued,
+        watches: dict[tuple[int, bytes], tuple[int, int]],
+        back: Callable[[], None],
+        once: bytes,
+    ) -> bytes | None:
+        """EXEC over several groups: each command is carried out by the one that has its keys."""
+        directory = self.directory
+        if any(number != directory.of_key(key).number for number, key in watches):
+            return resp.null_array(connection.protocol)
+        known = self._known(connection, commands)
+        if known is None:
+            return self._too_large()
+        if any(queued.everywhere for queued, _ in commands):
+            return ALL_KEYS
+        if connection.tracking is not None:
+            connection.tracking.reading.update(key for _, args in commands for key in keys_read(args))
+        seen: list[Read] = [(key, *version) for (_, key), version in watches.items()]
+        parts: list[tuple[GroupHandle, list[bytes]] | bytes] = []
+        for (queued, _), given in zip(commands, known, strict=True):
+            served = directory.rest if isinstance(given, bytes) else directory.within(queued, given)
+            if served is directory.several or queued.scripted:
+                if once:
+                    return NOT_ONCE % queued.name.encode()
+                keys = [key for queued, args in commands for key in keys_of(queued.command, args)]
+
+                def do(trial: Trial) -> bytes:
+                    return resp.array(
+                        [self.scripts.within(directory.several, connection, trial, given) for given in known]
+                    )
+
+                self.gathering.begin(connection, route, (*keys, *(key for key, *_ in seen)), do, back, seen)
+                return None
+            parts.append(given if isinstance(given, bytes) else (served, given))
+        placed = [(directory.of_key(watch[0]), watch) for watch in seen]
+        if not placed and all(isinstance(part, bytes) for part in parts):
+            return resp.array([part for part in parts if isinstance(part, bytes)])
+        reads = not once and all(queued.kind in (READ, HERE) for queued, _ in commands)
+        begin = self.collects.begin if reads else self.across.begin
+        adds = any(queued.does == ADDS for queued, _ in commands)
+        return self.across.execute(connection, route, parts, placed, resp.array, back, adds, begin, once)
+
+    def _return(
+        self,
+        connection: Connection,
+        commands: Queued,
+        watches: dict[tuple[int, bytes], tuple[int, int]],
+        once: Sequence[bytes],
+    ) -> None:
+        """The keys of a transaction are elsewhere now: EXEC comes again, as if it had not been sent."""
+        connection.queued, connection.watches = commands, watches
+        words = [b"CLIENT", b"ONCE", *once, b"EXEC"] if once else [b"EXEC"]
+        self.clients.return_to(connection, [words], hold=True)
+
+    def _executed(
+        self, connection: Connection, commands: Queued, back: Callable[[], None], replies: list[bytes]
+    ) -> list[bytes] | None:
+        """The answers of a transaction have come."""
+        if replies[0] in (HELD, MOVED):
+            back()
+            return None
+        if connection.tracking is not None:
+            connection.tracking.reading.update(key for _, args in commands for key in keys_read(args))
+        return replies
+
+    def _watch(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        """WATCH: remember what the keys are now, as of a linearizable read."""
+        keys, bounds = args[1:], self.context.bounds
+        served = self.directory.of_all([self.directory.of_key(key) for key in keys])
+        several = served is self.directory.several and self.across.possible
+        refusal = None if several else self._refusal(served, write=False)
+        if refusal is HELD:
+            self.clients.held.put_back(connection, args)
+            return None
+        if refusal is not None:
+            return refusal
+        if len(connection.watches) + len(keys) > bounds.watched_keys:
+            return resp.error(f"ERR too many watched keys: at most {bounds.watched_keys}")
+        if sum(map(len, keys)) + connection.queued_bytes > bounds.transaction_bytes:
+            return resp.error(f"ERR watched keys are too large: at most {bounds.transaction_bytes} bytes")
+        if several:
+            back = partial(self.clients.return_to, connection, [args], hold=True)
+            return self.gathering.watch(connection, keys, back)
+        finish = partial(self._watched, connection, served.number, keys)
+        self._submit(connection, served, self.gate.routes.by_name[b"WATCH"], READ, [b"WATCH", *keys], finish)
+        return None
+
+    def _submit(
+        self,
+        connection: Connection,
+        served: GroupHandle,
+        route: CommandInfo,
+        mode: int,
+        command: list[bytes],
+        finish: Callable[[list[bytes]], list[bytes] | None] | None = None,
+    ) -> None:
+        size = sum(map(len, command))
+        run = CommandGroup(
+            connection, served, route, mode, LINEARIZABLE, [command], self.context.now_ns, size
+        )
+        run.finish = finish
+        served.take(run)
+
+    def _refusal(self, served: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
+        refusal = self.gate.refusal(served, write, removes)
+        return refusal if refusal is not None or served.logged else NO_LOG % served.keyspace_name.encode()
+
+    def _known(self, connection: Connection, commands: Queued) -> list[list[bytes] | bytes] | None:
+        """The queued commands, with the reply in place of those that need no log; None where the replies are
+        too long."""
+        known: list[list[bytes] | bytes] = []
+        room = self.context.bounds.transaction_bytes
+        access = self.gate.access
+        for route, args in commands:
+            if connection.restricted and (denied := access.denial(connection, route, args)) is not None:
+                known.append(access.refuse(connection, route, args, denied, "multi"))  # It has changed.
+                continue
+            if route.kind != HERE or self.gate.is_once(route, args):
+                known.append(args)
+                continue
+            reply = self.own(connection, route, args) or UNANSWERED % args[0]
+            room -= len(reply)
+            if room < 0:
+                return None
+            known.append(reply)
+        return known
+
+    def _keyspace(self, commands: Queued, watches: dict[tuple[int, bytes], tuple[int, int]]) -> GroupHandle:
+        """The keyspace that all of it is about."""
+        return self.directory.of_all(
+            [
+                *(self.directory.of_key(key) for _, key in watches),
+                *(self.directory.within(route, args) for route, args in commands if route.kind != HERE),
+            ]
+        )
+
+    def _watched(
+        self, connection: Connection, number: int, keys: list[bytes], replies: list[bytes]
+    ) -> list[bytes] | None:
+        """Remember the versions that came, and answer with OK, or with the error that came."""
+        if replies[0] in (HELD, MOVED):
+            self.clients.return_to(connection, [[b"WATCH", *keys]], hold=True)
+            return None
+        if replies[0][:1] != b"$":
+            return replies
+        versions = versions_in(replies[0])
+        for key, version in zip(keys, versions, strict=True):
+            if (number, key) not in connection.watches:
+                connection.watches[number, key] = version
+                connection.queued_bytes += len(key)
+        return [resp.OK]
+
+
+def _multi(connection: Connection, args: list[bytes]) -> bytes:
+    connection.queued = []
+    return resp.OK
+
+
+def _outside(connection: Connection, args: list[bytes]) -> bytes:
+    return resp.error(f"ERR {args[0].decode().upper()} without MULTI")
+
+
+def _unwatch(connection: Connection, args: list[bytes]) -> bytes:
+    connection.forget_watches()
+    return resp.OK

@@ -1,0 +1,127 @@
+"""Transactions over several groups that only read: nothing of them is in any log.
+
+Each group says in which versions the keys are, and reads; then each is asked again for the versions. Where
+these are equal there was a moment between the two at which all that was read was true (a double collect: Afek
+and others, "Atomic snapshots of shared memory", 1993). A key that another transaction has locked does not
+count: that one may be committed already. Where somebody writes all the time, the keys are locked for reading,
+as they are by a transaction that writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from comity.formats import resp
+from comity.node.dispatch.local import Commands
+from comity.node.groups.internal_requests import ask
+from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
+from comity.node.txn.coordinator import TxnCoordinator
+from comity.node.txn.model import Txn
+from comity.store.commands import moving, voting
+from comity.store.conflicts import concerns
+
+TRIES = 3
+"""So often is looked without locks."""
+
+PASSING = frozenset({HELD, MOVED, OVERLOADED, moving.MOVED})
+"""What a group refuses for a while, or because it is asked for too much at once."""
+
+Versions = Mapping[int, tuple[Sequence[bytes], bytes]]
+"""By the number of a group, keys, and their versions as it told them."""
+
+
+@dataclass(eq=False)
+class ReadOnlyTxns(Commands):
+    """Those of this node's clients."""
+
+    across: TxnCoordinator
+
+    def begin(self, work: Txn, tries: int = TRIES) -> None:
+        """Read, and see whether all of it was true at the same time."""
+        keys = _keys(work)
+        if keys is None or not tries:
+            self.across.begin(work)
+            return
+        found: dict[int, tuple[Sequence[bytes], bytes]] = {}
+        refusals: list[bytes] = []
+        awaited = set(keys)
+
+        def read(number: int, replies: list[bytes]) -> None:
+            awaited.discard(number)
+            part = work.parts[number]
+            if replies[0][:1] == b"$" and len(replies) == 1 + len(part.places):
+                found[number] = keys[number], replies[0]
+                for place, reply in zip(part.places, replies[1:], strict=True):
+                    work.replies[place] = reply
+            elif replies[0] not in PASSING:
+                refusals.append(replies[0])
+            if awaited or work.run.done:
+                return
+            if refusals:
+                self.clients.deliver([work.run], refusals[:1])
+            elif len(found) < len(keys):
+                self.across.begin(work)  # Some are locked, or elsewhere now: it waits for them.
+            elif self._have_changed(work, found):
+                self.clients.deliver([work.run], [resp.null_array(work.run.connection.protocol)])
+            else:
+                self.confirm(work, found, partial(self.begin, work, tries - 1))
+
+        for number, some in keys.items():
+            commands = [voting.encode_versions(work.version, some), *work.parts[number].commands]
+            self._ask(work, number, commands, partial(read, number))
+
+    def confirm(self, work: Txn, found: Versions, otherwise: Callable[[], None]) -> None:
+        """Answer, if all keys are still what they were; else something else is done."""
+        awaited, agreed = set(found), [True]
+        refusals: list[bytes] = []
+
+        def look(number: int, replies: list[bytes]) -> None:
+            awaited.discard(number)
+            if replies[0] != found[number][1]:
+                agreed[0] = False
+                if replies[0][:1] != b"$" and replies[0] not in PASSING:
+                    refusals.append(replies[0])
+            if awaited or work.run.done:
+                return
+            if refusals:
+                self.clients.deliver([work.run], refusals[:1])
+            elif agreed[0]:
+                self.clients.deliver([work.run], [work.join(work.replies)])
+            else:
+                otherwise()
+
+        for number, (keys, _) in found.items():
+            self._ask(work, number, [voting.encode_versions(work.version, keys)], partial(look, number))
+
+    def _ask(
+        self, work: Txn, number: int, commands: list[list[bytes]], then: Callable[[list[bytes]], None]
+    ) -> None:
+        served = self.directory.serving(number)
+        if served is self.directory.unknown:
+            then([HELD])
+        else:
+            ask(served, commands, then, work.run.connection.protocol)
+
+    def _have_changed(self, work: Txn, found: Versions) -> bool:
+        """Whether a watched key is not what it was."""
+        for number, part in work.parts.items():
+            if part.watches:
+                keys, told = found[number]
+                versions = dict(zip(keys, voting.versions_in(told), strict=True))
+                if any(versions[key] != (version, deleted) for key, version, deleted in part.watches):
+                    return True
+        return False
+
+
+def _keys(work: Txn) -> dict[int, list[bytes]] | None:
+    """What is looked at, by group; None where that cannot be said."""
+    found = {}
+    for number, part in work.parts.items():
+        named = [keys for args in part.commands for keys, _ in concerns(args)]
+        if None in named:
+            return None
+        keys = {key: None for some in named for key in some or ()}
+        found[number] = list(keys | dict.fromkeys(watch[0] for watch in part.watches))
+    return found if all(found.values()) else None
