@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from benchmarks.cost.counter import count_bytecodes
 from benchmarks.cost.virtual import virtual_environment
+from comity.server.config import ServerConfig
 from comity.server.node import Node
-from comity.server.settings import Settings
 
 NODES = (1, 2, 3)
 VALUE = b"v" * 256
@@ -90,8 +90,8 @@ async def _measure(directory: Path) -> dict[str, dict[str, float]]:
             await node.close()
 
 
-def _settings(node: int, directory: Path) -> Settings:
-    return Settings(
+def _settings(node: int, directory: Path) -> ServerConfig:
+    return ServerConfig(
         node=node,
         data=str(directory / str(node)),
         redis=f"127.0.0.1:{7000 + node}",

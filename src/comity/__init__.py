@@ -14,7 +14,7 @@ from comity.version import __version__
 if TYPE_CHECKING:
     from comity.client import AsyncClient, Client, NotDoneError, UnknownOutcomeError
     from comity.server.embedded import Embedded, open  # noqa: A004 - `comity.open` is its name
-    from comity.server.transaction import ConflictError
+    from comity.server.embedded_txn import ConflictError
 
 __all__ = [
     "AsyncClient",

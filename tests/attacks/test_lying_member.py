@@ -22,7 +22,7 @@ from comity.formats.handshake import (
     prove,
 )
 from comity.formats.versions import READ
-from comity.keyspaces.definition import FIRST_NUMBER
+from comity.keyspaces.catalogue import FIRST_NUMBER
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD, Forward, encode
 from comity.protocols.primary_backup import messages as primary_backup
 from comity.protocols.primary_backup.reigns import MAX_EPOCH, reign_of

@@ -81,7 +81,7 @@ def test_a_forged_term_beyond_reach_leaves_the_leader_where_it_is(nodes: Nodes, 
 
 
 def test_a_forged_fence_silences_no_primary(nodes: Nodes) -> None:
-    from comity.keyspaces.definition import FIRST_NUMBER
+    from comity.keyspaces.catalogue import FIRST_NUMBER
     from comity.protocols.primary_backup.messages import Fenced
 
     assert nodes.all[0].call("KEYSPACE", "CREATE", "p", "REPLICATION", "primary-backup") == b"OK"

@@ -16,7 +16,7 @@ from tests.one_wrong import OneWrong
 from tests.posts import posts
 
 from comity.console.chaos.cluster import Cluster
-from comity.server import keeping
+from comity.server import pki_dir
 
 pytestmark = pytest.mark.soak
 
@@ -168,7 +168,7 @@ def test_a_queue_that_is_nearly_full(
 def test_a_certificate_that_ends_soon(hook: tuple[str, list[Any]]) -> None:
     with Cluster(3, secure=True) as cluster:
         for node in cluster.nodes:
-            secrets = keeping.Keeping(cluster.directory / "secrets")
+            secrets = pki_dir.PkiDirectory(cluster.directory / "secrets")
             secrets.issue_node(node.number, [node.endpoint.host], days=5)
         cluster.start()
         found = after(cluster, hook, Load(cluster, 3, 0.1, any_key), 25.0)

@@ -17,7 +17,7 @@ from redis.retry import Retry
 from comity.console.chaos.cluster import serve_command
 from comity.console.chaos.network import Loopback
 from comity.console.chaos.processes import ServerProcess, wait_until
-from comity.server import keeping, tls
+from comity.server import pki_dir, tls
 
 NODES = (1, 2, 3)
 PATIENCE_S = 10.0
@@ -116,7 +116,7 @@ class Clients:
 @pytest.mark.soak
 def test_a_cluster_changes_to_tls_renews_its_certificates_and_goes_back(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
-    kept, password = keeping.begin(tmp_path / "secrets", "comity", {node: ["127.0.0.1"] for node in NODES})
+    kept, password = pki_dir.begin(tmp_path / "secrets", "comity", {node: ["127.0.0.1"] for node in NODES})
     for node in NODES:
         users = tmp_path / f"secrets/node-{node}" / tls.USERS
         closed, opened = "user default off resetpass -@all", "user default on nopass ~* &* +@all"
@@ -126,7 +126,7 @@ def test_a_cluster_changes_to_tls_renews_its_certificates_and_goes_back(tmp_path
         "ssl_ca_certs": str(tmp_path / "secrets/ca.crt"),
         "ssl_check_hostname": False,
     }
-    admin: dict[str, Any] = {**secured, "username": keeping.ADMIN, "password": password}
+    admin: dict[str, Any] = {**secured, "username": pki_dir.ADMIN, "password": password}
     secrets = ("--secrets", str(tmp_path / "secrets/NODE"))
     try:
         for node in NODES:

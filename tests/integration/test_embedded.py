@@ -11,8 +11,8 @@ from tests.integration.nodes import one
 
 import comity
 from comity.server.embedded import ClosedError, CommandError
+from comity.server.embedded_txn import Transaction
 from comity.server.errors import SettingsError, StartError
-from comity.server.transaction import Transaction
 
 
 def test_what_was_written_is_there_when_the_store_is_opened_again(tmp_path: Path) -> None:

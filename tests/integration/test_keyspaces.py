@@ -12,7 +12,8 @@ import pytest
 import redis
 from tests.integration.nodes import Nodes, served, until
 
-from comity.keyspaces import choices, explain
+from comity.keyspaces import explain
+from comity.keyspaces import options as choices
 from comity.protocols import load
 
 KINDS: dict[str, tuple[str, dict[str, str]]] = {

@@ -20,11 +20,11 @@ import hiredis
 import pytest
 
 from comity.store.batches import encode_batch, encode_proposal
+from comity.store.command_table import TABLE
 from comity.store.commands.transactions import encode_exec
 from comity.store.engines.memory import MemoryEngine
 from comity.store.introspection import command as command_reply
-from comity.store.machine import StateMachine
-from comity.store.table import TABLE
+from comity.store.state_machine import StateMachine
 
 
 def _redis_server() -> str | None:

@@ -12,7 +12,7 @@ import pytest
 import redis
 
 from comity.console.chaos.cluster import Cluster
-from comity.server.keeping import Keeping
+from comity.server.pki_dir import PkiDirectory
 
 IOREDIS = """
 import { readFileSync } from "fs";
@@ -49,7 +49,7 @@ def test_redis_py_logs_in_by_password_token_and_certificate(cluster: Cluster) ->
     """At any node, and each time with the same rights."""
     with cluster.node(1).client() as admin:
         token = admin.execute_command("COMITY.TOKEN", "ISSUE", "shop", "60")[0].decode()
-    certificate = str(Keeping(cluster.directory / "secrets").issue_user("shop"))
+    certificate = str(PkiDirectory(cluster.directory / "secrets").issue_user("shop"))
     ways: list[dict[str, Any]] = [
         {"username": "shop", "password": "secret"},
         {"username": "shop", "password": token},

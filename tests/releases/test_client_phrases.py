@@ -6,14 +6,14 @@ from tests.releases import sources
 from comity.formats.versions import ONCE_FINAL
 from comity.node.clients.wording import reworded
 from comity.node.txn import coordinator, multi
-from comity.store import clients
+from comity.store import client_sessions
 
 
 @pytest.mark.parametrize(
     ("phrase", "error"),
     [
-        (b"this client id is not known", b"-%b\r\n" % clients.UNKNOWN_CLIENT),
-        (b"clients that number their requests", b"-%b\r\n" % clients.TOO_MANY_FORGOTTEN),
+        (b"this client id is not known", b"-%b\r\n" % client_sessions.UNKNOWN_CLIENT),
+        (b"clients that number their requests", b"-%b\r\n" % client_sessions.TOO_MANY_FORGOTTEN),
         (b"in no transaction", coordinator.NO_LOG),
         (b"in no transaction", coordinator.LOSES),
         (b"CLIENT ", multi.NOT_ONCE),

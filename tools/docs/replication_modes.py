@@ -14,8 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from comity.keyspaces.choices import LEVELS, checked_options, chosen_level, usual_replicas
 from comity.keyspaces.explain import explain, span
+from comity.keyspaces.options import LEVELS, checked_options, chosen_level, usual_replicas
 from comity.protocols import load
 
 ROOT = Path(__file__).resolve().parents[2]

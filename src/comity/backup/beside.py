@@ -9,12 +9,12 @@ import msgspec
 
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
-from comity.keyspaces.definition import DEFAULT
+from comity.keyspaces.catalogue import DEFAULT
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
-from comity.store.commands.moving import TAKE, element_by_element, parts
+from comity.store.commands.migration import TAKE, element_by_element, parts
 from comity.store.layout import Cell
-from comity.store.machine import StateMachine
+from comity.store.state_machine import StateMachine
 from comity.store.types.elements import HASH_BYTES
 from comity.store.values.value import HASH, LIST, STREAM
 

@@ -9,7 +9,7 @@ from itertools import zip_longest
 import msgspec
 
 from comity.backup.image import Image
-from comity.store.values.deadlines import deadline_of
+from comity.store.values.field_ttl import deadline_of
 from comity.store.values.value import HASH
 
 

@@ -20,9 +20,9 @@ from comity.backup.errors import BackupError
 from comity.backup.image import Image
 from comity.backup.replay import Advance
 from comity.formats.versions import READ
-from comity.keyspaces import definition
-from comity.keyspaces.choices import is_lattice
-from comity.keyspaces.definition import Catalogue, Wanted, decided, with_groups
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces.catalogue import Catalogue, DesiredState, decided, with_groups
+from comity.keyspaces.options import is_lattice
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import asker, bring
 from comity.node.runtime.backup_messages import OF, RUN
@@ -30,12 +30,12 @@ from comity.protocols import load
 from comity.replica import LINEARIZABLE, View
 from comity.security.chain import Line
 from comity.server.audit import AuditLog
+from comity.server.cluster_key import ClusterKeyFile
+from comity.server.config import ServerConfig
+from comity.server.driver import AsyncioDriver
 from comity.server.node import Node
-from comity.server.secret import Secret
-from comity.server.settings import Settings
-from comity.server.shell import Shell
 from comity.store import layout
-from comity.store.commands.moving import brought, element_by_element
+from comity.store.commands.migration import brought, element_by_element
 from comity.store.meta import EMPTY, encode_meta
 
 SKIPPED_GROUPS = 1 << 20
@@ -88,7 +88,7 @@ def successor(image: Image, node: int, version: int) -> Catalogue:
         asked=old.asked,
     )
     for name in [group.name for number, group in image.groups.items() if number and group.fixed]:
-        wanted = Wanted(replication="raft", level=LINEARIZABLE, replicas=1)
+        wanted = DesiredState(replication="raft", level=LINEARIZABLE, replicas=1)
         catalogue, numbers = with_groups(catalogue, name, wanted, [alone])
         shards = {**catalogue.shards, name: replace(image.placed[name], groups=numbers)}
         catalogue = definition.changed(replace(catalogue, shards=shards), name, replicas=3)
@@ -96,7 +96,7 @@ def successor(image: Image, node: int, version: int) -> Catalogue:
 
 
 def found(
-    image: Image, settings: Settings, record: list[Line], advance: Advance = lambda *_: None
+    image: Image, settings: ServerConfig, record: list[Line], advance: Advance = lambda *_: None
 ) -> dict[str, int]:
     """Make the directory of these settings, which must be new; how many keys each keyspace was given. record:
     how it came about, for its audit log. Raises `BackupError`, `StartError`, `OSError`."""
@@ -104,7 +104,9 @@ def found(
     return uvloop.run(_found(image, settings, record, advance))
 
 
-async def _found(image: Image, settings: Settings, record: list[Line], advance: Advance) -> dict[str, int]:
+async def _found(
+    image: Image, settings: ServerConfig, record: list[Line], advance: Advance
+) -> dict[str, int]:
     node = Node(settings, lambda *_, **__: None)
     try:
         _begin(node, image, record)
@@ -141,7 +143,7 @@ def _begin(node: Node, image: Image, record: list[Line]) -> None:
     )
     host.jobs.engine.write([(layout.meta_key(0), encode_meta(meta))])
     host.jobs.engine.sync()
-    secret = Secret()
+    secret = ClusterKeyFile()
     secret.keep_in(node.settings.data)
     secret.write(catalogue.cluster_key)
     audit = AuditLog(str(Path(node.settings.data, "audit")), cipher=node.cipher())
@@ -165,7 +167,7 @@ def _portions(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[byte
         yield keys, commands
 
 
-async def _bring(shell: Shell, served: GroupHandle, commands: list[list[bytes]]) -> None:
+async def _bring(shell: AsyncioDriver, served: GroupHandle, commands: list[list[bytes]]) -> None:
     if is_lattice(served.protocol):
         commands = [each for args in commands for each in element_by_element(args)]
     replies: list[bytes] = []

@@ -6,17 +6,17 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from comity.keyspaces.definition import DEFAULT, Catalogue, Reader
-from comity.keyspaces.moves import CONTROL
+from comity.keyspaces.catalogue import DEFAULT, Catalogue, Reader
+from comity.keyspaces.migrations import CONTROL
 from comity.node.groups.log.byzantine import contents_of
 from comity.node.runtime.backup_messages import Group
 from comity.placement import WHOLE, Shards
 from comity.replica import Committed, EntryKind
 from comity.store.batches import encode_batch, encode_proposal
-from comity.store.commands.voting import encode_decide
+from comity.store.byzantine_machine import ByzantineStateMachine
+from comity.store.commands.two_phase import encode_decide
 from comity.store.layout import HASH_BYTES, Cell
-from comity.store.machine import StateMachine
-from comity.store.witnessed import WitnessedMachine
+from comity.store.state_machine import StateMachine
 
 NOBODY = (0, 0)
 """For whom a replay answers."""
@@ -27,7 +27,7 @@ def apply(machine: StateMachine, entry: Committed) -> None:
     """An entry, as a node does."""
     if entry.kind != EntryKind.COMMAND:
         machine.advance(entry.index, entry.term)
-    elif isinstance(machine, WitnessedMachine):
+    elif isinstance(machine, ByzantineStateMachine):
         machine.apply_block(entry.index, entry.term, *contents_of(entry.payload)[:2])
     else:
         machine.apply(entry.index, entry.term, entry.payload)

@@ -13,13 +13,13 @@ from comity.backup.errors import DamageError
 from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
 from comity.backup.packs import AnyPiece, Chunk, Entries, Keys, Moment, Name, Sampled
 from comity.node.runtime.backup_messages import Position
-from comity.store.changes import UNWATCHED
+from comity.store.byzantine_machine import ByzantineStateMachine
+from comity.store.change_feed import UNWATCHED
 from comity.store.digest import sample_of
 from comity.store.engines import Engine
 from comity.store.errors import SnapshotError, StateError
 from comity.store.limits import StoreLimits
-from comity.store.machine import StateMachine
-from comity.store.witnessed import WitnessedMachine
+from comity.store.state_machine import StateMachine
 
 CACHE_BYTES = 128 << 20
 """Of all groups together."""
@@ -42,7 +42,7 @@ class Replay:
         for number in self.bases:
             group = self.image.groups[number]
             self.image.machines[number] = (
-                WitnessedMachine(number, engine, limits, NOBODY, UNWATCHED)
+                ByzantineStateMachine(number, engine, limits, NOBODY, UNWATCHED)
                 if group.replication == "byzantine"
                 else StateMachine(number, engine, limits, NOBODY, ordered=group.ordered)
             )

@@ -13,19 +13,19 @@ from typing import NamedTuple, cast
 
 from comity.backup.errors import BackupError
 from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
-from comity.keyspaces.definition import DEFAULT, FIRST_NUMBER
-from comity.keyspaces.moves import SEALED
+from comity.keyspaces.catalogue import DEFAULT, FIRST_NUMBER
+from comity.keyspaces.migrations import SEALED
 from comity.node import Host
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.replica import Committed
 from comity.replica.logged.log import Log
+from comity.server.config import ServerConfig
 from comity.server.node import Node
-from comity.server.settings import Settings
-from comity.store.cells import CLIENT
-from comity.store.commands.moving import GIVE, given
+from comity.store.commands.migration import GIVE, given
 from comity.store.engines import Engine
-from comity.store.machine import StateMachine
+from comity.store.keyed_store import CLIENT
+from comity.store.state_machine import StateMachine
 
 
 class Remains(NamedTuple):
@@ -41,7 +41,7 @@ class Remains(NamedTuple):
 
 
 @contextmanager
-def opened(settings: Settings) -> Iterator[Host]:
+def opened(settings: ServerConfig) -> Iterator[Host]:
     """A node with all of its logs applied, in memory only. Raises `StartError`, `StoreError`."""
     node = Node(settings, lambda *_, **__: None)
     try:

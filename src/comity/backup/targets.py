@@ -12,8 +12,8 @@ from urllib.parse import unquote, urlsplit
 
 from comity.backup.errors import BackupError, TargetError
 from comity.security.redaction import redact_url
-from comity.server.keeping import write
-from comity.server.successor import sync_directory
+from comity.server.pki_dir import write
+from comity.server.replacement import sync_directory
 
 
 class Target(Protocol):

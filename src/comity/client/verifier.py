@@ -24,8 +24,8 @@ from comity.formats import resp
 from comity.protocols.byzantine.charter import CharterError, read_charters, read_secret
 from comity.protocols.byzantine.signatures import key_of
 from comity.store.command import Command
+from comity.store.command_table import TABLE, arity_fits, keys_of, unknown_command, wrong_arity
 from comity.store.commands.transactions import encode_exec
-from comity.store.table import TABLE, arity_fits, keys_of, unknown_command, wrong_arity
 
 READ_BYTES = 64 << 10
 AHEAD = 64

@@ -33,7 +33,7 @@ Key = Annotated[
 
 def _cipher(directory: Path, source: str) -> Cipher | None:
     """What opens the lines of a log."""
-    from comity.server.atrest import DataKeys, is_sealed
+    from comity.server.encryption import DataKeys, is_sealed
     from comity.server.errors import StartError
 
     if not source:

@@ -301,7 +301,7 @@ def verify(
     from comity.backup.founding import found
     from comity.backup.replay import replay
     from comity.backup.survivors import opened, salvage
-    from comity.server.settings import Settings
+    from comity.server.config import ServerConfig
 
     place = place or (_progress("backup verify", url) or Progress()).target
     if not place:
@@ -316,7 +316,7 @@ def verify(
         if everything:
             with bar("checking") as advance:
                 archive.check(list(listing), advance)
-        settings = Settings(data=str(path / "node-1"), encryption_key=encryption_key)
+        settings = ServerConfig(data=str(path / "node-1"), encryption_key=encryption_key)
         with bar("restoring") as advance:
             keys = found(image, settings, record_of(["verification"]), advance)
         with opened(settings) as host:

@@ -15,7 +15,7 @@ from comity.console.port import fail
 from comity.observe.tables import aligned
 
 if TYPE_CHECKING:
-    from comity.server.keeping import Keeping
+    from comity.server.pki_dir import PkiDirectory
 
 app = typer.Typer(add_completion=False, help="Issue, renew, list or revoke TLS certificates.")
 Directory = Annotated[
@@ -26,12 +26,12 @@ HERE = Path("comity-secrets")
 Days = Annotated[int, typer.Option(min=1, max=3650, help="Validity period in days.")]
 
 
-def _opened(directory: Path) -> Keeping:
+def _opened(directory: Path) -> PkiDirectory:
     from comity.server.errors import SettingsError
-    from comity.server.keeping import Keeping
+    from comity.server.pki_dir import PkiDirectory
 
     try:
-        return Keeping(directory)
+        return PkiDirectory(directory)
     except SettingsError as error:
         fail("certs", str(error), 2)
 

@@ -23,16 +23,16 @@ from comity.client.members import place
 from comity.console import exits, login
 from comity.console.options import AsJson
 from comity.console.port import fail
-from comity.keyspaces.choices import checked_options
-from comity.keyspaces.definition import DEFAULT, KeyspaceError, check_name
+from comity.keyspaces.catalogue import DEFAULT, KeyspaceError, check_name
+from comity.keyspaces.options import checked_options
 from comity.protocols.byzantine import PROTOCOL, ByzantineOptions
 from comity.protocols.byzantine.charter import Charter, CharterError, Replica, write_charters
 from comity.protocols.byzantine.messages import DoubleVote
 from comity.protocols.byzantine.signatures import KEY_BYTES, key_of
 from comity.server.charters import charter_at, secret_at
+from comity.server.config import ServerConfig
 from comity.server.errors import SettingsError
-from comity.server.keeping import write
-from comity.server.settings import Settings
+from comity.server.pki_dir import write
 
 app = typer.Typer(
     add_completion=False, help="Manage the charter (signed membership) of a Byzantine keyspace."
@@ -247,7 +247,7 @@ def _standing(charter: Charter, replica: Replica, *amendment: bytes) -> Standing
 
 
 def _replicas(directory: Path, members: str, open_: bool) -> dict[int, Replica]:
-    given = Settings(members=members, joining=True).membership()
+    given = ServerConfig(members=members, joining=True).membership()
     if not all(each.node and each.peer and each.redis for each in given):
         raise CharterError(f"each replica needs a node ID and both addresses: {MEMBERS}")
     return {

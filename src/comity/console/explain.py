@@ -81,8 +81,9 @@ def _described(
     as_json: bool,
     sources: list[str] | None,
 ) -> str:
-    from comity.keyspaces import choices, explain
-    from comity.keyspaces.definition import KeyspaceError
+    from comity.keyspaces import explain
+    from comity.keyspaces import options as choices
+    from comity.keyspaces.catalogue import KeyspaceError
     from comity.protocols.outside import with_outside
 
     protocols, troubles = with_outside(sources or ())
@@ -98,7 +99,7 @@ def _described(
         fail("explain", str(error), 2)
     if choices.is_foreign(protocol):
         from comity.protocols.engine.contract import EngineError
-        from comity.server.engines import connect
+        from comity.server.external import connect
 
         try:
             with closing(connect(checked["url"])) as engine:

@@ -23,8 +23,8 @@ from comity.console.progress import many
 from comity.explorer import Model, Result, Unexplorable, search, story
 from comity.explorer.cores import Cores
 from comity.explorer.models import MODELS
-from comity.keyspaces.choices import AnyProtocol, checked_options, chosen_level, find_protocol
-from comity.keyspaces.definition import KeyspaceError
+from comity.keyspaces.catalogue import KeyspaceError
+from comity.keyspaces.options import AnyProtocol, checked_options, chosen_level, find_protocol
 from comity.observe.process import resident_bytes
 from comity.protocols import load, outside
 from comity.replica import LINEARIZABLE

@@ -12,14 +12,14 @@ from collections.abc import Callable
 
 from comity.console.http import order
 from comity.console.nodes import NobodyAnswers, Seen, survey
+from comity.server.config import ServerConfig
 from comity.server.errors import SettingsError
-from comity.server.settings import Settings
 
 RETRY_S = 0.5
 LONGEST_S = 10.0
 
 
-def join(settings: Settings, note: Callable[..., None]) -> None:
+def join(settings: ServerConfig, note: Callable[..., None]) -> None:
     """Have the cluster know this node, on a thread of its own, once somebody leads. Where there are users an
     operator has added it, and it has an invitation."""
     if settings.invitation or settings.secrets:
@@ -33,7 +33,7 @@ def join(settings: Settings, note: Callable[..., None]) -> None:
     threading.Thread(target=_join, args=(url, settings, note), daemon=True).start()
 
 
-def _join(url: str, settings: Settings, note: Callable[..., None]) -> None:
+def _join(url: str, settings: ServerConfig, note: Callable[..., None]) -> None:
     pause_s, last = RETRY_S, ""
     while True:
         trouble = _add(url, settings)
@@ -46,7 +46,7 @@ def _join(url: str, settings: Settings, note: Callable[..., None]) -> None:
         pause_s = min(2 * pause_s, LONGEST_S)
 
 
-def _add(url: str, settings: Settings) -> str:
+def _add(url: str, settings: ServerConfig) -> str:
     """Ask who leads; why it could not be done, "" where this node is known."""
     try:
         seen = survey(url)

@@ -34,7 +34,7 @@ def init(
       comity init --at 1=db1.example.com --at 2=db2.example.com --at 3=db3.example.com
     """
     from comity.server.errors import SettingsError
-    from comity.server.keeping import ADMIN, begin
+    from comity.server.pki_dir import ADMIN, begin
 
     try:
         nodes = hosts_of(at or [f"{number}=localhost,127.0.0.1" for number in (1, 2, 3)])

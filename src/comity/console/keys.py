@@ -29,7 +29,7 @@ def change(
     Example:
       comity encryption-keys rotate --data /var/lib/comity --encryption-key file:old.key --to file:new.key
     """
-    from comity.server.atrest import DataKeys, is_sealed
+    from comity.server.encryption import DataKeys, is_sealed
     from comity.server.errors import StartError
 
     if not is_sealed(str(data)):

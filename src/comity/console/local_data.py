@@ -17,7 +17,7 @@ from pathlib import Path
 from comity.console.login import Login, login_in
 from comity.server.datadir import user_of
 from comity.server.errors import StartError
-from comity.server.successor import successor_in
+from comity.server.replacement import successor_in
 
 LOCK, URL, LOG = "up.lock", "up.url", "up.log"
 PORTS = (("Redis", 0), ("peer", 100), ("admin", 200))
@@ -62,14 +62,14 @@ def addresses_at(url: str, place: int) -> dict[str, str]:
 
 def url_of(data: Path) -> str:
     """A --url for the cluster there, "" where there is none. For a secure one this sets COMITY_CA."""
-    from comity.server import keeping, tls
+    from comity.server import pki_dir, tls
 
     try:
         url = (data / URL).read_text(encoding="utf-8")
         if not url.startswith("rediss://"):
             return url
-        password = (data / "secrets" / keeping.PASSWORD).read_text(encoding="ascii")
+        password = (data / "secrets" / pki_dir.PASSWORD).read_text(encoding="ascii")
     except (OSError, ValueError):
         return ""
     os.environ["COMITY_CA"] = str(data / "secrets" / tls.AUTHORITY)
-    return Login(True, keeping.ADMIN, password).url(url.removeprefix("rediss://"))
+    return Login(True, pki_dir.ADMIN, password).url(url.removeprefix("rediss://"))

@@ -189,7 +189,7 @@ class _Command:
 
     def described(self, replication: str, options: list[str] | None, level: str, replicas: int) -> Kind:
         from comity.console.port import words_of
-        from comity.keyspaces import choices
+        from comity.keyspaces import options as choices
         from comity.protocols import load
         from comity.simulator.measure import Kind
 

@@ -43,7 +43,7 @@ def _protocols() -> list[str]:
 
 
 def _levels() -> list[str]:
-    from comity.keyspaces.choices import LEVELS
+    from comity.keyspaces.options import LEVELS
 
     return list(LEVELS)
 

@@ -24,10 +24,10 @@ from comity.node import Host
 from comity.observe.messages import shown_subject
 from comity.observe.tables import aligned
 from comity.replica import ReplicaError
+from comity.server.config import ServerConfig
 from comity.server.datadir import user_of
 from comity.server.errors import CorruptDataError, StartError
-from comity.server.settings import Settings
-from comity.server.successor import successor_in, sync_directory
+from comity.server.replacement import successor_in, sync_directory
 from comity.store.errors import StoreError
 
 ACROSS = (
@@ -77,7 +77,7 @@ def recover(
     with told("recover"), ExitStack() as stack:
         paths = _directories(data or [Path("comity-data")])
         key = disk_key(paths[0].parent, encryption_key)
-        given = Settings(encryption_key=key, keyspaces=keyspaces or "", protocol=tuple(protocol or ()))
+        given = ServerConfig(encryption_key=key, keyspaces=keyspaces or "", protocol=tuple(protocol or ()))
         hosts = _open(paths, given, stack)
         lost = _lost(hosts)
         home, host = next(iter(hosts.items()))
@@ -95,7 +95,7 @@ def recover(
         if agreed:
             config, rebuilt = host.config, successor_in(str(home))
             node = rebuilt.place if rebuilt else config.node  # As its settings have it.
-            settings = Settings(
+            settings = ServerConfig(
                 data=str(room / "node"), cluster=config.cluster, node=node, encryption_key=key
             )
             with bar("recovering") as advance:
@@ -130,7 +130,7 @@ def _directories(given: Sequence[Path]) -> list[Path]:
     return list(dict.fromkeys(found))
 
 
-def _open(paths: Sequence[Path], settings: Settings, stack: ExitStack) -> dict[Path, Host]:
+def _open(paths: Sequence[Path], settings: ServerConfig, stack: ExitStack) -> dict[Path, Host]:
     """Those that can be read, and have ever been part of a cluster."""
     hosts = {}
     for path in paths:

@@ -36,12 +36,12 @@ from comity.console.restoring import (
     time_of,
     told,
 )
-from comity.keyspaces.definition import KeyspaceError, check_name
+from comity.keyspaces.catalogue import KeyspaceError, check_name
 from comity.protocols import load
 from comity.protocols.engine.contract import ERASED, VALUES, EngineError, Fenced, Space
-from comity.server import engines as drivers
-from comity.server.settings import Settings
-from comity.server.successor import sync_directory
+from comity.server import external as drivers
+from comity.server.config import ServerConfig
+from comity.server.replacement import sync_directory
 
 
 def restore(
@@ -140,7 +140,7 @@ def restore(
             if data is None:
                 keys = {name: _beside(image, keyspace, name, url)}
             else:
-                settings = Settings(data=str(path / "node"), cluster=cluster, encryption_key=sealing)
+                settings = ServerConfig(data=str(path / "node"), cluster=cluster, encryption_key=sealing)
                 record = record_of([f"restored from {archive.url} as of {when(pack.at_ms)}", *notes])
                 with bar("restoring") as advance:
                     keys = found(image, settings, record, advance)

@@ -27,10 +27,10 @@ from comity.console.up import DISK_KEY
 from comity.node.clients.audit import ADMINISTRATION
 from comity.replica import NEVER
 from comity.security.chain import Line
-from comity.server.atrest import SOURCES, outer_key
+from comity.server.encryption import SOURCES, outer_key
 from comity.server.errors import StartError
 from comity.store.engines import Engine
-from comity.store.engines.sealed import SealedEngine
+from comity.store.engines.encrypted import EncryptedEngine
 from comity.store.errors import StoreError
 
 Place = Annotated[
@@ -115,7 +115,7 @@ def scratch(within: Path | None, *, sealed: bool) -> Iterator[tuple[Path, Engine
         tempfile.TemporaryDirectory(prefix=".comity-scratch-", dir=within) as path,
         closing(RocksEngine(os.path.join(path, "image"))) as engine,
     ):
-        yield Path(path), SealedEngine(engine, passing_cipher()) if sealed else engine
+        yield Path(path), EncryptedEngine(engine, passing_cipher()) if sealed else engine
 
 
 def disk_key(data: Path, given: str) -> str:

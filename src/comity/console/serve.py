@@ -175,8 +175,8 @@ def serve(
 def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gateway: bool) -> None:
     from comity.console.gateway import join
     from comity.observe.log import EventLog, level_of
+    from comity.server.config import load
     from comity.server.node import serve as run
-    from comity.server.settings import load
 
     settings = load(config, flags).rebuilt()
     log = EventLog(settings.log_level, settings.log_format)

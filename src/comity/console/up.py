@@ -167,35 +167,35 @@ def _charter(directory: Path, name: str, numbers: list[int], host: str, base_por
 
 def _secrets(data: Path, numbers: list[int], host: str) -> Path:
     """What nodes that speak TLS start with, made where it is not there; this process then logs in, too."""
-    from comity.server import keeping, tls
+    from comity.server import pki_dir, tls
     from comity.server.errors import SettingsError
 
     path, members = data / "secrets", [number_at(data, place) for place in numbers]
     hosts = list(dict.fromkeys([host, "localhost", "127.0.0.1"]))
     try:
         if (path / tls.AUTHORITY).exists():
-            kept = keeping.Keeping(path)
+            kept = pki_dir.PkiDirectory(path)
             for node in members:
                 if not (path / f"node-{node}").exists():
                     kept.issue_node(node, hosts)
             kept.renew()
         else:
-            _, password = keeping.begin(path, "comity", dict.fromkeys(members, hosts))
-            keeping.write(path / keeping.PASSWORD, password.encode())
+            _, password = pki_dir.begin(path, "comity", dict.fromkeys(members, hosts))
+            pki_dir.write(path / pki_dir.PASSWORD, password.encode())
             if not any((data / f"node-{node}").exists() for node in numbers):
-                keeping.write(data / DISK_KEY, token_hex(32).encode())
+                pki_dir.write(data / DISK_KEY, token_hex(32).encode())
             else:
                 say(
                     "if this cluster already has users, the generated password will not work; write the "
-                    f"admin password to {path / keeping.PASSWORD}"
+                    f"admin password to {path / pki_dir.PASSWORD}"
                 )
         if not (data / DISK_KEY).exists():
             say(f"the data in {data} is NOT encrypted at rest, because it was created without a key")
-        password = (path / keeping.PASSWORD).read_text(encoding="ascii")
+        password = (path / pki_dir.PASSWORD).read_text(encoding="ascii")
     except (SettingsError, OSError) as error:
         say(str(error))
         raise typer.Exit(USAGE) from None
-    use(Login(True, keeping.ADMIN, password, str(path / tls.AUTHORITY)))
+    use(Login(True, pki_dir.ADMIN, password, str(path / tls.AUTHORITY)))
     return path
 
 
@@ -208,8 +208,8 @@ def _check(
     ):
         return
     from comity.protocols.outside import with_outside
+    from comity.server.config import load
     from comity.server.errors import SettingsError
-    from comity.server.settings import load
 
     try:
         flags = {"keyspaces": keyspaces, "keyspace": keyspace or None, "protocol": protocol or None}

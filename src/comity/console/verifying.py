@@ -13,9 +13,9 @@ import typer
 import uvloop
 
 from comity.client.verifier import quorum_of, serve
+from comity.server.config import is_open, load
 from comity.server.errors import SettingsError
-from comity.server.listening import bind
-from comity.server.settings import is_open, load
+from comity.server.listener import bind
 
 CALL_S = 5.0
 

@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 from comity.explorer.fingerprint import Fingerprints
 from comity.explorer.judge import REFUSED, WRITE, Call, Operation, Violation
 from comity.explorer.model import Bounds, Model, Node, Turn, Unexplorable
-from comity.keyspaces.choices import AnyProtocol, is_chartered, is_lattice, is_log, is_viewed
+from comity.keyspaces.options import AnyProtocol, is_chartered, is_lattice, is_log, is_viewed
 from comity.replica import (
     LINEARIZABLE,
     NEVER,

@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces import definition, moves
-from comity.keyspaces.choices import LEVELS, AnyProtocol, catalogued, checked_options, chosen_level, is_log
-from comity.keyspaces.definition import DEFAULT, Catalogue, Keyspace, KeyspaceError, Wanted
+from comity.keyspaces import catalogue, migrations
+from comity.keyspaces.catalogue import DEFAULT, Catalogue, DesiredState, GroupSpec, KeyspaceError
+from comity.keyspaces.options import LEVELS, AnyProtocol, catalogued, checked_options, chosen_level, is_log
 from comity.placement import HASH, PARTITIONS, RANGE, WHOLE
 
 Edit = Callable[[Catalogue], Catalogue]
@@ -22,10 +22,10 @@ REPLICAS_TRIED = range(1, 10)
 """Where a definition leaves open how many replicas there are to be, these show whether it can be at all."""
 
 
-class Wish(msgspec.Struct, frozen=True, kw_only=True):
+class KeyspaceSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A keyspace as it is asked for. level: "" for the strongest. replicas: 0 for all members. options: of
     its protocol, as words. partition: "" for what fits the number of shards, 0 for one. homes: see
-    `Wanted`."""
+    `DesiredState`."""
 
     name: str
     replication: str = "raft"
@@ -37,15 +37,15 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
     homes: tuple[int, ...] = ()
 
 
-def wanted_of(protocols: Mapping[str, AnyProtocol], members: int, wish: Wish) -> Wanted:
+def wanted_of(protocols: Mapping[str, AnyProtocol], members: int, wish: KeyspaceSpec) -> DesiredState:
     """What is asked for, with all that it leaves open. Raises `KeyspaceError` where it cannot be."""
     protocol = catalogued(protocols, wish.replication)
     options = checked_options(protocol, wish.options)
     members = len(wish.homes) or members
     replicas = wish.replicas or members
     level = chosen_level(protocol, options, replicas, wish.level or None)
-    definition.check_replicas(members, replicas)
-    return Wanted(
+    catalogue.check_replicas(members, replicas)
+    return DesiredState(
         replication=wish.replication,
         level=level,
         options=options,
@@ -83,9 +83,9 @@ def checked_partition(protocol: AnyProtocol, partition: str, shards: int, ranges
 def creation(
     protocols: Mapping[str, AnyProtocol],
     voters: Sequence[int],
-    nodes: moves.Members,
+    nodes: migrations.Members,
     leader: Drivers,
-    wish: Wish,
+    wish: KeyspaceSpec,
 ) -> Edit:
     """The change of the catalogue that begins to create a keyspace. nodes: where its groups may be. leader:
     of the control group, where this is the one. Raises `KeyspaceError` where it cannot be, and so does the
@@ -98,22 +98,22 @@ def creation(
             raise KeyspaceError(
                 f"there is a keyspace {name!r} already; choose another name, or drop it first"
             )
-        return begun(moves.wish(catalogue, name, wanted), name, nodes, leader)
+        return begun(migrations.wish(catalogue, name, wanted), name, nodes, leader)
 
     return edit
 
 
-def begun(catalogue: Catalogue, name: str, nodes: moves.Members, leader: Drivers) -> Catalogue:
+def begun(catalogue: Catalogue, name: str, nodes: migrations.Members, leader: Drivers) -> Catalogue:
     """The catalogue with the move for a wish, where that need not wait."""
-    if not moves.may_begin(catalogue, name):
+    if not migrations.may_begin(catalogue, name):
         return catalogue
-    return moves.begin(catalogue, name, nodes, leader)
+    return migrations.begin(catalogue, name, nodes, leader)
 
 
-def check(protocols: Mapping[str, AnyProtocol], wish: Wish) -> None:
+def check(protocols: Mapping[str, AnyProtocol], wish: KeyspaceSpec) -> None:
     """Raise `KeyspaceError` for a keyspace that no cluster could have."""
-    definition.check_name(wish.name)
-    if wish.name == definition.DEFAULT:
+    catalogue.check_name(wish.name)
+    if wish.name == catalogue.DEFAULT:
         raise KeyspaceError("the keyspace 'default' always exists and always uses raft")
     protocol = catalogued(protocols, wish.replication)
     options = checked_options(protocol, wish.options)
@@ -134,7 +134,7 @@ def check(protocols: Mapping[str, AnyProtocol], wish: Wish) -> None:
     raise trouble
 
 
-def contradiction(protocols: Mapping[str, AnyProtocol], found: Keyspace, wish: Wish) -> str:
+def contradiction(protocols: Mapping[str, AnyProtocol], found: GroupSpec, wish: KeyspaceSpec) -> str:
     """In what a keyspace is not what is asked for, "" where it is; what is not asked for does not matter."""
     said: list[str] = []
     if wish.replication != found.replication:
@@ -148,7 +148,7 @@ def contradiction(protocols: Mapping[str, AnyProtocol], found: Keyspace, wish: W
     return " and ".join(said)
 
 
-def _options(protocols: Mapping[str, AnyProtocol], found: Keyspace, wish: Wish) -> list[str]:
+def _options(protocols: Mapping[str, AnyProtocol], found: GroupSpec, wish: KeyspaceSpec) -> list[str]:
     protocol = catalogued(protocols, wish.replication)
     wanted: dict[str, Any] = checked_options(protocol, wish.options)
     has = msgspec.to_builtins(msgspec.convert(found.options, protocol.options))

@@ -11,9 +11,9 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any
 
-from comity.keyspaces.choices import LEVELS, AnyProtocol, promise_of
-from comity.keyspaces.definition import ENGINE, KeyspaceError
-from comity.keyspaces.possible import possible_commands
+from comity.keyspaces.catalogue import ENGINE, KeyspaceError
+from comity.keyspaces.command_support import possible_commands
+from comity.keyspaces.options import LEVELS, AnyProtocol, promise_of
 from comity.protocols.engine.contract import Engine
 from comity.replica import KeyedProtocol, Promise
 from comity.replica.promises import ANYWHERE, RoundTrips, counted, spelled

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from comity.keyspaces.definition import DEFAULT, Catalogue
+from comity.keyspaces.catalogue import DEFAULT, Catalogue
 from comity.placement import HASH, SLOTS, Shards, divided
 
 
-class Stretch(NamedTuple):
+class SlotRange(NamedTuple):
     """Slots that follow one another, and who has them: the owner first, then its replicas."""
 
     first: int
@@ -32,7 +32,7 @@ def leading(catalogue: Catalogue) -> Shards | None:
     return None
 
 
-def slot_map(catalogue: Catalogue, members: Sequence[int], living: Collection[int]) -> list[Stretch]:
+def slot_map(catalogue: Catalogue, members: Sequence[int], living: Collection[int]) -> list[SlotRange]:
     """Who has which slots. members: those that speak to cluster clients, in order; living: which of them are
     up, one at least.
 
@@ -43,23 +43,23 @@ def slot_map(catalogue: Catalogue, members: Sequence[int], living: Collection[in
     shards = leading(catalogue)
     holders = {group.number: group.nodes for group in catalogue.keyspaces.values()}
     evenly = divided(HASH, range(len(members))).slots()
-    found: list[Stretch] = []
+    found: list[SlotRange] = []
     for first, last, number in shards.slots() if shards is not None else [(0, SLOTS - 1, 0)]:
         nodes = tuple(node for node in holders.get(number, ()) if node in living and node in members)
         if shards is not None and nodes:
-            found.append(Stretch(first, last, nodes))
+            found.append(SlotRange(first, last, nodes))
             continue
         for begin, end, at in evenly:
             if begin <= last and end >= first:
                 turned = (*members[at:], *members[:at])
                 owner = next(node for node in turned if node in living)
-                found.append(Stretch(max(first, begin), min(last, end), (owner,)))
+                found.append(SlotRange(max(first, begin), min(last, end), (owner,)))
     return _joined(found)
 
 
-def _joined(stretches: Sequence[Stretch]) -> list[Stretch]:
+def _joined(stretches: Sequence[SlotRange]) -> list[SlotRange]:
     """The same with neighbours that the same nodes have as one."""
-    found: list[Stretch] = []
+    found: list[SlotRange] = []
     for stretch in stretches:
         if found and found[-1].nodes == stretch.nodes:
             found[-1] = found[-1]._replace(last=stretch.last)

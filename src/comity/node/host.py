@@ -14,7 +14,7 @@ from operator import attrgetter
 import msgspec
 
 from comity.formats.frames import MAX_MESSAGES
-from comity.keyspaces.choices import AnyProtocol
+from comity.keyspaces.options import AnyProtocol
 from comity.node.auth.acl import AccessControl
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.drain import ClientDrain

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.store.categories import CATEGORIES
 from comity.store.command import Command
-from comity.store.table import TABLE
+from comity.store.command_table import TABLE
 
 _WITHIN = {
     "memory": "doctor help malloc-stats purge stats usage",

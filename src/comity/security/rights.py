@@ -9,8 +9,8 @@ from typing import NamedTuple
 from comity.security.names import name_of
 from comity.security.users import ANYTHING, READS, WRITES, Selector, User
 from comity.store.command import Command
+from comity.store.command_table import arity_fits, carried, find, keys_of
 from comity.store.glob import matcher
-from comity.store.table import arity_fits, carried, find, keys_of
 
 COMMAND, KEY, CHANNEL = "command", "key", "channel"
 """What may be missing, from the least to the most telling."""

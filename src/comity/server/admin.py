@@ -37,12 +37,12 @@ from comity.security.passwords import matches_slowly
 from comity.security.rights import Rights
 from comity.server.dashboard.pages import pages
 from comity.server.http import HttpServer, Request, Response, json_response, refusal, text_response
-from comity.server.listening import split_address
+from comity.server.listener import split_address
 from comity.server.tls import Tls
-from comity.store.table import find
+from comity.store.command_table import find
 
 if TYPE_CHECKING:
-    from comity.server.shell import Shell
+    from comity.server.driver import AsyncioDriver
 
 MOST_SAID_BYTES = 256
 """Of what is asked of members, in the audit log."""
@@ -59,13 +59,13 @@ Answer = Callable[[Request, Rights], Awaitable[Response]]
 READ, ORDER = ("GET", "HEAD"), ("POST",)
 
 
-class Words(msgspec.Struct):
+class KeyspaceRequest(msgspec.Struct):
     """What is said to KEYSPACE."""
 
     words: list[str]
 
 
-class Door(NamedTuple):
+class AdminRoute(NamedTuple):
     """What is to be had at a path. answer: None for a page. needs: the command that one must be allowed to
     give."""
 
@@ -74,7 +74,7 @@ class Door(NamedTuple):
     needs: tuple[bytes, ...] = (b"PING",)
 
 
-PAGE = Door(None, needs=(b"COMITY.CLUSTER",))
+PAGE = AdminRoute(None, needs=(b"COMITY.CLUSTER",))
 
 
 class AdminPort:
@@ -82,7 +82,7 @@ class AdminPort:
 
     def __init__(
         self,
-        shell: Shell,
+        shell: AsyncioDriver,
         sockets: list[socket.socket],
         tls: Tls | None = None,
         allowed_hosts: Collection[str] = (),
@@ -92,13 +92,13 @@ class AdminPort:
         self.tls = tls
         self._checking: set[asyncio.Future[bool]] = set()
         self.doors = {
-            "/health": Door(self.health),
-            "/status": Door(self.status, needs=(b"COMITY.STATUS",)),
-            "/cluster": Door(self.cluster, needs=(b"COMITY.CLUSTER",)),
-            "/trace": Door(self.trace, needs=(b"COMITY.SPANS",)),
-            "/metrics": Door(self.metrics, needs=(b"INFO",)),
-            "/members": Door(self.members, ORDER, (b"KEYSPACE", b"ALTER", b"default")),
-            "/keyspaces": Door(self.keyspaces, ORDER),
+            "/health": AdminRoute(self.health),
+            "/status": AdminRoute(self.status, needs=(b"COMITY.STATUS",)),
+            "/cluster": AdminRoute(self.cluster, needs=(b"COMITY.CLUSTER",)),
+            "/trace": AdminRoute(self.trace, needs=(b"COMITY.SPANS",)),
+            "/metrics": AdminRoute(self.metrics, needs=(b"INFO",)),
+            "/members": AdminRoute(self.members, ORDER, (b"KEYSPACE", b"ALTER", b"default")),
+            "/keyspaces": AdminRoute(self.keyspaces, ORDER),
         }
         self.server = HttpServer(sockets, self.respond, shell.note, tls)
 
@@ -211,7 +211,7 @@ class AdminPort:
     async def keyspaces(self, request: Request, rights: Rights) -> Response:
         """{"words": ["ALTER", "orders", "SHARDS", "8"]}, carried out as KEYSPACE is for this user."""
         try:
-            words = msgspec.json.decode(request.body, type=Words).words
+            words = msgspec.json.decode(request.body, type=KeyspaceRequest).words
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             return refusal(400, f"invalid request: {error}")
         reader = hiredis.Reader()

@@ -13,8 +13,8 @@ from functools import partial
 from typing import cast
 
 from comity.server.host_loop import HostLoop
-from comity.server.links import keep_alive
-from comity.server.listening import Listener, bind
+from comity.server.listener import Listener, bind
+from comity.server.peer_client import keep_alive
 from comity.server.tls import Tls
 
 HIGH_WATER_BYTES = 1 << 20

@@ -1,13 +1,13 @@
 """A node's data directory: whose it is, who uses it now, and what its journal holds.
 
 DIR/identity.json   cluster, node, format, a name of this directory alone, how its node began; written once
-DIR/cluster.key     what nodes of the cluster show one another (`comity.server.secret`)
+DIR/cluster.key     what nodes of the cluster show one another (`comity.server.cluster_key`)
 DIR/lock            flock'ed by the process that uses the directory; holds its pid
 DIR/wal/*.wal       the journal's segments
 DIR/written         how far the journal is known to have been durable
 DIR/state/          the state engine (RocksDB)
 DIR/reserve         room to go on with when the disk is full
-DIR/successor.json  of a node that was rebuilt, and DIR/damaged-N/ what it had (`comity.server.successor`)
+DIR/successor.json  of a node that was rebuilt, and DIR/damaged-N/ what it had (`comity.server.replacement`)
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import msgspec
 
 from comity.node import NodeLimits
 from comity.server.errors import CorruptDataError, DataDirectoryError
-from comity.server.successor import successor_in, sync_directory
+from comity.server.replacement import successor_in, sync_directory
 from comity.store.errors import REPLACE
 
 FORMAT = 1
@@ -39,7 +39,7 @@ LOG_SHARE = 4
 """The log takes no more than this part of a small disk."""
 
 
-class Beginning(NamedTuple):
+class Bootstrap(NamedTuple):
     """With which cluster a node began. Its log names the members only once they have changed, so a start
     with other settings must not decide anew who they are."""
 
@@ -53,15 +53,15 @@ class Beginning(NamedTuple):
         return {"members": self.members, "joining": self.joining}
 
 
-ALONE = Beginning("", joining=False)
+ALONE = Bootstrap("", joining=False)
 
 
-def beginning(path: str, node: int) -> Beginning | None:
+def beginning(path: str, node: int) -> Bootstrap | None:
     """What a directory remembers of this node's first start; None for a new one, and for another node's or an
     unreadable one, which `DataDirectory` refuses."""
     found = identity_of(path)
     try:
-        return Beginning(str(found["members"]), bool(found["joining"])) if found["node"] == node else None
+        return Bootstrap(str(found["members"]), bool(found["joining"])) if found["node"] == node else None
     except KeyError:
         return None
 
@@ -118,7 +118,7 @@ class DataDirectory:
     directory that another process uses, that is not comity's, or that belongs to another node.
     """
 
-    def __init__(self, path: str, cluster: str, node: int, began: Beginning = ALONE) -> None:
+    def __init__(self, path: str, cluster: str, node: int, began: Bootstrap = ALONE) -> None:
         self.path = os.path.abspath(path)
         self.wal_path = os.path.join(self.path, "wal")
         self.state_path = os.path.join(self.path, "state")
@@ -317,7 +317,7 @@ class DataDirectory:
         except OSError as error:
             raise self._unusable(error.filename or self.path, error) from error
 
-    def _identify(self, cluster: str, node: int, began: Beginning) -> None:
+    def _identify(self, cluster: str, node: int, began: Bootstrap) -> None:
         path = os.path.join(self.path, _IDENTITY)
         mine = {"format": FORMAT, "cluster": cluster, "node": node}
         try:

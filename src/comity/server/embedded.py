@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import hiredis
 
-from comity.keyspaces.definition import ACTIVE
+from comity.keyspaces.catalogue import ACTIVE
 from comity.observe.messages import message_of, shown_fields
 from comity.server.clients import Loopback
+from comity.server.config import load
+from comity.server.embedded_txn import Argument, Command, ConflictError, Transaction
 from comity.server.errors import SettingsError, StartError
 from comity.server.node import Node
-from comity.server.settings import load
-from comity.server.transaction import Argument, Command, ConflictError, Transaction
 
 if TYPE_CHECKING:
     from comity.node import Host

@@ -15,7 +15,7 @@ from typing import Any, cast
 import h11
 import msgspec
 
-from comity.server.listening import Listener, Newcomers
+from comity.server.listener import Listener, PendingConnections
 from comity.server.tls import Tls
 
 HEAD_BYTES = 16 << 10
@@ -209,7 +209,7 @@ class HttpServer:
         self.handler = handler
         self.note = note
         self.exchanges: set[Exchange] = set()
-        self.newcomers = Newcomers(NEWCOMERS, REQUEST_S)
+        self.newcomers = PendingConnections(NEWCOMERS, REQUEST_S)
         self.listener = Listener(
             sockets,
             lambda: Exchange(self),

@@ -19,24 +19,24 @@ from comity.node import Host, HostConfig, WriteAheadLog
 from comity.protocols.outside import with_outside
 from comity.replica import ReplicaError, UnusableRecord
 from comity.security.ciphers import Cipher
-from comity.server.atrest import DataKeys, is_sealed, outer_key
 from comity.server.audit import AuditLog
+from comity.server.ballast import BallastFile
 from comity.server.bootstrap_wait import hold_until_members_are_known
 from comity.server.certificates import NODE, Identity
-from comity.server.datadir import Beginning, DataDirectory, beginning
+from comity.server.cluster_key import ClusterKeyFile
+from comity.server.config import ServerConfig
+from comity.server.datadir import Bootstrap, DataDirectory, beginning
+from comity.server.driver import AsyncioDriver
+from comity.server.encryption import DataKeys, is_sealed, outer_key
 from comity.server.errors import CorruptDataError, DataDirectoryError, SettingsError, StartError
 from comity.server.headroom import Headroom
-from comity.server.listening import MOST_TABLES, bind, share_descriptors
+from comity.server.listener import MOST_TABLES, bind, share_descriptors
 from comity.server.memory import keep_freed_memory, settle_memory
-from comity.server.reserve import Reserve
+from comity.server.notifier import AlertNotifier
 from comity.server.resources import resources_of
-from comity.server.secret import Secret
-from comity.server.segments import NoFiles, SegmentFiles
-from comity.server.settings import Settings
-from comity.server.shell import Shell
-from comity.server.telling import Teller
 from comity.server.tls import CERTIFICATE, Tls
 from comity.server.tracing import Exporter
+from comity.server.wal_files import NoFiles, WalFiles
 from comity.store.errors import REPLACE, StoreError
 from comity.store.limits import StoreLimits
 from comity.version import __version__
@@ -55,10 +55,10 @@ SWITCH_INTERVAL_S = 0.0005
 class Node:
     """Everything of one node on this machine. `open` it on an event loop, `close` it in the end."""
 
-    def __init__(self, settings: Settings, note: Callable[..., None]) -> None:
+    def __init__(self, settings: ServerConfig, note: Callable[..., None]) -> None:
         self.settings = settings
         self.note = note
-        self.shell: Shell | None = None
+        self.shell: AsyncioDriver | None = None
         self.building = False
         """Whether the host is being made of what the disk has, or could not be."""
         self.redis_port = 0
@@ -76,7 +76,7 @@ class Node:
         self._watching: asyncio.Task[None] | None = None
         self._bound: list[socket.socket] = []
 
-    async def open(self, *, listen: bool = True) -> Shell:
+    async def open(self, *, listen: bool = True) -> AsyncioDriver:
         """Recover what the directory holds, start the host, serve. Raises `StartError`."""
         settings = self.settings
         if settings.engine != "memory":
@@ -95,7 +95,7 @@ class Node:
             self._tls.watch()
         if settings.encryption_key and not os.path.exists(settings.data):
             outer_key(settings.encryption_key)  # Nothing is begun that could not be gone on with.
-        secret = Secret(settings.key_path())
+        secret = ClusterKeyFile(settings.key_path())
         files, journal = self._recover(config, settings.beginning(), settings.reserve_bytes if listen else 0)
         if self._directory is not None:
             secret.keep_in(self._directory.path)
@@ -118,11 +118,13 @@ class Node:
         host.keyspaces.effort.spent_ns = time.process_time_ns
         path = self._directory.path if self._directory is not None else ""
         host.sights.resources = resources_of(path, lambda: self._tls.ends_s if self._tls is not None else 0)
-        shell = self.shell = Shell(host, files, host.context.note, settings.peer, secret, self._tls, audit)
+        shell = self.shell = AsyncioDriver(
+            host, files, host.context.note, settings.peer, secret, self._tls, audit
+        )
         if (tables := self._tables) is not None:
             shell.headroom = Headroom(path, lambda: tables.headroom_bytes() + host.jobs.pending_bytes)
         if listen:
-            host.alarm.tell = Teller(config.cluster, shell).tell
+            host.alarm.tell = AlertNotifier(config.cluster, shell).tell
             Exporter(config.cluster, shell).start()
         shell.peers.introductions.told = {
             each.node: each.peer for each in self.settings.membership() if each.peer
@@ -142,7 +144,7 @@ class Node:
             self._watching = asyncio.get_running_loop().create_task(self._keys.watch(self.note))
         return shell
 
-    def _build(self, config: HostConfig, journal: WriteAheadLog, files: SegmentFiles | NoFiles) -> Host:
+    def _build(self, config: HostConfig, journal: WriteAheadLog, files: WalFiles | NoFiles) -> Host:
         settings = self.settings
         self._engine = self._open_engine(files)
         protocols, troubles = with_outside(settings.protocol)
@@ -232,8 +234,8 @@ class Node:
         return msgspec.structs.replace(config, bounds=bounds)
 
     def _recover(
-        self, config: HostConfig, began: Beginning, reserve_bytes: int
-    ) -> tuple[SegmentFiles | NoFiles, WriteAheadLog]:
+        self, config: HostConfig, began: Bootstrap, reserve_bytes: int
+    ) -> tuple[WalFiles | NoFiles, WriteAheadLog]:
         if self.settings.engine == "memory":
             journal = WriteAheadLog.recover([])
             # Nothing remembers how often this node was started; batches of two starts must not be confused.
@@ -260,16 +262,16 @@ class Node:
             if not valid:
                 os.unlink(os.path.join(directory.wal_path, name))
         directory.sync_log()
-        reserve = Reserve(directory.reserve_path, reserve_bytes) if reserve_bytes else None
-        return SegmentFiles(directory.wal_path, reserve, directory.written_path), journal
+        reserve = BallastFile(directory.reserve_path, reserve_bytes) if reserve_bytes else None
+        return WalFiles(directory.wal_path, reserve, directory.written_path), journal
 
-    def _open_engine(self, files: SegmentFiles | NoFiles) -> Engine:
+    def _open_engine(self, files: WalFiles | NoFiles) -> Engine:
         if self.settings.engine == "memory":
             from comity.store.engines.memory import MemoryEngine
 
             return MemoryEngine()
+        from comity.store.engines.encrypted import EncryptedEngine
         from comity.store.engines.rocksdb import RocksEngine
-        from comity.store.engines.sealed import SealedEngine
         from comity.store.errors import EngineError
 
         assert self._directory is not None
@@ -278,7 +280,7 @@ class Node:
                 engine = self._tables = RocksEngine(
                     self._directory.state_path, self.settings.block_cache_bytes, open_tables=self._open_tables
                 )
-                return engine if self._keys is None else SealedEngine(engine, self._keys.cipher())
+                return engine if self._keys is None else EncryptedEngine(engine, self._keys.cipher())
             except EngineError as error:
                 if not error.full or not files.spare(0, error.what):
                     raise DataDirectoryError(str(error)) from error
@@ -318,7 +320,7 @@ class Node:
 
 
 def serve(
-    settings: Settings, note: Callable[..., None], ready: Callable[[Node], None], leash: int | None = None
+    settings: ServerConfig, note: Callable[..., None], ready: Callable[[Node], None], leash: int | None = None
 ) -> None:
     """Run a node until SIGINT or SIGTERM; `ready` is called once it serves. Raises `StartError`.
 
@@ -331,7 +333,7 @@ def serve(
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     keep_freed_memory()
 
-    async def main(settings: Settings) -> bool:
+    async def main(settings: ServerConfig) -> bool:
         """Whether the node has failed, and is to go on with its chartered keyspaces."""
         node = Node(settings, note)
         # A liar in the control group can have a node fail, and again at every start.

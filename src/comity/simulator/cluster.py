@@ -6,7 +6,7 @@ from typing import Any
 
 from comity.checkers import History, Recorder
 from comity.checkers.models import LEVELS
-from comity.keyspaces.definition import Keyspace
+from comity.keyspaces.catalogue import GroupSpec
 from comity.node import Host
 from comity.node.groups.log.replica import LogReplica
 from comity.replica import Protocol
@@ -76,7 +76,7 @@ class Cluster(Environment):
         groups = [group for group in newest.control.catalogue.keyspaces.values() if group.keyspace == NAME]
         return all(self._survives_in(newest, group, number, lost) for group in groups)
 
-    def _survives_in(self, newest: Host, found: Keyspace, number: int, lost: set[int]) -> bool:
+    def _survives_in(self, newest: Host, found: GroupSpec, number: int, lost: set[int]) -> bool:
         hosts = [process.host for process in self.processes.values() if process.host is not None]
         if number not in found.view.nodes:
             return True

@@ -23,7 +23,7 @@ from comity.simulator.recording import Asked, Frame, Recording, Reign
 from comity.simulator.settings import Case, Settings
 from comity.simulator.simulation import Result
 from comity.simulator.world import World
-from comity.store.ledger import Ledger, Vote
+from comity.store.txn_table import PreparedTxn, TxnTable
 
 MILLISECOND_NS = 1_000_000
 CLASSIC, OURS = "two-phase-classic", "two-phase"
@@ -246,7 +246,7 @@ class _Ours(_Play):
         super().__init__(protocol, seed)
         self.cores = {node: TwoPhase(node, 1) for node in range(1, NODES + 1)}
         """Each node sees to its own transactions, and to those that others have left."""
-        self.ledgers = {node: Ledger() for node in range(2, NODES + 1)}
+        self.ledgers = {node: TxnTable() for node in range(2, NODES + 1)}
         self.done: dict[int, bool] = {}
 
     def begin(self) -> None:
@@ -298,7 +298,7 @@ class _Ours(_Play):
         ledger, name, now_ms = self.ledgers[node], request.name, self.world.now_ns // MILLISECOND_NS
         participants = list(self.ledgers)
         if request.step is Step.PREPARE and name not in ledger.votes and not ledger.refuses(name):
-            ledger.keep(name, Vote(participants, [], [b"%d" % node], [], now_ms, 0))
+            ledger.keep(name, PreparedTxn(participants, [], [b"%d" % node], [], now_ms, 0))
             self.lock(node)
             self.world.after(SILENCE_MS * MILLISECOND_NS, self._wonder, node, name)
         elif request.step is Step.ASK and name not in ledger.votes:

@@ -9,9 +9,10 @@ from typing import TypeVar
 import msgspec
 
 from comity.formats.versions import READ, WITH_SHARDS
-from comity.keyspaces import definition, moves
-from comity.keyspaces.creation import Wish, begun, wanted_of
-from comity.keyspaces.definition import Catalogue, Part, Wanted
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces import migrations
+from comity.keyspaces.catalogue import Catalogue, DesiredState, ShardRange
+from comity.keyspaces.creation import KeyspaceSpec, begun, wanted_of
 from comity.placement import HASH
 from comity.replica import (
     AddMember,
@@ -383,7 +384,7 @@ class Nemesis:
 
     def _found(self, fault: Fault) -> None:
         """Have a keyspace of their own for keys that `default` has."""
-        self._wish(Wish(name=FOUNDED, shards=1 + fault.amount // 100 % 3))
+        self._wish(KeyspaceSpec(name=FOUNDED, shards=1 + fault.amount // 100 % 3))
 
     def _reshape(self, fault: Fault) -> None:
         """Have the keyspace under trial be in other shards, or replicated by another protocol."""
@@ -393,7 +394,7 @@ class Nemesis:
         replication = kinds[fault.amount % len(kinds)]
         options = {**trial.options, **trial.bounds} if replication == trial.replication else {}
         self._wish(
-            Wish(
+            KeyspaceSpec(
                 name=name,
                 replication=replication,
                 level=trial.level,
@@ -404,7 +405,7 @@ class Nemesis:
             fault.amount if fault.amount >= 500 else 0,
         )
 
-    def _wish(self, wish: Wish, part: int = 0) -> None:
+    def _wish(self, wish: KeyspaceSpec, part: int = 0) -> None:
         """Have a keyspace be like this, sooner or later. part: rather have one of its shards parted, or two
         of them joined, where it has any."""
         leader = self.cluster.leader()
@@ -417,7 +418,7 @@ class Nemesis:
             if catalogue.format < WITH_SHARDS:
                 return catalogue
             after = _in_part(catalogue, name, wanted, part) if part else wanted
-            wished = moves.wish(catalogue, name, after)
+            wished = migrations.wish(catalogue, name, after)
             return begun(wished, name, host.keyspaces.governor.nodes, host.control.driver)
 
         leader.stimulus(leader.life, host.control.change, edit, name, lambda _: True, _unheard)
@@ -518,15 +519,15 @@ def _counted(counts: dict[Key, int], keys: Sequence[Key]) -> Callable[[], None]:
     return end
 
 
-def _in_part(catalogue: Catalogue, name: str, wanted: Wanted, part: int) -> Wanted:
+def _in_part(catalogue: Catalogue, name: str, wanted: DesiredState, part: int) -> DesiredState:
     """The keyspace as it is, but for some of its shards; or what is wanted, where it has none."""
     shards = catalogue.placed().get(name)
     if shards is None or shards.partition != HASH or name in catalogue.wishes:
         return wanted
     at = part // 2 % len(shards.groups)
     pair, middle = shards.groups[at : at + 2], shards.middle_of(shards.groups[at])
-    chosen = Part(pair) if part % 2 or middle is None else Part(pair[:1], (middle,))
-    return msgspec.structs.replace(moves.as_it_is(catalogue, name, 0), part=chosen)
+    chosen = ShardRange(pair) if part % 2 or middle is None else ShardRange(pair[:1], (middle,))
+    return msgspec.structs.replace(migrations.as_it_is(catalogue, name, 0), part=chosen)
 
 
 def _unheard(reply: bytes) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from comity.keyspaces.definition import ENGINE
+from comity.keyspaces.catalogue import ENGINE
 from comity.replica import Stream
 from comity.simulator import wrong_clocks
 from comity.simulator.charters import IDEAL

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces.definition import Catalogue
+from comity.keyspaces.catalogue import Catalogue
 from comity.node import NodeLimits
 from comity.protocols import load
 from comity.replica import KeyedProtocol, Protocol

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from comity.keyspaces import definition
-from comity.keyspaces.definition import Catalogue, Keyspace
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces.catalogue import Catalogue, GroupSpec
 from comity.node import Host
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.protocols.byzantine.messages import AMENDMENT
@@ -145,7 +145,7 @@ def _claim(host: Host, number: int) -> None:
         _put(host, keyspaces={})
         return
     own = (host.context.node,)
-    group = Keyspace(
+    group = GroupSpec(
         name=NAME,
         number=number,
         replication="raft",

@@ -9,10 +9,10 @@ import msgspec
 from comity.checkers import KeyValue, Limits, Status, analyse, check_history
 from comity.checkers.models import LEVELS
 from comity.checkers.verdict import Verdict
-from comity.keyspaces import definition
-from comity.keyspaces.choices import is_log, majority_settles
-from comity.keyspaces.creation import Wish, wanted_of
-from comity.keyspaces.definition import Catalogue, Keyspace
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces.catalogue import Catalogue, GroupSpec
+from comity.keyspaces.creation import KeyspaceSpec, wanted_of
+from comity.keyspaces.options import is_log, majority_settles
 from comity.simulator import transfers
 from comity.simulator.clients import SimulatedClient
 from comity.simulator.cluster import Cluster
@@ -97,7 +97,7 @@ def _create_before(cluster: Cluster) -> None:
     """Have the keyspace in the catalogue as an earlier version has left it."""
     trial, settings = cluster.trial, cluster.case.settings
     options = {**trial.options, **trial.bounds, **settings.options}
-    wish = Wish(
+    wish = KeyspaceSpec(
         name=NAME,
         replication=trial.replication,
         level=trial.level,
@@ -296,7 +296,7 @@ class Simulation:
         groups = leader.host.control.catalogue.groups_of(NAME) if leader and leader.host else []
         return next((reason for found in groups if (reason := self._differ(live, found))), None)
 
-    def _differ(self, live: list[Process], found: Keyspace) -> str | None:
+    def _differ(self, live: list[Process], found: GroupSpec) -> str | None:
         if found.view.outgoing:
             return f"the keyspace is still migrating from nodes {found.view.outgoing} to {found.view.nodes}"
         for process in live:

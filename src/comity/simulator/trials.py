@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces.choices import is_chartered
+from comity.keyspaces.options import is_chartered
 from comity.protocols import beside, load
 from comity.protocols.outside import read
 from comity.replica import KeyedProtocol, Protocol

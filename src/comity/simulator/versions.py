@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from comity.formats.versions import READ, WITH_ELEMENTS, WITH_REVISIONS, Formats
-from comity.keyspaces.definition import Reader
+from comity.keyspaces.catalogue import Reader
 from comity.replica import Stream
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Fault, Settings

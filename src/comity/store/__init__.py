@@ -13,7 +13,7 @@ else: every replica must come to the same. What the state may grow to is in `lim
 from comity.store.batches import Answer, encode_batch, encode_proposal
 from comity.store.errors import CommandError, EngineError, SnapshotError, StateError, StoreError
 from comity.store.limits import ReplicatedLimits, StoreLimits
-from comity.store.machine import StateMachine
+from comity.store.state_machine import StateMachine
 
 __all__ = [
     "Answer",

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from comity.store.command import Command
-from comity.store.table import TABLE
+from comity.store.command_table import TABLE
 
 _TYPES = (*("set", "sorted-set", "list", "hash", "string", "bitmap", "hyperloglog", "geo", "stream"),)
 """The groups of commands that are categories."""

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from comity.formats.versions import FIRST, WITH_ELEMENTS, WITH_SHARDS
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 
-Apply = Callable[[Context, list[bytes]], bytes]
+Apply = Callable[[CommandContext, list[bytes]], bytes]
 
 ONE_KEY = (1, 1, 1)
 TWO_KEYS = (1, 2, 1)
@@ -134,7 +134,7 @@ def command(
     )
 
 
-def elsewhere(ctx: Context, args: list[bytes]) -> bytes:
+def elsewhere(ctx: CommandContext, args: list[bytes]) -> bytes:
     """A command that means something only to the node a client is connected to."""
     raise CommandError(b"ERR '%b' concerns a connection and cannot be in the log" % args[0].lower())
 

@@ -7,16 +7,16 @@ from itertools import chain, islice
 
 import msgspec
 
-from comity.store.keyspace import Context
+from comity.store.batch_dedup import BatchDedupTable
+from comity.store.context import CommandContext
 from comity.store.meta import encode_buckets
-from comity.store.origins import OriginTable
 
 DIGEST_BYTES = 32
 SAMPLED, SAMPLED_BYTES = 100, 1 << 20
 """Keys in a sample, and elements of each; and what they may hold."""
 
 
-def digest_of(context: Context, origins: OriginTable, stamp_ms: int) -> bytes:
+def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) -> bytes:
     """Of everything that replicas which applied the same entries must agree on."""
     state = blake2b(digest_size=DIGEST_BYTES)
     encode = msgspec.msgpack.Encoder().encode
@@ -39,7 +39,7 @@ def digest_of(context: Context, origins: OriginTable, stamp_ms: int) -> bytes:
     return state.digest()
 
 
-def sample_of(context: Context, index: int) -> bytes:
+def sample_of(context: CommandContext, index: int) -> bytes:
     """Of how many keys there are, and of a few of them: others at each index. Takes no time to speak of."""
     encode = msgspec.msgpack.Encoder().encode
     state = blake2b(encode((index, context.keys, context.expiry.count)), digest_size=DIGEST_BYTES)

@@ -8,13 +8,21 @@ from comity.formats.resp import OK
 from comity.store import replies
 from comity.store.batches import PLAIN_SET
 from comity.store.command import Apply, Command
-from comity.store.commands.moving import TAKE
+from comity.store.command_table import (
+    INTERNAL,
+    TABLE,
+    arity_fits,
+    find,
+    keys_of,
+    unknown_command,
+    wrong_arity,
+)
+from comity.store.commands.migration import TAKE
 from comity.store.commands.patches import PATCH
-from comity.store.commands.voting import KEEP
+from comity.store.commands.two_phase import KEEP
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError, StoreError
-from comity.store.keyspace import Context
 from comity.store.limits import VISITED_BYTES
-from comity.store.table import INTERNAL, TABLE, arity_fits, find, keys_of, unknown_command, wrong_arity
 
 _EMPTY_COMMAND = b"-ERR empty command\r\n"
 _NOT_WITHIN = b"-ERR '%b' cannot be inside another command\r\n"
@@ -59,7 +67,9 @@ _WITHIN = {name: entry for name, entry in IN_LOG.items() if entry[3] and name.up
 """Those that change something, and may be in others."""
 
 
-def carry_out(ctx: Context, commands: Sequence[list[bytes]], answers: list[bytes], failed: Failed) -> None:
+def carry_out(
+    ctx: CommandContext, commands: Sequence[list[bytes]], answers: list[bytes], failed: Failed
+) -> None:
     """Carry out the commands of a batch and add their answers; reads only while there is room for these."""
     append = answers.append
     entry_of = IN_LOG.get
@@ -85,7 +95,7 @@ def carry_out(ctx: Context, commands: Sequence[list[bytes]], answers: list[bytes
             changes.did(args)
 
 
-def read_all(ctx: Context, commands: Sequence[list[bytes]], left: int, failed: Failed) -> list[bytes]:
+def read_all(ctx: CommandContext, commands: Sequence[list[bytes]], left: int, failed: Failed) -> list[bytes]:
     """Carry out reads. left: stop after the answer with which all are that long, or took as long to make."""
     answers: list[bytes] = []
     append = answers.append
@@ -108,7 +118,7 @@ def read_all(ctx: Context, commands: Sequence[list[bytes]], left: int, failed: F
     return answers
 
 
-def execute(ctx: Context, args: list[bytes]) -> bytes:
+def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Carry out one command, whatever it is; the reply may be an error. A read that nobody wants the answer
     of, or for whose answer there is no room, is not carried out."""
     if not args:
@@ -130,14 +140,14 @@ def execute(ctx: Context, args: list[bytes]) -> bytes:
     return answer
 
 
-def _carried_out(ctx: Context, apply: Apply, args: list[bytes]) -> bytes:
+def _carried_out(ctx: CommandContext, apply: Apply, args: list[bytes]) -> bytes:
     try:
         return apply(ctx, args)
     except CommandError as error:
         return replies.error(error.text)
 
 
-def execute_within(ctx: Context, args: list[bytes]) -> bytes:
+def execute_within(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Carry out a command that another contains: one that clients can send, and that contains none."""
     entry = _WITHIN.get(args[0]) if args else None
     if entry is not None and entry[1] <= len(args) <= entry[2]:
@@ -172,7 +182,7 @@ def refuse_read(args: list[bytes]) -> bytes:
     return _wrong_arity(args) if args[0].upper() in IN_READ else _NOT_A_READ % args[0].lower()
 
 
-def guarded(ctx: Context, args: list[bytes], apply: Apply | None = None) -> bytes:
+def guarded(ctx: CommandContext, args: list[bytes], apply: Apply | None = None) -> bytes:
     """Carry out a command, whatever becomes of it. Only what the machine below does wrong is raised. apply:
     how, where that is known, and it changes something."""
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.store import layout
-from comity.store.clients import ClientRecord, encode_record
+from comity.store.client_sessions import ClientRecord, encode_record
 from comity.store.engines import Engine
 from comity.store.expiry import Entry
 from comity.store.layout import Cell

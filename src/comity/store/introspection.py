@@ -7,11 +7,7 @@ from functools import cache
 from comity.formats.resp import array, bulk, integer, mapping, members, null, simple
 from comity.store.categories import categories_of
 from comity.store.command import Command
-from comity.store.errors import CommandError
-from comity.store.glob import matcher
-from comity.store.replies import error
-from comity.store.syntax import Argument, parse
-from comity.store.table import (
+from comity.store.command_table import (
     TABLE,
     arity_fits,
     find,
@@ -20,6 +16,10 @@ from comity.store.table import (
     unknown_subcommand,
     wrong_arity,
 )
+from comity.store.errors import CommandError
+from comity.store.glob import matcher
+from comity.store.replies import error
+from comity.store.syntax import Argument, parse
 
 _FLAGS = (
     "write",

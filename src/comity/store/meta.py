@@ -41,7 +41,7 @@ class Meta(msgspec.Struct, array_like=True, kw_only=True):
     sealed: int = 0
     """See `Batch.version`."""
     ledger: bytes = b""
-    """See `comity.store.ledger`."""
+    """See `comity.store.txn_table`."""
 
 
 EMPTY = Meta(

@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 
 from comity.store.command import Command
-from comity.store.lattices import meaning
-from comity.store.table import TABLE
+from comity.store.command_table import TABLE
+from comity.store.crdt import meaning
 
 _GROUPS = {
     "string": "Strings",

@@ -16,20 +16,20 @@ from struct import Struct
 import msgspec
 
 from comity.formats.resp import OK, bulk
-from comity.store.clients import ClientTable
+from comity.store.client_sessions import SessionTable
+from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute_within, guarded
+from comity.store.expired_sessions import ExpiredSessions
 from comity.store.expiry import ExpiryIndex
-from comity.store.forgotten import Forgotten
-from comity.store.keyspace import Context
 from comity.store.layout import ABSENT, Cell
 from comity.store.limits import ReplicatedLimits
 from comity.store.reclaim import Reclaim
-from comity.store.values.deadlines import all_due, drop_due, next_due
+from comity.store.values.field_ttl import all_due, drop_due, next_due
 from comity.store.values.records import KIND_STRING
 from comity.store.values.rows import Rows
 from comity.store.values.value import HASH, KINDS, Value, value_of
-from comity.store.working_set import Created
+from comity.store.write_back_cache import Created
 
 _HEADER = Struct(">BQQ")
 _KEEPS_OR_ASKS = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
@@ -123,7 +123,9 @@ class Registers:
 
     def __init__(self) -> None:
         limits, engine = ReplicatedLimits(), MemoryEngine()
-        self._context = Context(engine, b"", 0, ClientTable(limits, Forgotten(engine, b"", limits)))
+        self._context = CommandContext(
+            engine, b"", 0, SessionTable(limits, ExpiredSessions(engine, b"", limits))
+        )
         self._context.expiry = self._context.field_expiry = _Nothing()
         self._context.created = _Nowhere()
         self._context.execute = execute_within

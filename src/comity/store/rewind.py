@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from comity.store.changes import EXPIRED
+from comity.store.change_feed import EXPIRED
+from comity.store.context import CommandContext
 from comity.store.expiry import Entry, ExpiryIndex
-from comity.store.keyspace import Context
-from comity.store.values.deadlines import deadline_of, due, set_deadline
+from comity.store.values.field_ttl import deadline_of, due, set_deadline
 
 ALL = 1 << 62
 
 
-def rewind(context: Context, to_ms: int, short_ttl_ms: int) -> None:
+def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
     """Set the time back to `to_ms`. Do nothing while a transaction locks a key that would change.
 
     Keys and fields that have expired stay expired. Those with at most `short_ttl_ms` left keep their

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from comity.store.lattices import Lattices
-from comity.store.lattices import payload_of as lattice_payload_of
-from comity.store.lattices import refusal as lattice_refusal
-from comity.store.lattices.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
+from comity.store.command_table import INTERNAL, find
+from comity.store.crdt import CrdtSemantics
+from comity.store.crdt import payload_of as lattice_payload_of
+from comity.store.crdt import refusal as lattice_refusal
+from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.registers import (
     MAX_REGISTER_BYTES,
     TOO_LARGE,
@@ -18,7 +19,6 @@ from comity.store.registers import (
     reaches,
     type_of,
 )
-from comity.store.table import INTERNAL, find
 
 OVERWRITES = frozenset({b"SET", b"SETEX", b"PSETEX", b"MSET", b"DEL", b"UNLINK"})
 """Commands that change a key whatever it held: all that is safe where a write does not see other writes."""
@@ -47,10 +47,10 @@ class Semantics:
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
-        self.meaning: Any = Registers() if kind == "register" else Lattices()
+        self.meaning: Any = Registers() if kind == "register" else CrdtSemantics()
         register = kind == "register"
         self.first_deadline: Callable[[bytes], int] = (
-            self.meaning.deadline if isinstance(self.meaning, Lattices) else first_deadline
+            self.meaning.deadline if isinstance(self.meaning, CrdtSemantics) else first_deadline
         )
         """When a value or the first of its hash fields expires, 0 for never."""
         self._most_bytes = MAX_REGISTER_BYTES if register else MAX_LATTICE_BYTES

@@ -30,7 +30,7 @@ from comity.formats.handshake import (
     encode_refusal,
     prove,
 )
-from comity.keyspaces.definition import FIRST_NUMBER
+from comity.keyspaces.catalogue import FIRST_NUMBER
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope
 from comity.protocols import load

@@ -9,8 +9,8 @@ from tests.attacks.fuzz.changes import EDGES, Changes
 from tests.attacks.fuzz.load import KEYSPACES
 
 from comity.replica import Stream
+from comity.store.command_table import TABLE
 from comity.store.syntax import Argument, parse
-from comity.store.table import TABLE
 
 EMPTIES = frozenset({b"FLUSHALL", b"FLUSHDB"})
 """Whoever may write may do this, too: it is no attack."""

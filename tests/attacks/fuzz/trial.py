@@ -12,7 +12,7 @@ from tests.attacks.fuzz.load import KEYSPACES, Writer
 from tests.attacks.watch import Watch
 from tests.integration.nodes import Nodes, ServedNode, served, until
 
-from comity.keyspaces.definition import FIRST_NUMBER
+from comity.keyspaces.catalogue import FIRST_NUMBER
 
 DIVERGES = frozenset({"kept-paxos"})
 """A replica of it need not hold what the others have agreed on."""

@@ -10,7 +10,7 @@ from tests.integration.client.between import Connect, Relay
 
 import comity
 from comity.client import leases
-from comity.store.clients import TOO_MANY_FORGOTTEN, UNKNOWN_CLIENT
+from comity.store.client_sessions import TOO_MANY_FORGOTTEN, UNKNOWN_CLIENT
 
 
 @pytest.mark.parametrize("single", [False, True])

@@ -22,8 +22,8 @@ from comity.protocols.engine.contract import (
     Space,
     Unavailable,
 )
-from comity.server.engines import connect
-from comity.server.engines.postgresql import PostgreSQL, findings
+from comity.server.external import connect
+from comity.server.external.postgresql import PostgreSQL, findings
 from comity.simulator.engine import SimulatedEngine
 
 GIVEN = os.environ.get("COMITY_ENGINE", "")

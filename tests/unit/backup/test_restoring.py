@@ -17,10 +17,10 @@ from tests.unit.node.small_cluster import Cluster
 from comity.backup.beside import renamed
 from comity.console import recover
 from comity.console.backup import verify
-from comity.server.datadir import _LOCK, Beginning, DataDirectory
+from comity.server.datadir import _LOCK, Bootstrap, DataDirectory
 from comity.store.engines.rocksdb import RocksEngine
 
-BEGAN = Beginning("1=127.0.0.1:1,2=127.0.0.1:2,3=127.0.0.1:3", False)
+BEGAN = Bootstrap("1=127.0.0.1:1,2=127.0.0.1:2,3=127.0.0.1:3", False)
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ from comity.console.overview import Known
 from comity.console.rebuild.standing import Standing
 from comity.server.datadir import DataDirectory
 from comity.server.errors import DataDirectoryError
-from comity.server.successor import Successor
+from comity.server.replacement import Replacement
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_damaged_files_are_put_aside_once_also_across_a_crash(tmp_path: Path) ->
     DataDirectory(str(tmp_path), "comity", 3).close()
     for name in ("wal/old", "state/old", "notes"):
         (tmp_path / name).touch()
-    Successor(place=3, node=1003, replaces=3, members="").write(tmp_path)
+    Replacement(place=3, node=1003, replaces=3, members="").write(tmp_path)
     (tmp_path / "damaged-3").mkdir()
     (tmp_path / "wal").rename(tmp_path / "damaged-3/wal")  # So far had it come.
     with pytest.raises(DataDirectoryError, match="is being rebuilt"):

@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.keyspaces.choices import LEVELS, checked_options, chosen_level, find_protocol
-from comity.keyspaces.definition import KeyspaceError
+from comity.keyspaces.catalogue import KeyspaceError
+from comity.keyspaces.command_support import KEY_BY_KEY, possible_commands
 from comity.keyspaces.explain import as_text, explain
-from comity.keyspaces.possible import KEY_BY_KEY, possible_commands
+from comity.keyspaces.options import LEVELS, checked_options, chosen_level, find_protocol
 from comity.node.groups.keyed.replica import SEVERAL
 from comity.protocols import load
-from comity.store.lattices import refusal
-from comity.store.table import TABLE
+from comity.store.command_table import TABLE
+from comity.store.crdt import refusal
 
 PROTOCOLS = load()
 KINDS: dict[str, tuple[str, dict[str, str]]] = {

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.keyspaces.choices import LEVELS
+from comity.keyspaces.options import LEVELS
 from comity.protocols import load
 from comity.replica import (
     REASON_INVALID,

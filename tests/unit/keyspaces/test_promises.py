@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.keyspaces.choices import LEVELS
+from comity.keyspaces.options import LEVELS
 from comity.protocols import load
 from comity.protocols.chain.promise import write_round_trips
 from comity.protocols.paxos.core import LEVELS as PAXOS_LEVELS

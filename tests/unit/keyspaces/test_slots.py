@@ -6,8 +6,8 @@ import itertools
 
 import msgspec
 
-from comity.keyspaces.definition import Catalogue, Keyspace
-from comity.keyspaces.slots import Stretch, leading, slot_map
+from comity.keyspaces.catalogue import Catalogue, GroupSpec
+from comity.keyspaces.slots import SlotRange, leading, slot_map
 from comity.placement import HASH, SLOTS, WHOLE, Shards, divided
 from comity.replica import View
 
@@ -20,7 +20,7 @@ def catalogue(**placed: list[tuple[int, ...]]) -> Catalogue:
         for nodes in groups:
             number += 1
             numbers.append(number)
-            keyspaces[f"{name}:{number}"] = Keyspace(
+            keyspaces[f"{name}:{number}"] = GroupSpec(
                 name=f"{name}:{number}",
                 number=number,
                 replication="raft",
@@ -34,7 +34,7 @@ def catalogue(**placed: list[tuple[int, ...]]) -> Catalogue:
     return Catalogue(format=1 << 20, keyspaces=keyspaces, shards=shards)
 
 
-def owners(stretches: list[Stretch]) -> list[int]:
+def owners(stretches: list[SlotRange]) -> list[int]:
     assert stretches[0].first == 0
     assert stretches[-1].last == SLOTS - 1
     assert all(each.last + 1 == other.first for each, other in itertools.pairwise(stretches))
@@ -51,7 +51,7 @@ def test_without_shards_slots_are_divided_evenly() -> None:
 def test_the_first_that_lives_owns_what_a_group_has() -> None:
     found = catalogue(default=[(1, 2, 3), (2, 3, 1), (3, 1, 2), (1, 2, 3)])
     assert owners(slot_map(found, [1, 2, 3], {1, 2, 3})) == [1, 2, 3, 1]
-    assert slot_map(found, [1, 2, 3], {1, 2, 3})[0] == Stretch(0, 4095, (1, 2, 3))
+    assert slot_map(found, [1, 2, 3], {1, 2, 3})[0] == SlotRange(0, 4095, (1, 2, 3))
     assert owners(slot_map(found, [1, 2, 3], {2, 3})) == [2, 3, 2]
 
 

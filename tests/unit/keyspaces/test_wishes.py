@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from comity.formats.versions import WITH_SHARDS
-from comity.keyspaces import moves
-from comity.keyspaces.definition import EMPTY, MOST_KEYSPACES, Catalogue, KeyspaceError, Wanted
+from comity.keyspaces import migrations
+from comity.keyspaces.catalogue import EMPTY, MOST_KEYSPACES, Catalogue, DesiredState, KeyspaceError
 from comity.placement import WHOLE, Shards
 
-WANTED = Wanted(replication="raft", level="linearizable", replicas=1)
+WANTED = DesiredState(replication="raft", level="linearizable", replicas=1)
 
 
 def full() -> Catalogue:
@@ -20,35 +20,35 @@ def full() -> Catalogue:
     placed = {f"there{number}": Shards(WHOLE, (b"",), (number,)) for number in range(half)}
     catalogue = msgspec.structs.replace(catalogue, shards=placed)
     for number in range(MOST_KEYSPACES - half):
-        catalogue = moves.wish(catalogue, f"wanted{number}", WANTED)
+        catalogue = migrations.wish(catalogue, f"wanted{number}", WANTED)
     return catalogue
 
 
 def test_keyspaces_that_are_yet_to_be_count_as_those_that_are_there() -> None:
     with pytest.raises(KeyspaceError, match="has reached the limit"):
-        moves.wish(full(), "one-more", WANTED)
+        migrations.wish(full(), "one-more", WANTED)
 
 
 def test_a_keyspace_whose_keys_were_kept_can_be_created_again_at_the_limit() -> None:
-    catalogue = moves.kept(full(), "there1")
+    catalogue = migrations.kept(full(), "there1")
     assert not catalogue.has("there1")
-    assert "there1" in moves.wish(catalogue, "there1", WANTED).wishes
+    assert "there1" in migrations.wish(catalogue, "there1", WANTED).wishes
 
 
 def test_of_keyspaces_that_cannot_be_only_the_last_are_remembered() -> None:
     catalogue = EMPTY
     for number in range(MOST_KEYSPACES + 5):
         name = f"k{number}"
-        catalogue = moves.given_up(moves.wish(catalogue, name, WANTED), name, "why")
+        catalogue = migrations.given_up(migrations.wish(catalogue, name, WANTED), name, "why")
     assert len(catalogue.troubles) == MOST_KEYSPACES
     assert f"k{MOST_KEYSPACES + 4}" in catalogue.troubles
 
 
 def test_what_is_wanted_by_now_stays_where_what_was_wanted_before_cannot_be() -> None:
-    catalogue = moves.wish(msgspec.structs.replace(EMPTY, format=WITH_SHARDS), "k", WANTED)
-    catalogue = moves.begin(catalogue, "k", lambda _: [1], {})
+    catalogue = migrations.wish(msgspec.structs.replace(EMPTY, format=WITH_SHARDS), "k", WANTED)
+    catalogue = migrations.begin(catalogue, "k", lambda _: [1], {})
     gone = msgspec.structs.replace(WANTED, gone=True)
-    catalogue = moves.given_up(moves.wish(catalogue, "k", gone), "k", "why")
+    catalogue = migrations.given_up(migrations.wish(catalogue, "k", gone), "k", "why")
     assert catalogue.wishes == {"k": gone}
     assert not catalogue.moves
     assert not catalogue.troubles

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 from comity.formats.versions import READ, Formats
-from comity.keyspaces.creation import Wish
+from comity.keyspaces.creation import KeyspaceSpec
 from comity.node import Host, HostConfig, Job, KeyspaceConfig, NodeLimits, Turn, WriteAheadLog
 from comity.node.runtime.turn import EngineCall
 from comity.placement import NOWHERE, Machine
@@ -27,7 +27,7 @@ class Cluster:
         count: int = 3,
         keyspaces: tuple[str, ...] = ("default",),
         bounds: NodeLimits | None = None,
-        wanted: dict[int, tuple[Wish, ...]] | None = None,
+        wanted: dict[int, tuple[KeyspaceSpec, ...]] | None = None,
         proposals: dict[int, str] | None = None,
         formats: Formats = READ,
         limits: StoreLimits | None = None,

@@ -7,7 +7,7 @@ import random
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.store.table import TABLE
+from comity.store.command_table import TABLE
 
 WORDS = [
     word

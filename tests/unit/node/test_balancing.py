@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.keyspaces.definition import Catalogue
+from comity.keyspaces.catalogue import Catalogue
 from comity.node.control.rebalancer import REST_NS
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime.messages import KIND_RELAY

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.unit.node.small_cluster import Cluster
 
-from comity.keyspaces.creation import Wish
+from comity.keyspaces.creation import KeyspaceSpec
 
 PROPOSALS = {1: "one's", 2: "two's", 3: "three's"}
 
@@ -31,7 +31,7 @@ def test_a_later_leader_and_a_restart_change_nothing() -> None:
 
 
 def test_a_key_and_keyspaces_that_are_wanted_at_the_same_time_are_both_had() -> None:
-    wishes: tuple[Wish, ...] = (Wish(name="a"), Wish(name="b", replication="gossip"))
+    wishes: tuple[KeyspaceSpec, ...] = (KeyspaceSpec(name="a"), KeyspaceSpec(name="b", replication="gossip"))
     cluster = Cluster(3, proposals=PROPOSALS, wanted=dict.fromkeys(PROPOSALS, wishes))
     leader = cluster.elect()
     cluster.run(3000)

@@ -6,7 +6,7 @@ import pytest
 from tests.unit.node.small_cluster import Cluster
 
 from comity.node.dispatch.removals import REMOVALS
-from comity.store.table import TABLE
+from comity.store.command_table import TABLE
 
 OK = b"+OK\r\n"
 

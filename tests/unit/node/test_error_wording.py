@@ -10,7 +10,7 @@ from tests.unit.node.small_cluster import Cluster
 from comity.node.clients.wording import REWORDED, reworded, reworded_within
 from comity.node.dispatch import proxy_server
 from comity.node.runtime import errors
-from comity.store.table import INTERNAL
+from comity.store.command_table import INTERNAL
 
 OK = b"+OK\r\n"
 GROUP_NAME = re.compile(rb"\bh:\d+")

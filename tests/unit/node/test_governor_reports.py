@@ -8,7 +8,7 @@ from typing import cast
 import msgspec
 from tests.unit.node.small_cluster import Cluster as SmallCluster
 
-from comity.keyspaces.definition import Keyspace
+from comity.keyspaces.catalogue import GroupSpec
 from comity.node.runtime.messages import NodeReport, Position
 from comity.replica import TransferLeadership
 from comity.simulator.cluster import Cluster
@@ -46,7 +46,7 @@ def test_who_joins_has_caught_up_once_it_says_that_it_has_applied_what_its_leade
     leader = _cluster().leader()
     assert leader is not None
     assert leader.host is not None
-    governor, keyspace = leader.host.keyspaces.governor, cast("Keyspace", SimpleNamespace(number=7))
+    governor, keyspace = leader.host.keyspaces.governor, cast("GroupSpec", SimpleNamespace(number=7))
 
     def heard(node: int, report: NodeReport) -> list[int]:
         governor.heard(node, report)

@@ -10,8 +10,8 @@ from tests.unit.node.small_cluster import Cluster
 from tests.unit.node.test_waiting import agreed
 from tests.unit.security.users import Guarded
 
-from comity.keyspaces.definition import encode
-from comity.keyspaces.revisions import MOST_REVISIONS, REVISION_BYTES
+from comity.keyspaces.catalogue import encode
+from comity.keyspaces.config_history import MOST_REVISIONS, REVISION_BYTES
 from comity.node.runtime.dynamic_config import SETTINGS, Setting, anything
 
 OK = b"+OK\r\n"

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.node.small_cluster import Cluster, encode
 
 from comity.replica import Committed, EntryKind
-from comity.store import encode_batch, encode_proposal, execution, machine
+from comity.store import encode_batch, encode_proposal, execution, state_machine
 
 DAYS_NS = 86_400 * 1_000_000_000
 
@@ -38,7 +38,7 @@ def test_no_client_changes_the_catalogue_of_keyspaces() -> None:
 def test_who_lists_all_keys_again_and_again_leaves_turns_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(1)
     cluster.elect()
-    monkeypatch.setattr(machine, "VISITED_BYTES", 1 << 20)
+    monkeypatch.setattr(state_machine, "VISITED_BYTES", 1 << 20)
     monkeypatch.setattr(execution, "VISITED_BYTES", 1 << 20)
     assert cluster.call(1, ("MSET", *"a1b2c3d4e5")) == b"+OK\r\n"
     host, connection = cluster.hosts[1], cluster.connect(1)
@@ -56,7 +56,7 @@ def test_who_lists_all_keys_between_writes_leaves_turns_to_others(monkeypatch: p
     cluster = Cluster(1)
     cluster.elect()
     assert cluster.call(1, ("SET", "a", 1)) == b"+OK\r\n"
-    monkeypatch.setattr(machine, "VISITED_BYTES", 1 << 20)
+    monkeypatch.setattr(state_machine, "VISITED_BYTES", 1 << 20)
     monkeypatch.setattr(execution, "VISITED_BYTES", 1 << 20)
     log, life = cluster.hosts[1].default, cluster.hosts[1].incarnation
     first, done = log.machine.applied + 1, log.machine.last_sequence(1, life)

@@ -6,7 +6,7 @@ import pytest
 from tests.unit.node.small_cluster import Cluster
 
 from comity.formats.versions import READ
-from comity.keyspaces.definition import Keyspace
+from comity.keyspaces.catalogue import GroupSpec
 from comity.node.runtime import messages
 from comity.node.runtime.errors import NO_MEMBER
 from comity.replica import Done, Operation, Outcome, Refused
@@ -31,7 +31,7 @@ def leader(cluster: Cluster) -> int:
     return next(node for node, host in cluster.hosts.items() if host.default.leads)
 
 
-def keyspace(cluster: Cluster) -> Keyspace:
+def keyspace(cluster: Cluster) -> GroupSpec:
     return cluster.hosts[leader(cluster)].control.catalogue.keyspaces["k"]
 
 

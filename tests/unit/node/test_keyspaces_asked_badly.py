@@ -10,7 +10,7 @@ from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log import reads
 from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED, PARTLY
 from comity.node.txn.multi import ALL_KEYS
-from comity.store.lattices.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
+from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.registers import MAX_REGISTER_BYTES, TOO_LARGE
 from comity.store.semantics import KEY_TOO_LONG, MAX_KEY_BYTES
 

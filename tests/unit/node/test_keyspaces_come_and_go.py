@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.keyspaces.definition import FIRST_NUMBER
+from comity.keyspaces.catalogue import FIRST_NUMBER
 from comity.node import NodeLimits
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.proxy import GroupProxy

@@ -7,18 +7,18 @@ from typing import Any
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.keyspaces.creation import Wish, check, contradiction
-from comity.keyspaces.definition import Keyspace, KeyspaceError
+from comity.keyspaces.catalogue import GroupSpec, KeyspaceError
+from comity.keyspaces.creation import KeyspaceSpec, check, contradiction
 from comity.node import ConfigError, HostConfig
 from comity.protocols import load
 from comity.replica import Member, View
 
-CARTS = Wish(name="carts", replication="gossip", level="session", replicas=2)
-CHAT = Wish(name="chat", replication="chain")
-STOCK = Wish(name="stock", replication="quorum", options={"r": "1", "w": "3"})
+CARTS = KeyspaceSpec(name="carts", replication="gossip", level="session", replicas=2)
+CHAT = KeyspaceSpec(name="chat", replication="chain")
+STOCK = KeyspaceSpec(name="stock", replication="quorum", options={"r": "1", "w": "3"})
 
 
-def everywhere(*wishes: Wish) -> dict[int, tuple[Wish, ...]]:
+def everywhere(*wishes: KeyspaceSpec) -> dict[int, tuple[KeyspaceSpec, ...]]:
     return dict.fromkeys((1, 2, 3), wishes)
 
 
@@ -115,16 +115,18 @@ def test_until_it_is_created_its_keys_are_refused_and_others_are_not() -> None:
 @pytest.mark.parametrize(
     ("wish", "reason"),
     [
-        (Wish(name="carts", replication="chain"), "it is gossip, not chain;"),
-        (Wish(name="carts", replication="gossip", level="causal"), "it is session, not causal;"),
-        (Wish(name="carts", replication="gossip", replicas=3), "it has 2 replicas, not 3;"),
+        (KeyspaceSpec(name="carts", replication="chain"), "it is gossip, not chain;"),
+        (KeyspaceSpec(name="carts", replication="gossip", level="causal"), "it is session, not causal;"),
+        (KeyspaceSpec(name="carts", replication="gossip", replicas=3), "it has 2 replicas, not 3;"),
         (
-            Wish(name="carts", replication="gossip", level="eventual", replicas=1),
+            KeyspaceSpec(name="carts", replication="gossip", level="eventual", replicas=1),
             "it is session, not eventual and has 2 replicas, not 1;",
         ),
     ],
 )
-def test_a_contradiction_is_said_on_every_node_and_nothing_is_changed(wish: Wish, reason: str) -> None:
+def test_a_contradiction_is_said_on_every_node_and_nothing_is_changed(
+    wish: KeyspaceSpec, reason: str
+) -> None:
     cluster = Cluster(wanted=everywhere(CARTS))
     cluster.elect()
     run_until_active(cluster, "carts")
@@ -146,7 +148,7 @@ def test_a_contradiction_is_said_on_every_node_and_nothing_is_changed(wish: Wish
 
 
 def test_what_is_not_stated_contradicts_nothing() -> None:
-    found = Keyspace(
+    found = GroupSpec(
         name="q",
         number=1,
         replication="quorum",
@@ -157,15 +159,15 @@ def test_what_is_not_stated_contradicts_nothing() -> None:
         view=View(1, (1, 2)),
     )
     protocols = load()
-    assert contradiction(protocols, found, Wish(name="q", replication="quorum")) == ""
-    other = Wish(name="q", replication="quorum", options={"max_siblings": "3"})
+    assert contradiction(protocols, found, KeyspaceSpec(name="q", replication="quorum")) == ""
+    other = KeyspaceSpec(name="q", replication="quorum", options={"max_siblings": "3"})
     assert contradiction(protocols, found, other) == "has max_siblings=16, not 3"
-    same = Wish(name="q", replication="quorum", options={"max_siblings": "16"})
+    same = KeyspaceSpec(name="q", replication="quorum", options={"max_siblings": "16"})
     assert contradiction(protocols, found, same) == ""
 
 
 def test_more_replicas_than_members_is_said_once_and_tried_until_there_are_enough() -> None:
-    wish = Wish(name="carts", replication="gossip", replicas=4)
+    wish = KeyspaceSpec(name="carts", replication="gossip", replicas=4)
     cluster = Cluster(wanted=everywhere(wish, CHAT))
     leader = cluster.elect()
     run_until_active(cluster, "chat")
@@ -225,31 +227,31 @@ def test_another_leader_goes_on_where_one_was_lost() -> None:
 @pytest.mark.parametrize(
     ("wish", "error"),
     [
-        (Wish(name="default", replication="chain"), "'default' always exists"),
-        (Wish(name="a:b"), "without ':'"),
-        (Wish(name=""), "1 to 64 printable"),
+        (KeyspaceSpec(name="default", replication="chain"), "'default' always exists"),
+        (KeyspaceSpec(name="a:b"), "without ':'"),
+        (KeyspaceSpec(name=""), "1 to 64 printable"),
         (
-            Wish(name="a", replication="nothing"),
+            KeyspaceSpec(name="a", replication="nothing"),
             "unknown replication mode 'nothing'; choose one of: byzantine, chain",
         ),
-        (Wish(name="a", level="strong"), "unknown consistency level 'strong'"),
-        (Wish(name="a", replication="gossip", level="linearizable"), "gossip is not linearizable: "),
-        (Wish(name="a", replication="quorum", options={"n": "x"}), "invalid quorum options: "),
+        (KeyspaceSpec(name="a", level="strong"), "unknown consistency level 'strong'"),
+        (KeyspaceSpec(name="a", replication="gossip", level="linearizable"), "gossip is not linearizable: "),
+        (KeyspaceSpec(name="a", replication="quorum", options={"n": "x"}), "invalid quorum options: "),
         (
-            Wish(name="a", replication="quorum", options={"q": "2"}),
+            KeyspaceSpec(name="a", replication="quorum", options={"q": "2"}),
             "quorum has no option 'q'; valid options: ",
         ),
-        (Wish(name="a", replicas=-1), "must be 1 or more, not -1"),
+        (KeyspaceSpec(name="a", replicas=-1), "must be 1 or more, not -1"),
     ],
 )
-def test_what_no_cluster_could_have_is_named(wish: Wish, error: str) -> None:
+def test_what_no_cluster_could_have_is_named(wish: KeyspaceSpec, error: str) -> None:
     with pytest.raises(KeyspaceError) as raised:
         check(load(), wish)
     assert error in str(raised.value)
 
 
 def test_what_some_cluster_could_have_is_not_refused_before_its_members_are_known() -> None:
-    check(load(), Wish(name="a", replication="quorum", options={"r": "4", "w": "4"}))
+    check(load(), KeyspaceSpec(name="a", replication="quorum", options={"r": "4", "w": "4"}))
 
 
 def test_a_keyspace_named_in_both_settings_is_refused() -> None:

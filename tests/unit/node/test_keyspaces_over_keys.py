@@ -12,8 +12,8 @@ from comity.node import Host
 from comity.node.control.migration import client_export, worker
 from comity.node.control.migration.worker import InflightCopy, MigrationWorker
 from comity.node.runtime.config import MILLISECOND_NS
-from comity.store.commands.moving import REMEMBER
-from comity.store.departures import Departure
+from comity.store.commands.migration import REMEMBER
+from comity.store.migration_cursor import MigrationCursor
 
 KINDS = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
 OK = b"+OK\r\n"
@@ -111,7 +111,7 @@ def test_keys_that_hold_much_leave_a_few_at_a_time() -> None:
     for name in sorted(names):
         assert cluster.call(1, ("SET", name, b"x" * (600 << 10)), within_ms=500) == OK
     machine = cluster.hosts[1].default.machine
-    departure = Departure(machine.context, b"big:")
+    departure = MigrationCursor(machine.context, b"big:")
     for again in (False, True):
         if again:  # Now they are known to have changed.
             departure.again(names)

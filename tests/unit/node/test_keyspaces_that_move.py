@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.keyspaces import definition
-from comity.keyspaces.definition import Keyspace
+from comity.keyspaces import catalogue
+from comity.keyspaces.catalogue import GroupSpec
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.log.replica import LogReplica
 from comity.replica import NEVER, Done, Outcome, TransferLeadership
@@ -35,7 +35,7 @@ def governor(cluster: Cluster) -> int:
     return next(node for node, host in cluster.hosts.items() if host.default.leads)
 
 
-def keyspace(cluster: Cluster) -> Keyspace:
+def keyspace(cluster: Cluster) -> GroupSpec:
     return cluster.hosts[governor(cluster)].control.catalogue.keyspaces["k"]
 
 
@@ -72,7 +72,7 @@ def hold_on(cluster: Cluster, nodes: tuple[int, ...]) -> None:
     """As KEYSPACE ALTER would, with these nodes."""
     host = cluster.hosts[governor(cluster)]
     found = keyspace(cluster)
-    after = definition.alter(host.control.catalogue, "k", found.level, nodes, len(nodes))
+    after = catalogue.alter(host.control.catalogue, "k", found.level, nodes, len(nodes))
     host.at(cluster.now_ns, cluster.wall_ms)
     host.control.put(after, lambda replies: None)
     cluster.turn(host.config.node)

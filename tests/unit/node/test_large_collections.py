@@ -11,9 +11,9 @@ from tests.unit.node.small_cluster import MILLISECOND_NS, Cluster
 
 from comity.formats.versions import FIRST, WITH_ENGINES, Formats
 from comity.node.control.migration.worker import MigrationWorker
+from comity.store.command_table import TABLE
 from comity.store.commands.excerpts import FETCH
 from comity.store.commands.patches import PATCH
-from comity.store.table import TABLE
 from comity.store.values.rows import Rows
 
 # L, S, H, Z, G and X are a large list, set, hash, sorted set, geo index and stream. The lower-case keys

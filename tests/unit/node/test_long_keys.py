@@ -7,7 +7,7 @@ from tests.unit.backup.backed_up import BackedUp, held, parsed
 from tests.unit.node.small_cluster import Cluster
 
 from comity.store import semantics
-from comity.store.cells import CLIENT
+from comity.store.keyed_store import CLIENT
 from comity.store.semantics import KEY_TOO_LONG, MAX_KEY_BYTES
 
 KEY = b"k:" + b"x" * MAX_KEY_BYTES

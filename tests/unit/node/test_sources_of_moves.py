@@ -9,7 +9,7 @@ from comity.node.control.migration.keyed_source import RegisterSource
 from comity.node.control.migration.log_source import LogSource
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.runtime.messages import DirtyKeysRequest, DirtyKeysResponse
-from comity.store import departures
+from comity.store import migration_cursor
 
 OK = b"+OK\r\n"
 
@@ -53,16 +53,16 @@ def test_a_move_that_waits_keeps_no_more_than_the_names_of_what_is_written(
     cluster = Cluster(1)
     cluster.elect()
     machine = cluster.hosts[1].default.machine
-    departure = departures.Departure(machine.context, b"k:")
+    departure = migration_cursor.MigrationCursor(machine.context, b"k:")
     assert departure.next(512) == []
     machine.departures.append(departure)
     for number in range(20):
         assert cluster.call(1, ("SET", f"k:{number}", "x"), within_ms=500) == OK
         departure.flushes()
-        assert len(departure._flushed) <= departures.FLUSHES
+        assert len(departure._flushed) <= migration_cursor.FLUSHES
     found = {key for key, _ in departure.next(512)} | {key for key, _ in departure.next(512)}
     assert found == {b"k:%d" % number for number in range(20)}
-    monkeypatch.setattr(departures, "MOST_AGAIN", -100)
+    monkeypatch.setattr(migration_cursor, "MOST_AGAIN", -100)
     for _ in range(4):
         departure.flushes()
     assert departure.emptied

@@ -13,11 +13,11 @@ from tests.unit.node.small_cluster import Cluster
 from comity.formats.versions import FIRST
 from comity.node.txn.wait_queue import REST_NS, QueuedTxn, TxnWaitQueue
 from comity.protocols.two_phase import Request, Step
-from comity.store.commands import voting
-from comity.store.commands.moving import MOVED, SEE
-from comity.store.commands.voting import encode_versions
-from comity.store.ledger import Ledger, Outcome
+from comity.store.commands import two_phase
+from comity.store.commands.migration import MOVED, SEE
+from comity.store.commands.two_phase import encode_versions
 from comity.store.meta import decode_meta
+from comity.store.txn_table import TxnOutcome, TxnTable
 
 OK = b"+OK\r\n"
 QUEUED = b"+QUEUED\r\n"
@@ -30,7 +30,7 @@ def cluster_of(*names: str, count: int = 3) -> Cluster:
     return cluster
 
 
-def ledgers(cluster: Cluster) -> list[Ledger]:
+def ledgers(cluster: Cluster) -> list[TxnTable]:
     """Of all groups on all nodes."""
     return [
         served.machine.context.ledger
@@ -78,7 +78,7 @@ def prepared(cluster: Cluster, node: int) -> Callable[[], None]:
     return go_on
 
 
-def open_ones(cluster: Cluster) -> list[Ledger]:
+def open_ones(cluster: Cluster) -> list[TxnTable]:
     return [
         served.machine.context.ledger
         for host in cluster.hosts.values()
@@ -461,14 +461,14 @@ def test_who_makes_too_much_at_once_is_refused_whole_and_no_other_with_it() -> N
 
 
 def test_who_asks_for_an_outcome_that_is_forgotten_is_not_told_that_it_was_refused() -> None:
-    ledger, name = Ledger(), (1, 1, 7)
+    ledger, name = TxnTable(), (1, 1, 7)
     group: Any = SimpleNamespace(ledger=ledger, now_ms=0)
     ledger.end(name, True, [1, 2], 0)
-    ledger.outcomes[name] = Outcome([1, 2], True, 0)
-    assert voting.ask(group, voting.encode_ask(name, [1, 2])) == voting.COMMITTED
+    ledger.outcomes[name] = TxnOutcome([1, 2], True, 0)
+    assert two_phase.ask(group, two_phase.encode_ask(name, [1, 2])) == two_phase.COMMITTED
     ledger.forget(name, exactly=True)
-    assert voting.ask(group, voting.encode_ask(name, [1, 2])) == voting.FORGOTTEN
-    assert voting.ask(group, voting.encode_ask((1, 1, 8), [1, 2])) == voting.REFUSED
+    assert two_phase.ask(group, two_phase.encode_ask(name, [1, 2])) == two_phase.FORGOTTEN
+    assert two_phase.ask(group, two_phase.encode_ask((1, 1, 8), [1, 2])) == two_phase.REFUSED
 
 
 def test_a_key_is_left_to_others_for_a_moment_however_many_are_left_after_it() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from comity.keyspaces.definition import choose_nodes
+from comity.keyspaces.catalogue import choose_nodes
 from comity.placement import Layout, Machine
 from comity.placement.balance import Placed, Step, plan
 

@@ -13,10 +13,10 @@ from pathlib import Path
 from queue import Queue
 from typing import Any
 
-from comity.server import certificates, keeping, tls
+from comity.server import certificates, pki_dir, tls
 from comity.server.certificates import Identity, Signed
+from comity.server.config import ServerConfig
 from comity.server.node import Node
-from comity.server.settings import Settings
 
 PATIENCE_S = 10.0
 
@@ -26,7 +26,7 @@ class Served:
 
     def __init__(self, path: Path, **settings: Any) -> None:
         self.path = path
-        self.keeping, self.password = keeping.begin(path / "secrets", "comity", {1: ["127.0.0.1"]})
+        self.keeping, self.password = pki_dir.begin(path / "secrets", "comity", {1: ["127.0.0.1"]})
         self.notes: Queue[str] = Queue()
         given: dict[str, Any] = {
             **dict.fromkeys(("redis", "peer", "admin"), "127.0.0.1:0"),
@@ -34,7 +34,7 @@ class Served:
             "secrets": str(path / "secrets/node-1"),
             "members": "1=127.0.0.1:1/127.0.0.1:2",
         }
-        self.settings = Settings(**{**given, **settings})
+        self.settings = ServerConfig(**{**given, **settings})
         self.node = Node(self.settings, lambda event, **_: self.notes.put(event))
         self.loop = asyncio.new_event_loop()
         self._ready = threading.Event()

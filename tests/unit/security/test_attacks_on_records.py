@@ -13,10 +13,10 @@ from comity.console.main import main
 from comity.formats.versions import READ
 from comity.replica import AddMember, Member, Refused
 from comity.security.chain import Line
-from comity.server.atrest import DataKeys
 from comity.server.audit import AuditLog, files_in
+from comity.server.config import load
+from comity.server.encryption import DataKeys
 from comity.server.errors import DataDirectoryError, SettingsError
-from comity.server.settings import load
 
 
 def log_of(path: Path, node: int, *others: tuple[int, tuple[int, str]]) -> tuple[int, str]:

@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.security.ciphers import Cipher, WrongKeyError
-from comity.server.atrest import DataKeys
+from comity.server.encryption import DataKeys
 from comity.store import layout
+from comity.store.engines.encrypted import EncryptedEngine
 from comity.store.engines.memory import MemoryEngine
-from comity.store.engines.sealed import SealedEngine
 
 KEYS = {1: bytes(32)}
 NAMES = bytes(range(64))
@@ -75,7 +75,7 @@ def test_an_engine_that_seals_answers_as_one_that_does_not(
     puts: list[tuple[bytes, bytes | None]], asked: list[bytes], start: bytes, end: bytes
 ) -> None:
     plain, below = MemoryEngine(), MemoryEngine()
-    sealed = SealedEngine(below, cipher())
+    sealed = EncryptedEngine(below, cipher())
     for half in (puts[::2], puts[1::2]):
         plain.write(half)
         sealed.write(half)
@@ -87,7 +87,7 @@ def test_an_engine_that_seals_answers_as_one_that_does_not(
 
 
 def test_a_thousand_keys_that_expire_together_come_in_order_again_and_again() -> None:
-    plain, sealed = MemoryEngine(), SealedEngine(MemoryEngine(), cipher())
+    plain, sealed = MemoryEngine(), EncryptedEngine(MemoryEngine(), cipher())
     family = layout.family_prefix(PREFIX, layout.FAMILY_EXPIRY)
     puts = [(layout.expiry_key(family, 5, b"%d" % number), b"") for number in range(1000)]
     puts.append((layout.expiry_key(family, 6, b"later"), b""))
@@ -115,7 +115,7 @@ def test_sealing_goes_on_when_all_numbers_were_used() -> None:
 def test_a_running_node_takes_up_changed_data_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """What it writes after `comity keys change` is sealed with the new key; one that its own key does not
     open changes nothing."""
-    monkeypatch.setattr("comity.server.atrest.LOOK_S", 0.001)
+    monkeypatch.setattr("comity.server.encryption.LOOK_S", 0.001)
     for name, key in (("one", "ab" * 32), ("two", "cd" * 32)):
         (tmp_path / name).write_text(key)
     source = f"file:{tmp_path / 'one'}"

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from comity.security.rights import Rights
 from comity.security.users import User, changed
+from comity.store.command_table import TABLE
 from comity.store.glob import matcher
-from comity.store.table import TABLE
 
 texts = st.text(alphabet="ab:;*[]\\", min_size=1, max_size=4).map(str.encode)
 

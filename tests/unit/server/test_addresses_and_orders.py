@@ -17,7 +17,7 @@ from comity.replica import (
 )
 from comity.server.admin import _operation
 from comity.server.errors import AddressError
-from comity.server.listening import bind, split_address
+from comity.server.listener import bind, split_address
 
 
 @pytest.mark.parametrize(

@@ -17,9 +17,9 @@ from comity.security.rights import Rights
 from comity.security.users import FIRST
 from comity.server import http
 from comity.server.admin import AdminPort, objection_to
+from comity.server.driver import AsyncioDriver
 from comity.server.http import BODY_BYTES, Request
-from comity.server.listening import bind
-from comity.server.shell import Shell
+from comity.server.listener import bind
 
 ORDER = b'{"action": "promote", "node": 2}'
 
@@ -51,7 +51,7 @@ class Admin:
             tell=lambda stimulus, *told: stimulus(*told),
             enter=lambda stimulus, *told: stimulus(*told),
         )
-        self.port = AdminPort(cast("Shell", shell), bind("127.0.0.1:0", "admin", "--admin"))
+        self.port = AdminPort(cast("AsyncioDriver", shell), bind("127.0.0.1:0", "admin", "--admin"))
         self.number = self.port.server.listener.port
 
     def administer(self, group: str, operation: Any, done: Callable[[Any], None]) -> None:

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from comity.formats import wal
-from comity.server.datadir import Beginning, DataDirectory, beginning, user_of
+from comity.server.config import ServerConfig
+from comity.server.datadir import Bootstrap, DataDirectory, beginning, user_of
 from comity.server.errors import CorruptDataError, DataDirectoryError
 from comity.server.node import Node
-from comity.server.settings import Settings
 
 
 def test_a_directory_is_made_once_and_then_recognised(tmp_path: Path) -> None:
@@ -50,9 +50,9 @@ def test_who_uses_a_directory_is_known_and_a_number_left_in_its_lock_is_nobody(t
 def test_a_directory_remembers_how_its_node_began(tmp_path: Path) -> None:
     path = str(tmp_path)
     assert beginning(path, 1) is None
-    began = Beginning("1=a:1/a:2,2=b:1/b:2", joining=False)
+    began = Bootstrap("1=a:1/a:2,2=b:1/b:2", joining=False)
     DataDirectory(path, "comity", 1, began).close()
-    DataDirectory(path, "comity", 1, Beginning("1=a:1/", joining=True)).close()
+    DataDirectory(path, "comity", 1, Bootstrap("1=a:1/", joining=True)).close()
     assert beginning(path, 1) == began
     # The directory of an earlier version goes by the settings of the first start that writes them down.
     (tmp_path / "identity.json").write_text('{"format": 1, "cluster": "comity", "node": 1, "name": "n"}')
@@ -124,7 +124,7 @@ def test_recovery_syncs_the_last_segment_without_a_torn_end(tmp_path: Path, monk
     segment.write_bytes(wal.encode_frame(1, []))
     synced = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
-    node = Node(Settings(data=str(tmp_path)), lambda *_, **__: None)
+    node = Node(ServerConfig(data=str(tmp_path)), lambda *_, **__: None)
     node.read()
     asyncio.run(node.close())
     assert {segment.stat().st_ino, segment.parent.stat().st_ino} <= set(synced)

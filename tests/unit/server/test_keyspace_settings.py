@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from comity.keyspaces.creation import Wish
+from comity.keyspaces.creation import KeyspaceSpec
+from comity.server.config import load
 from comity.server.errors import SettingsError
-from comity.server.settings import load
 
 FILE = """\
 [keyspaces.carts]
@@ -30,7 +30,7 @@ loss_entries = 100
 """
 
 
-def wanted(file: Path | None, flags: dict[str, Any], environment: dict[str, str]) -> list[Wish]:
+def wanted(file: Path | None, flags: dict[str, Any], environment: dict[str, str]) -> list[KeyspaceSpec]:
     return list(load(str(file) if file else None, flags, environment).host_config("1").wanted)
 
 
@@ -38,16 +38,18 @@ def test_a_file_has_a_table_for_each(tmp_path: Path) -> None:
     file = tmp_path / "settings.toml"
     file.write_text(FILE)
     assert wanted(file, {}, {}) == [
-        Wish(name="carts", replication="gossip", level="causal", replicas=3),
-        Wish(name="bulk", replication="primary-backup", options={"mode": "async", "loss_entries": "100"}),
-        Wish(name="plain"),
+        KeyspaceSpec(name="carts", replication="gossip", level="causal", replicas=3),
+        KeyspaceSpec(
+            name="bulk", replication="primary-backup", options={"mode": "async", "loss_entries": "100"}
+        ),
+        KeyspaceSpec(name="plain"),
     ]
 
 
 def test_flags_and_variables_name_protocol_and_level() -> None:
     expected = [
-        Wish(name="carts", replication="gossip", level="causal"),
-        Wish(name="chat", replication="chain"),
+        KeyspaceSpec(name="carts", replication="gossip", level="causal"),
+        KeyspaceSpec(name="chat", replication="chain"),
     ]
     assert wanted(None, {"keyspace": ["carts=gossip:causal", "chat=CHAIN"]}, {}) == expected
     assert wanted(None, {}, {"COMITY_KEYSPACE": "carts=gossip:causal, chat=chain"}) == expected

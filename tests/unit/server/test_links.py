@@ -27,11 +27,11 @@ from comity.formats.handshake import (
 from comity.formats.versions import READ, Formats
 from comity.node import NodeLimits
 from comity.observe.log import level_of
-from comity.server import links, peers
+from comity.server import peer_client, peer_server
+from comity.server.cluster_key import ClusterKeyFile
 from comity.server.host_loop import HostLoop
-from comity.server.links import Link
-from comity.server.peers import PeerPort
-from comity.server.secret import Secret
+from comity.server.peer_client import PeerLink
+from comity.server.peer_server import PeerPort
 
 KEY = "0123456789abcdef0123456789abcdef"
 
@@ -108,7 +108,7 @@ class Node:
             host=SimpleNamespace(config=config, incarnation=1, peers=self.peers),
             tell=lambda stimulus, *told: stimulus(*told),
         )
-        secret = Secret()
+        secret = ClusterKeyFile()
         secret.text, secret.given = key, given
         self.port = PeerPort(cast("HostLoop", shell), secret, "")
         self.number = number
@@ -367,21 +367,21 @@ def test_what_is_no_handshake_is_refused_with_the_reason(said: bytes, reason: st
 
 
 def test_silent_strangers_keep_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "HANDSHAKE_S", 60.0)
+    monkeypatch.setattr(peer_server, "HANDSHAKE_S", 60.0)
 
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
-        silent = [await Stranger(one).dial() for _ in range(3 * peers.UNPROVED_LINKS)]
+        silent = [await Stranger(one).dial() for _ in range(3 * peer_server.UNPROVED_LINKS)]
         two.knows(one)
         await until(lambda: two.peers.up)
-        assert len(one.port.newcomers) <= peers.UNPROVED_LINKS
+        assert len(one.port.newcomers) <= peer_server.UNPROVED_LINKS
         assert await silent[0].frame() == []
 
     run(body)
 
 
 def test_a_stranger_that_says_nothing_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "HANDSHAKE_S", 0.05)
+    monkeypatch.setattr(peer_server, "HANDSHAKE_S", 0.05)
 
     async def body() -> None:
         stranger = await Stranger(Node(1)).dial()
@@ -400,7 +400,7 @@ def test_a_frame_of_very_many_messages_is_handled_in_pieces_and_in_order() -> No
         one, two = Node(1, KEY), Node(2, KEY)
         two.knows(one)
         await until(lambda: two.peers.up)
-        many = [(1, 0, b"%d" % number) for number in range(3 * peers.MESSAGES_AT_ONCE)]
+        many = [(1, 0, b"%d" % number) for number in range(3 * peer_server.MESSAGES_AT_ONCE)]
         two.port.send([(1, many)])
         two.port.send([(1, [(1, 0, b"last")])])
         await until(lambda: len(one.peers.heard) > 3)
@@ -408,7 +408,7 @@ def test_a_frame_of_very_many_messages_is_handled_in_pieces_and_in_order() -> No
             *many,
             (1, 0, b"last"),
         ]
-        assert max(len(messages) for _, messages in one.peers.heard) == peers.MESSAGES_AT_ONCE
+        assert max(len(messages) for _, messages in one.peers.heard) == peer_server.MESSAGES_AT_ONCE
 
     run(body)
 
@@ -434,7 +434,7 @@ def test_what_others_say_passes_a_large_message_and_a_second_one_follows_it() ->
 
 def test_behind_a_large_message_only_so_much_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body() -> None:
-        monkeypatch.setattr(links, "BUFFER_BYTES", 5 << 20)
+        monkeypatch.setattr(peer_client, "BUFFER_BYTES", 5 << 20)
         one, two = Node(1, KEY), Node(2, KEY)
         two.knows(one)
         await until(lambda: two.peers.up)
@@ -474,7 +474,7 @@ def test_a_peer_that_dials_is_dialled_back_at_once(monkeypatch: pytest.MonkeyPat
             closed.bind(("127.0.0.1", 0))
             address = f"127.0.0.1:{closed.getsockname()[1]}"
         one = Node(1, KEY)
-        monkeypatch.setattr(links, "FIRST_RETRY_S", 60.0)
+        monkeypatch.setattr(peer_client, "FIRST_RETRY_S", 60.0)
         one.port.keep({2: address})
         await asyncio.sleep(0.05)
         two = Node(2, KEY, address=address)
@@ -486,16 +486,16 @@ def test_a_peer_that_dials_is_dialled_back_at_once(monkeypatch: pytest.MonkeyPat
 
 def test_a_defect_in_dialling_is_noted_and_the_peer_dialled_again(monkeypatch: pytest.MonkeyPatch) -> None:
     attempts = 0
-    connect = Link._connect
+    connect = PeerLink._connect
 
-    async def breaks_at_first(link: Link, address: str) -> float:
+    async def breaks_at_first(link: PeerLink, address: str) -> float:
         nonlocal attempts
         attempts += 1
         if attempts < 3:
             raise KeyError("a defect")
         return await connect(link, address)
 
-    monkeypatch.setattr(Link, "_connect", breaks_at_first)
+    monkeypatch.setattr(PeerLink, "_connect", breaks_at_first)
 
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
@@ -509,7 +509,7 @@ def test_a_defect_in_dialling_is_noted_and_the_peer_dialled_again(monkeypatch: p
 def test_a_connection_that_comes_to_stand_after_dialling_was_given_up_is_closed() -> None:
     async def body() -> None:
         one, two = Node(1), Node(2)
-        outbound = links.Outbound(one.port.introductions, 2, hello_of(1))
+        outbound = peer_client.Outbound(one.port.introductions, 2, hello_of(1))
         outbound.end()
         host, _, port = two.address.rpartition(":")
         await asyncio.get_running_loop().create_connection(lambda: outbound, host, int(port))
@@ -538,7 +538,7 @@ def test_a_link_that_is_ended_dials_no_more_whatever_happens_in_the_same_moment(
     async def body() -> None:
         node = Node(1)
         node.peers.up.add(2)
-        link = Link(node.port.introductions, 2, "127.0.0.1:1")
+        link = PeerLink(node.port.introductions, 2, "127.0.0.1:1")
         await until(lambda: not node.peers.up)  # Nobody listens there: it waits to dial again.
         link.peer_is_there()
         for _ in range(steps):
@@ -570,7 +570,7 @@ def test_what_is_sent_just_as_a_link_breaks_is_dropped_and_ends_nobody(
         one.knows(two)
         link = one.port.links[2]
         await until(lambda: link.current)
-        lost = links.Outbound.connection_lost
+        lost = peer_client.Outbound.connection_lost
         dropped: list[int | Exception] = []
 
         def send() -> None:
@@ -580,12 +580,12 @@ def test_what_is_sent_just_as_a_link_breaks_is_dropped_and_ends_nobody(
             except RuntimeError as error:
                 dropped.append(error)
 
-        def losing(outbound: links.Outbound, exc: Exception | None) -> None:
+        def losing(outbound: peer_client.Outbound, exc: Exception | None) -> None:
             # Before the link's own task hears of it.
             asyncio.get_running_loop().call_soon(send)
             lost(outbound, exc)
 
-        monkeypatch.setattr(links.Outbound, "connection_lost", losing)
+        monkeypatch.setattr(peer_client.Outbound, "connection_lost", losing)
         assert link.current is not None
         link.current.abort()
         await until(lambda: dropped)

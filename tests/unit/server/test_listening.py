@@ -11,25 +11,32 @@ from typing import Any, cast
 
 import pytest
 
-from comity.server import listening
+from comity.server import listener
 from comity.server.errors import StartError
-from comity.server.listening import MOST_TABLES, Descriptors, Listener, Newcomers, bind, share_descriptors
+from comity.server.listener import (
+    MOST_TABLES,
+    FdBudget,
+    Listener,
+    PendingConnections,
+    bind,
+    share_descriptors,
+)
 
 
 @pytest.mark.parametrize(
     ("soft", "hard", "shared"),
     [
-        (1024, 1 << 20, Descriptors(10_704, 10_000)),
-        (1024, -1, Descriptors(10_704, 10_000)),
-        (-1, -1, Descriptors(10_704, 10_000)),
-        (1 << 20, 1 << 20, Descriptors(10_704, 10_000)),
-        (1024, 4096, Descriptors(4096, 3392, MOST_TABLES)),
-        (1024, 1024, Descriptors(1024, 608, 224)),
-        (100, 256, Descriptors(256, 80, 32)),
+        (1024, 1 << 20, FdBudget(10_704, 10_000)),
+        (1024, -1, FdBudget(10_704, 10_000)),
+        (-1, -1, FdBudget(10_704, 10_000)),
+        (1 << 20, 1 << 20, FdBudget(10_704, 10_000)),
+        (1024, 4096, FdBudget(4096, 3392, MOST_TABLES)),
+        (1024, 1024, FdBudget(1024, 608, 224)),
+        (100, 256, FdBudget(256, 80, 32)),
     ],
 )
 def test_clients_get_what_the_node_itself_does_not_need(
-    soft: int, hard: int, shared: Descriptors, monkeypatch: pytest.MonkeyPatch
+    soft: int, hard: int, shared: FdBudget, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limits = [(soft, hard)]
     monkeypatch.setattr(resource, "getrlimit", lambda _: limits[-1])
@@ -82,7 +89,7 @@ def test_connections_beyond_the_room_there_is_wait_and_are_taken_later() -> None
 
 
 def test_a_system_without_descriptors_is_asked_again_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listening, "TROUBLE_PAUSE_S", 0.02)
+    monkeypatch.setattr(listener, "TROUBLE_PAUSE_S", 0.02)
 
     class Full:
         """A listening socket of a process that has no descriptor left for a while."""
@@ -126,7 +133,7 @@ def test_the_oldest_newcomer_goes_when_there_are_too_many() -> None:
 
     async def main() -> None:
         connections = [Connection() for _ in range(5)]
-        newcomers = Newcomers(3, 60)
+        newcomers = PendingConnections(3, 60)
         for each in connections[:3]:
             newcomers.add(cast("asyncio.Transport", each))
         newcomers.remove(cast("asyncio.Transport", connections[0]))

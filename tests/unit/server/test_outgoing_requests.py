@@ -9,12 +9,12 @@ import pytest
 from tests.unit.server.test_telling import served, told
 
 from comity.console import http
-from comity.server import certificates, telling, tracing
+from comity.server import certificates, notifier, tracing
 
 
 @pytest.fixture(autouse=True)
 def single_attempt(monkeypatch):
-    monkeypatch.setattr(telling, "ATTEMPTS", 1)
+    monkeypatch.setattr(notifier, "ATTEMPTS", 1)
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])

@@ -13,7 +13,7 @@ import pytest
 from comity.node import NodeLimits
 from comity.node.runtime.dynamic_config import SETTINGS
 from comity.protocols.raft import RaftOptions
-from comity.server.settings import ALIASES, Settings
+from comity.server.config import ALIASES, ServerConfig
 from comity.store.commands import encodings
 
 PAGES = Path(__file__).parents[3] / "docs" / "reference"
@@ -31,7 +31,7 @@ def shown(name: str, value: object) -> str:
 
 
 @pytest.mark.parametrize(
-    ("struct", "prefix"), [(Settings, ""), (NodeLimits, "bounds."), (RaftOptions, "raft.")]
+    ("struct", "prefix"), [(ServerConfig, ""), (NodeLimits, "bounds."), (RaftOptions, "raft.")]
 )
 def test_every_setting_is_described_with_its_default(struct: type[msgspec.Struct], prefix: str) -> None:
     page = (PAGES / "configuration.md").read_text()

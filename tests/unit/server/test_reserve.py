@@ -8,14 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from comity.server.reserve import SMALL_BYTES, Reserve
+from comity.server.ballast import SMALL_BYTES, BallastFile
 
 WHOLE = 1 << 20
 
 
 def test_it_is_given_up_by_halves_and_the_last_of_it_for_small_writes_only(tmp_path: Path) -> None:
     path = tmp_path / "reserve"
-    reserve = Reserve(str(path), WHOLE)
+    reserve = BallastFile(str(path), WHOLE)
     assert not reserve.give(), "there is none yet"
     assert reserve.fill()
     assert path.stat().st_blocks * 512 >= WHOLE
@@ -33,7 +33,7 @@ def test_it_is_given_up_by_halves_and_the_last_of_it_for_small_writes_only(tmp_p
 def test_it_is_made_whole_only_where_as_much_is_free_beside_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reserve = Reserve(str(tmp_path / "reserve"), WHOLE)
+    reserve = BallastFile(str(tmp_path / "reserve"), WHOLE)
     free = 2 * WHOLE - 4096
     monkeypatch.setattr(os, "fstatvfs", lambda fd: SimpleNamespace(f_bavail=free // 4096, f_frsize=4096))
     assert not reserve.fill()
@@ -44,5 +44,5 @@ def test_it_is_made_whole_only_where_as_much_is_free_beside_it(
 
 def test_a_small_disk_has_a_small_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_blocks=256, f_frsize=4096))
-    assert Reserve(str(tmp_path / "reserve")).fill()
+    assert BallastFile(str(tmp_path / "reserve")).fill()
     assert (tmp_path / "reserve").stat().st_size == 65536

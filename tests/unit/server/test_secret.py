@@ -6,18 +6,18 @@ from pathlib import Path
 
 import pytest
 
+from comity.server.cluster_key import ClusterKeyFile
 from comity.server.errors import SettingsError
-from comity.server.secret import Secret
 
 KEY = "0123456789abcdef" * 4
 
 
 def test_a_key_that_was_kept_is_there_after_a_restart_for_this_user_only(tmp_path: Path) -> None:
-    secret = Secret()
+    secret = ClusterKeyFile()
     secret.keep_in(str(tmp_path))
     assert secret.text == ""
     secret.write(KEY)
-    after = Secret()
+    after = ClusterKeyFile()
     after.keep_in(str(tmp_path))
     assert after.key == KEY.encode()
     assert (tmp_path / "cluster.key").stat().st_mode & 0o777 == 0o600
@@ -26,7 +26,7 @@ def test_a_key_that_was_kept_is_there_after_a_restart_for_this_user_only(tmp_pat
 @pytest.mark.parametrize("content", [b"", b"short\n", b"\xff" * 64])
 def test_a_damaged_file_keeps_no_node_from_starting(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "cluster.key").write_bytes(content)
-    secret = Secret()
+    secret = ClusterKeyFile()
     secret.keep_in(str(tmp_path))
     assert secret.text == ""
 
@@ -34,7 +34,7 @@ def test_a_damaged_file_keeps_no_node_from_starting(tmp_path: Path, content: byt
 def test_a_given_key_wins_over_that_of_the_directory_and_is_not_written_there(tmp_path: Path) -> None:
     given = tmp_path / "given"
     given.write_text(KEY + "\n")
-    secret = Secret(str(given))
+    secret = ClusterKeyFile(str(given))
     secret.keep_in(str(tmp_path))
     assert (secret.text, secret.path, secret.given) == (KEY, "", True)
 
@@ -49,4 +49,4 @@ def test_a_given_file_that_will_not_do_is_an_error_that_says_why(
     if content is not None:
         (tmp_path / "key").write_bytes(content)
     with pytest.raises(SettingsError, match=reason):
-        Secret(str(tmp_path / "key"))
+        ClusterKeyFile(str(tmp_path / "key"))

@@ -10,14 +10,8 @@ from typing import cast
 import pytest
 
 from comity.node.runtime.turn import JournalWrite
-from comity.server.reserve import Reserve
-from comity.server.segments import (
-    LARGE_FRAME_BYTES,
-    ROOM_BYTES,
-    DiskFailedError,
-    DiskFullError,
-    SegmentFiles,
-)
+from comity.server.ballast import BallastFile
+from comity.server.wal_files import LARGE_FRAME_BYTES, ROOM_BYTES, DiskFailedError, DiskFullError, WalFiles
 
 
 def order(data: bytes, segment: str = "1.wal") -> JournalWrite:
@@ -40,12 +34,12 @@ class SmallDisk:
 
 
 def test_appends_follow_one_another_across_segments_and_restarts(tmp_path: Path) -> None:
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     files.append(order(b"one"))
     files.append(order(b"two"))
     files.append(order(b"three", "2.wal"))
     files.close()
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     files.append(order(b"four", "2.wal"))
     files.remove(("1.wal", "0.wal"))
     files.close()
@@ -55,7 +49,7 @@ def test_appends_follow_one_another_across_segments_and_restarts(tmp_path: Path)
 def test_a_write_that_does_not_fit_leaves_nothing_and_may_be_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     files.append(order(b"kept"))
     disk = SmallDisk(5)
     monkeypatch.setattr(os, "pwrite", disk)
@@ -87,7 +81,7 @@ def test_what_does_not_fit_takes_room_from_the_reserve_until_that_is_used_up(
         def fill(self) -> bool:
             return True
 
-    files = SegmentFiles(str(tmp_path), cast("Reserve", Some()))
+    files = WalFiles(str(tmp_path), cast("BallastFile", Some()))
     files.append(order(b"kept"))
     monkeypatch.setattr(os, "pwrite", disk)
     files.append(order(b"01234567"))
@@ -105,7 +99,7 @@ def test_what_does_not_fit_takes_room_from_the_reserve_until_that_is_used_up(
 def test_a_disk_found_full_by_fdatasync_gets_the_whole_write_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     files.append(order(b"kept"))
     with monkeypatch.context() as failing:
 
@@ -124,7 +118,7 @@ def test_a_disk_found_full_by_fdatasync_gets_the_whole_write_again(
 def test_a_segment_that_cannot_be_opened_for_want_of_descriptors_is_opened_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     files.append(order(b"one"))
     with monkeypatch.context() as failing:
 
@@ -144,7 +138,7 @@ def test_any_other_failure_is_final(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     def broken(*_: object) -> int:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     monkeypatch.setattr(os, call, broken)
     with pytest.raises(DiskFailedError, match="Input/output error"):
         files.append(order(b"x"))
@@ -155,7 +149,7 @@ def test_a_take_back_that_fails_is_final(tmp_path: Path, monkeypatch: pytest.Mon
     def broken(*_: object) -> int:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     files.append(order(b"kept"))
     monkeypatch.setattr(os, "pwrite", SmallDisk(2))
     monkeypatch.setattr(os, "ftruncate", broken)
@@ -184,7 +178,7 @@ def test_a_failure_reported_while_room_is_made_is_not_lost_on_the_log(
 ) -> None:
     disk = FailedWriteBack()
     monkeypatch.setattr(os, "fdatasync", disk)
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     files.append(order(bytes(ROOM_BYTES)))
     assert files.wants_room
     disk.failures = 1
@@ -196,7 +190,7 @@ def test_a_failure_reported_while_room_is_made_is_not_lost_on_the_log(
 def test_room_that_could_not_be_made_durable_does_not_stay_behind_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     files.append(order(bytes(ROOM_BYTES)))
     room = tmp_path / "1.wal"
     with monkeypatch.context() as failing:
@@ -211,7 +205,7 @@ def test_room_that_could_not_be_made_durable_does_not_stay_behind_the_log(
 
 
 def test_room_is_made_once_however_often_it_was_asked_for(tmp_path: Path) -> None:
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     files.append(order(bytes(ROOM_BYTES)))
     for _ in range(5):
         files.extend()
@@ -221,7 +215,7 @@ def test_room_is_made_once_however_often_it_was_asked_for(tmp_path: Path) -> Non
 def test_behind_large_frames_room_is_reserved_and_behind_small_ones_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     reserved: list[int] = []
     reserve = os.posix_fallocate
 
@@ -245,7 +239,7 @@ def test_behind_large_frames_room_is_reserved_and_behind_small_ones_written(
 def test_a_reservation_that_fails_half_way_does_not_stay_behind_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = SegmentFiles(str(tmp_path))
+    files = WalFiles(str(tmp_path))
     files.append(order(bytes(ROOM_BYTES)))
     reserve = os.posix_fallocate
     with monkeypatch.context() as failing:

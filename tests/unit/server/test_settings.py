@@ -8,8 +8,8 @@ import pytest
 
 from comity.node import Host, WriteAheadLog
 from comity.protocols import load as load_protocols
+from comity.server.config import load
 from comity.server.errors import SettingsError
-from comity.server.settings import load
 from comity.store.engines.memory import MemoryEngine
 
 

@@ -14,10 +14,10 @@ from comity.elapsed import elapsed_ns
 from comity.formats.versions import READ
 from comity.node import Host, Job, JournalWrite, NodeLimits, Turn
 from comity.node.runtime.metrics import Metrics
-from comity.server import shell as shells
+from comity.server import driver as shells
 from comity.server.clients import Client
-from comity.server.segments import DiskFailedError, DiskFullError, SegmentFiles
-from comity.server.shell import INLINE_SYNC_NS, Shell
+from comity.server.driver import INLINE_SYNC_NS, AsyncioDriver
+from comity.server.wal_files import DiskFailedError, DiskFullError, WalFiles
 
 FAR_NS = 1 << 62
 
@@ -121,12 +121,12 @@ async def until(probe: Callable[[], object]) -> None:
 
 
 def run(
-    body: Callable[[Shell, StandIn, Disk], Awaitable[None]], disk: Disk | None = None
+    body: Callable[[AsyncioDriver, StandIn, Disk], Awaitable[None]], disk: Disk | None = None
 ) -> tuple[StandIn, Disk]:
     host, files = StandIn(), disk or Disk()
 
     async def main() -> None:
-        shell = Shell(cast("Host", host), cast("SegmentFiles", files), lambda *given, **fields: None)
+        shell = AsyncioDriver(cast("Host", host), cast("WalFiles", files), lambda *given, **fields: None)
         try:
             await body(shell, host, files)
         finally:
@@ -141,7 +141,7 @@ def write(sequence: int, *, creates: bool = False, removes: tuple[str, ...] = ()
 
 
 def test_everything_that_arrives_in_one_round_of_the_loop_is_one_turn() -> None:
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         answers: list[bytes] = []
         client = shell.clients.loopback(answers.append)
         host.turns = [Turn(replies=[(client.number, b"+1\r\n")]), Turn(replies=[(client.number, b"+2\r\n")])]
@@ -155,7 +155,7 @@ def test_everything_that_arrives_in_one_round_of_the_loop_is_one_turn() -> None:
 
 
 def test_what_leads_to_nothing_costs_no_turn_and_the_deadline_it_left_is_kept() -> None:
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         answers: list[bytes] = []
         client = shell.clients.loopback(answers.append)
         host.restless = False
@@ -169,7 +169,7 @@ def test_what_leads_to_nothing_costs_no_turn_and_the_deadline_it_left_is_kept() 
 
 
 def test_a_paused_client_is_not_heard_until_it_is_resumed() -> None:
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         client = shell.clients.loopback(lambda data: None)
         client.pause_reading()
         client.send(b"held")
@@ -183,7 +183,7 @@ def test_a_paused_client_is_not_heard_until_it_is_resumed() -> None:
 def test_a_full_disk_is_told_and_the_write_tried_again_until_it_fits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shells, "RETRY_FULL_DISK_S", 0.001)
 
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         host.turns = [write(7)]
         shell.start()
         await until(lambda: ("written", 7) in host.told)
@@ -199,7 +199,7 @@ def test_the_host_is_told_that_the_reserve_is_in_use_and_that_it_is_whole_again(
 ) -> None:
     monkeypatch.setattr(shells, "RETRY_FULL_DISK_S", 0.001)
 
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         shell.start()
         await until(lambda: disk.did)
         disk.short = "no room"
@@ -215,7 +215,7 @@ def test_the_host_is_told_that_the_reserve_is_in_use_and_that_it_is_whole_again(
 
 
 def test_a_state_engine_without_room_gets_some_of_the_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         host.turns = [Turn(jobs=[Job(1, "flush", lambda: None)])]
         host.jobs.lacks_room = True
         shell.start()
@@ -226,7 +226,7 @@ def test_a_state_engine_without_room_gets_some_of_the_reserve(monkeypatch: pytes
 
 @pytest.mark.parametrize("broken", [DiskFailedError("fdatasync failed"), RuntimeError("a defect")])
 def test_a_failed_disk_is_never_asked_again_and_nothing_more_leaves_the_node(broken: Exception) -> None:
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         answers: list[bytes] = []
         client = shell.clients.loopback(answers.append)
         host.turns = [write(1)]
@@ -245,7 +245,7 @@ def test_a_failed_disk_is_never_asked_again_and_nothing_more_leaves_the_node(bro
 
 
 def test_segments_go_only_after_the_write_that_lets_them_go_is_durable() -> None:
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         host.turns = [write(3, creates=True, removes=("0.wal",))]
         shell.start()
         await until(lambda: ("remove", ("0.wal",)) in disk.did)
@@ -255,7 +255,7 @@ def test_segments_go_only_after_the_write_that_lets_them_go_is_durable() -> None
 
 
 def test_a_slow_disk_is_waited_for_off_the_loop_and_a_quick_one_on_it() -> None:
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         host.turns = [write(1)]
         shell.flush()
         assert ("written", 1) in host.told, "a quick disk is waited for at once"
@@ -274,7 +274,7 @@ def test_jobs_run_in_order_and_their_errors_are_told() -> None:
     def fails() -> None:
         raise ValueError("no such thing")
 
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         order: list[int] = []
         host.turns = [Turn(jobs=[Job(1, "flush", lambda: order.append(1)), Job(2, "sync", fails)])]
         shell.start()
@@ -285,7 +285,7 @@ def test_jobs_run_in_order_and_their_errors_are_told() -> None:
 
 
 def test_the_host_is_woken_at_its_deadline_and_not_before() -> None:
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         began_ns = elapsed_ns()
         host.deadline_ns = began_ns + 30_000_000
         shell.start()
@@ -297,7 +297,7 @@ def test_the_host_is_woken_at_its_deadline_and_not_before() -> None:
 
 
 def test_an_earlier_deadline_replaces_a_later_one() -> None:
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         host.deadline_ns = elapsed_ns() + 3_600_000_000_000
         shell.start()
         host.deadline_ns = elapsed_ns() + 5_000_000
@@ -313,7 +313,7 @@ def test_a_broken_invariant_stops_the_node_in_the_middle_of_whatever_it_did() ->
             raise AssertionError("two leaders of one term")
 
     async def main() -> str | None:
-        shell = Shell(cast("Host", Broken()), cast("SegmentFiles", Disk()), lambda *given, **fields: None)
+        shell = AsyncioDriver(cast("Host", Broken()), cast("WalFiles", Disk()), lambda *given, **fields: None)
         shell.tell(lambda: None)
         await shell.ended.wait()
         await shell.close()
@@ -329,7 +329,7 @@ def test_a_broken_invariant_stops_the_node_whatever_brought_it_about(stimulus: s
 
     async def main() -> str | None:
         host = StandIn()
-        shell = Shell(cast("Host", host), cast("SegmentFiles", Disk()), lambda *given, **fields: None)
+        shell = AsyncioDriver(cast("Host", host), cast("WalFiles", Disk()), lambda *given, **fields: None)
         port = shell.clients.listen("127.0.0.1:0")
         setattr(host, stimulus, breaks)
         host.turns = [Turn(jobs=[Job(1, "flush", lambda: None)])]
@@ -355,7 +355,7 @@ def test_a_broken_invariant_stops_the_node_whatever_brought_it_about(stimulus: s
 def test_what_is_due_does_not_wait_until_the_disk_is_idle() -> None:
     writes = 200
 
-    async def body(shell: Shell, host: StandIn, disk: Disk) -> None:
+    async def body(shell: AsyncioDriver, host: StandIn, disk: Disk) -> None:
         # Each write is followed at once by a turn with another, and something for a client.
         host.turns = [Turn(replies=[(9, b"+OK\r\n")], journal=write(each).journal) for each in range(writes)]
         host.deadline_ns = 0
@@ -374,7 +374,7 @@ def test_a_write_still_to_be_made_is_not_made_once_the_node_is_closed(
     async def main() -> None:
         disk = Disk(DiskFullError("no room"))
         host = StandIn()
-        shell = Shell(cast("Host", host), cast("SegmentFiles", disk), lambda *given, **fields: None)
+        shell = AsyncioDriver(cast("Host", host), cast("WalFiles", disk), lambda *given, **fields: None)
         host.turns = [write(1), Turn(replies=[(9, b"+OK\r\n")], journal=write(2).journal)]
         shell.flush()
         shell.flush()

@@ -14,7 +14,7 @@ from typing import Any, cast
 import pytest
 from tests.posts import posts
 
-from comity.server import telling
+from comity.server import notifier
 from comity.server.host_loop import HostLoop
 
 MESSAGE = {"alert": "slow-disk", "subject": "node 2", "text": "slow", "firing": True, "node": 1}
@@ -45,7 +45,7 @@ def told(addresses: str) -> tuple[bool, list[dict[str, Any]]]:
             note=lambda event, **fields: notes.append(fields),
             tell=lambda stimulus, *given: stimulus(*given),
         )
-        teller = telling.Teller("shop", cast("HostLoop", shell))
+        teller = notifier.AlertNotifier("shop", cast("HostLoop", shell))
         teller.tell(addresses, json.dumps(MESSAGE).encode(), done.set_result)
         return await asyncio.wait_for(done, 20)
 
@@ -53,7 +53,7 @@ def told(addresses: str) -> tuple[bool, list[dict[str, Any]]]:
 
 
 def test_a_web_address_gets_json_also_where_another_one_is_dead(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(telling, "ATTEMPTS", 1)
+    monkeypatch.setattr(notifier, "ATTEMPTS", 1)
     with posts() as (address, heard):
         anybody, notes = told(f"http://127.0.0.1:1/dead {address}/hook")
     assert anybody

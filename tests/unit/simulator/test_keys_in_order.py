@@ -7,9 +7,9 @@ from collections.abc import Mapping
 import msgspec
 import pytest
 
-from comity.keyspaces.choices import AnyProtocol
-from comity.keyspaces.creation import Wish, wanted_of
-from comity.keyspaces.definition import Wanted
+from comity.keyspaces.catalogue import DesiredState
+from comity.keyspaces.creation import KeyspaceSpec, wanted_of
+from comity.keyspaces.options import AnyProtocol
 from comity.placement import RANGE
 from comity.simulator import faults
 from comity.simulator.generate import case_of, run_case
@@ -21,7 +21,7 @@ from comity.store.layout import HASH_BYTES
 PLACES = (b"t:c1", b"t:k3")
 
 
-def in_order(protocols: Mapping[str, AnyProtocol], members: int, wish: Wish) -> Wanted:
+def in_order(protocols: Mapping[str, AnyProtocol], members: int, wish: KeyspaceSpec) -> DesiredState:
     """What the simulation wishes for, but by range."""
     wanted = wanted_of(protocols, members, wish)
     if wish.name != NAME:

@@ -9,7 +9,7 @@ from comity.store.batches import Answer, encode_batch, encode_proposal
 from comity.store.engines import Engine
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ReplicatedLimits, StoreLimits
-from comity.store.machine import StateMachine
+from comity.store.state_machine import StateMachine
 
 START_MS = 1_000_000
 

@@ -10,10 +10,7 @@ import pytest
 import redis
 from tests.unit.store.driving import Log, Replica, words
 
-from comity.store.introspection import command
-from comity.store.reference import render
-from comity.store.syntax import Argument, parse
-from comity.store.table import (
+from comity.store.command_table import (
     TABLE,
     Command,
     arity_fits,
@@ -24,6 +21,9 @@ from comity.store.table import (
     unknown_subcommand,
     wrong_arity,
 )
+from comity.store.introspection import command
+from comity.store.reference import render
+from comity.store.syntax import Argument, parse
 
 REQUIRED = """
     GET SET SETNX SETEX PSETEX GETSET GETDEL GETEX MGET MSET MSETNX APPEND STRLEN GETRANGE SETRANGE INCR

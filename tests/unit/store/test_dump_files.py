@@ -8,9 +8,9 @@ from contextlib import suppress
 import pytest
 
 from comity.formats.errors import FormatError
-from comity.store.dumps.files import UNCHECKED, VERSION, entries
-from comity.store.dumps.reading import read
-from comity.store.dumps.writing import length, string
+from comity.store.rdb.files import UNCHECKED, VERSION, entries
+from comity.store.rdb.reading import read
+from comity.store.rdb.writing import length, string
 
 VALUES = {
     b"text": (b"\0" + string(b"hello"), ("string", [b"hello"])),

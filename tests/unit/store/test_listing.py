@@ -16,10 +16,10 @@ from comity.node.groups.keyed.key_walks import KeyWalk
 from comity.node.groups.keyed.pages import merge_pages, read_page
 from comity.node.runtime.messages import ListedKey, PageRequest
 from comity.store import replies
-from comity.store.cells import CLIENT
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
-from comity.store.listing import count_cells, keyspace_of, keyspace_of_pattern
+from comity.store.keyed_store import CLIENT
+from comity.store.scan import count_cells, keyspace_of, keyspace_of_pattern
 
 
 @pytest.mark.parametrize(

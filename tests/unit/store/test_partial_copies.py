@@ -9,9 +9,9 @@ from tests.unit.store.driving import SMALL, Log, Replica, words
 from tests.unit.store.type_commands import made, templates
 
 from comity.node.control.migration.log_source import LogSource
+from comity.store.command_table import TABLE, keys_of
 from comity.store.commands import excerpts, patches
-from comity.store.scripts.gathered import Gathered, run_on
-from comity.store.table import TABLE, keys_of
+from comity.store.scripts.fetched_keys import FetchedKeys, run_on
 from comity.store.values import journal
 from comity.store.values.journal import Action, Edit
 from comity.store.values.value import LIST, SET
@@ -112,7 +112,7 @@ def test_key_that_waits_for_an_earlier_patch_keeps_its_changes():
 
 def run_across(shard_of, args, now_ms):
     """Run a command as a coordinator does. Return its reply and the number of patches."""
-    found, lacking = Gathered(now_ms, 1), list(dict.fromkeys(keys_of(TABLE[args[0]], args)))
+    found, lacking = FetchedKeys(now_ms, 1), list(dict.fromkeys(keys_of(TABLE[args[0]], args)))
     while True:
         for key in lacking:
             request = excerpts.encode_fetch(1 << 20, 0, {key: found.wanted_rows(key, 1 << 20)})

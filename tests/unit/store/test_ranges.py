@@ -12,8 +12,8 @@ from tests.unit.store.driving import SMALL, Log, Replica, words
 
 from comity.store.commands import ranges
 from comity.store.engines import Engine
+from comity.store.engines.encrypted import EncryptedEngine
 from comity.store.engines.memory import MemoryEngine
-from comity.store.engines.sealed import SealedEngine
 
 
 def parsed(reply: bytes) -> Any:
@@ -183,12 +183,12 @@ class Cipher:
 
 def test_where_names_are_sealed_the_order_is_the_same() -> None:
     engine = MemoryEngine()
-    replica = ordered(SealedEngine(engine, Cipher()))
+    replica = ordered(EncryptedEngine(engine, Cipher()))
     names = [b"%03d" % (number * 37 % 100) for number in range(100)]
     for name in names:
         replica.run([b"SET", name, b"v"])
         replica.flush()
-    again = Replica(replica.log, SealedEngine(engine, Cipher()), SMALL, ordered=True)
+    again = Replica(replica.log, EncryptedEngine(engine, Cipher()), SMALL, ordered=True)
     assert everything(again) == sorted(names)
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from comity.store.batches import encode_batch, encode_proposal
 from comity.store.engines.memory import MemoryEngine
-from comity.store.machine import StateMachine
 from comity.store.registers import Registers, payload_of
+from comity.store.state_machine import StateMachine
 
 KEY = b"key"
 COMMANDS: list[list[bytes]] = [

@@ -14,8 +14,8 @@ from comity.store import layout
 from comity.store.engines.memory import MemoryEngine
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import SnapshotError, StateError
-from comity.store.machine import StateMachine
 from comity.store.snapshots import IDLE_MS, SnapshotChunkData
+from comity.store.state_machine import StateMachine
 from comity.store.values import records
 
 Chunks = list[tuple[bytes, SnapshotChunkData]]

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.store.driving import Log, Replica, words
 
 from comity.store.commands.transactions import encode_exec
-from comity.store.keyspace import WATCH_BUCKETS
+from comity.store.context import WATCH_BUCKETS
 
 
 @pytest.fixture

@@ -8,17 +8,17 @@ import pytest
 from tests.unit.store.driving import SMALL
 from tests.unit.store.type_commands import GRAMMAR, OTHERS, made, templates
 
+from comity.store.batch_dedup import SESSIONS
 from comity.store.batches import Batch
-from comity.store.changes import UNWATCHED
+from comity.store.byzantine_machine import ByzantineStateMachine
+from comity.store.change_feed import UNWATCHED
 from comity.store.engines.memory import MemoryEngine
-from comity.store.origins import SESSIONS
-from comity.store.witnessed import WitnessedMachine
 
 ALL = [template for kind in GRAMMAR for template in templates(kind)]
 ALL += [*OTHERS.split("|"), "FLUSHALL", "PEXPIRE K 1500", "RANDOMKEY", "SCAN 0", "KEYS *", "MEMORY USAGE K"]
 
 
-def chunks(machine: WitnessedMachine) -> list[tuple[bytes, bytes, bytes]]:
+def chunks(machine: ByzantineStateMachine) -> list[tuple[bytes, bytes, bytes]]:
     if job := machine.begin_flush():
         job.run()
         machine.end_flush(job)
@@ -30,8 +30,8 @@ def chunks(machine: WitnessedMachine) -> list[tuple[bytes, bytes, bytes]]:
     return found
 
 
-def copy_of(machine: WitnessedMachine) -> WitnessedMachine:
-    other = WitnessedMachine(1, MemoryEngine(), SMALL, (2, 1), UNWATCHED)
+def copy_of(machine: ByzantineStateMachine) -> ByzantineStateMachine:
+    other = ByzantineStateMachine(1, MemoryEngine(), SMALL, (2, 1), UNWATCHED)
     for chunk in chunks(machine):
         other.stage_chunk(machine.applied, 1, b"", *chunk)
     other.install_staged()
@@ -41,7 +41,7 @@ def copy_of(machine: WitnessedMachine) -> WitnessedMachine:
 @pytest.mark.parametrize("seed", [*range(20), 113])
 def test_answers_and_checkpoints_are_alike(seed: int) -> None:
     draw = random.Random(seed)
-    quiet, busy = (WitnessedMachine(1, MemoryEngine(), SMALL, (node, 1), UNWATCHED) for node in (1, 2))
+    quiet, busy = (ByzantineStateMachine(1, MemoryEngine(), SMALL, (node, 1), UNWATCHED) for node in (1, 2))
     for index in range(1, 60):
         stock, signed = ([made(draw, draw.choice(ALL)) for _ in range(5)] for _ in range(2))
         stock.append([b"CLIENT", b"ONCE", b"%d" % draw.randrange(20), b"1", b"INCR", b"once"])

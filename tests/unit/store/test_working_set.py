@@ -14,8 +14,8 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import StateError
 from comity.store.limits import StoreLimits
-from comity.store.machine import StateMachine
 from comity.store.meta import decode_buckets, decode_meta, encode_buckets, encode_meta
+from comity.store.state_machine import StateMachine
 
 
 def test_the_cache_stays_within_its_bytes() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from comity.store.table import TABLE
+from comity.store.command_table import TABLE
 
 WORDS = {
     "K": "k1 k2 k3 k4",

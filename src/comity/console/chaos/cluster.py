@@ -21,7 +21,7 @@ from comity.console.chaos.network import Endpoint, Loopback, Network
 from comity.console.chaos.processes import ProcessFailed, wait_until
 from comity.console.chaos.servers import Server, Servers
 from comity.console.login import Login, current
-from comity.server import keeping, tls
+from comity.server import pki_dir, tls
 
 
 class NotConverged(RuntimeError):
@@ -146,8 +146,8 @@ class Cluster(Servers):
     def _begin_secrets(self) -> Login:
         secrets = self.directory / "secrets"
         hosts = {endpoint.node: [endpoint.host] for endpoint in self.endpoints}
-        _, password = keeping.begin(secrets, "comity", hosts)
-        return Login(True, keeping.ADMIN, password, str(secrets / tls.AUTHORITY))
+        _, password = pki_dir.begin(secrets, "comity", hosts)
+        return Login(True, pki_dir.ADMIN, password, str(secrets / tls.AUTHORITY))
 
     def _node(self, endpoint: Endpoint, engine: str, keyspaces: Sequence[str]) -> Node:
         data = self.directory / f"node-{endpoint.node}"

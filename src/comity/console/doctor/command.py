@@ -18,10 +18,10 @@ from comity.console.nodes import NobodyAnswers, Seen, survey
 from comity.console.options import AsJson, Config, Url
 from comity.console.port import DEFAULT_NODES, explained, fail, nodes_at
 from comity.node import NodeLimits
+from comity.server.config import ServerConfig, load
 from comity.server.datadir import first_addresses, identity_of, user_of
 from comity.server.errors import StartError
-from comity.server.settings import Settings, load
-from comity.server.successor import successor_in
+from comity.server.replacement import successor_in
 
 COLOURS = {FINE: "green", WARNING: "yellow", PROBLEM: "red"}
 
@@ -74,7 +74,7 @@ def doctor(
     raise typer.Exit(int(any(each.level == PROBLEM for each in findings)))
 
 
-def _served(settings: Settings) -> tuple[list[Local], str]:
+def _served(settings: ServerConfig) -> tuple[list[Local], str]:
     """The node of these settings, and where its cluster is."""
     addresses = [settings.redis, settings.peer, settings.admin, settings.cluster_address]
     url = ",".join([settings.redis, *(member.redis for member in settings.membership())])
@@ -96,7 +96,7 @@ def _found(data: Path, elsewhere: bool) -> tuple[list[Local], str]:
     ], url
 
 
-def _findings(settings: Settings, here: list[Local], url: str, own_url: str) -> Iterator[Finding]:
+def _findings(settings: ServerConfig, here: list[Local], url: str, own_url: str) -> Iterator[Finding]:
     data = Path(settings.data)
     processes = {each.place: user_of(str(each.directory)) for each in here}
     seen: list[Seen] = []

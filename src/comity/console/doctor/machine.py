@@ -14,10 +14,10 @@ from comity.console.doctor.findings import FINE, PROBLEM, WARNING, Finding, judg
 from comity.console.vacancy import taken
 from comity.formats.errors import CorruptLog
 from comity.node import WriteAheadLog
-from comity.server.atrest import is_sealed
 from comity.server.datadir import identity_of, user_of, written_in
-from comity.server.listening import descriptors_for, split_address
-from comity.server.successor import ASIDE, successor_in
+from comity.server.encryption import is_sealed
+from comity.server.listener import descriptors_for, split_address
+from comity.server.replacement import ASIDE, successor_in
 
 SYNCS = 50
 SYNCS_S = 1.0

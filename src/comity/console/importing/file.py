@@ -13,9 +13,9 @@ from typing import cast
 
 from comity.console.importing.target import WORKERS, Item, Target
 from comity.formats.errors import FormatError
-from comity.store.dumps.files import Entry, entries
-from comity.store.dumps.reading import read
 from comity.store.glob import matcher
+from comity.store.rdb.files import Entry, entries
+from comity.store.rdb.reading import read
 
 AT_ONCE = 250
 AT_ONCE_BYTES = 1 << 20

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from comity.store.dumps.checksum import crc64
+from comity.store.rdb.crc64 import crc64
 
 WORKERS = 4
 MOST_BYTES = 15 << 20

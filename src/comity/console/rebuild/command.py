@@ -20,10 +20,10 @@ from comity.console.options import Url
 from comity.console.overview import known_at
 from comity.console.port import ask, fail, nodes_at
 from comity.console.rebuild.standing import STEP, Standing, leader_among
-from comity.server import keeping
+from comity.server import pki_dir
 from comity.server.datadir import first_addresses, identity_of, user_of
 from comity.server.errors import StartError
-from comity.server.successor import ASIDE, NAME, Successor, successor_in
+from comity.server.replacement import ASIDE, NAME, Replacement, successor_in
 
 ELECTION_S = 3.0
 LOOK_S = 0.25
@@ -93,7 +93,7 @@ def _refuse(reason: str, code: int = 1) -> NoReturn:
     fail("rebuild", f"{reason}. Nothing was changed", code)
 
 
-def _check_directory(directory: Path, place: int, successor: Successor | None, local: bool) -> None:
+def _check_directory(directory: Path, place: int, successor: Replacement | None, local: bool) -> None:
     if local and not directory.exists():
         if place > STEP:
             _refuse(
@@ -164,7 +164,7 @@ def _first_standing(url: str) -> Standing:
 
 def _appoint(
     standing: Standing, place: int, where: dict[str, str], directory: Path, secrets: Path
-) -> Successor:
+) -> Replacement:
     """Make a learner of a new number at the node's addresses, and leave word of that in its directory."""
     leader, line = standing.leader, standing.in_place(place)
     node = line[-1] + STEP
@@ -185,7 +185,7 @@ def _appoint(
         _certify(secrets, node, where["redis"].rpartition(":")[0])
     members = {each: at for each, at in leader.addresses.items() if each not in line} | {node: where}
     text = ",".join(f"{each}={at['peer']}/{at['redis']}" for each, at in members.items())
-    successor = Successor(place=place, node=node, replaces=line[-1], members=text, invitation=invitation)
+    successor = Replacement(place=place, node=node, replaces=line[-1], members=text, invitation=invitation)
     directory.mkdir(0o750, exist_ok=True)
     successor.write(directory)
     return successor
@@ -193,8 +193,8 @@ def _appoint(
 
 def _certify(secrets: Path, node: int, host: str) -> None:
     """A certificate names its node. Only `comity up` keeps the authority beside the data."""
-    if (secrets / keeping.AUTHORITY_KEY).exists():
-        keeping.Keeping(secrets).issue_node(node, [host, "localhost", "127.0.0.1"])
+    if (secrets / pki_dir.AUTHORITY_KEY).exists():
+        pki_dir.PkiDirectory(secrets).issue_node(node, [host, "localhost", "127.0.0.1"])
     else:
         typer.echo(
             f"the node needs a certificate: run `comity certs issue {node}={host}` on the machine with "
@@ -221,7 +221,7 @@ def _order(leader: Seen, body: dict[str, Any]) -> str:
     return "" if status == 200 else str(answer.get("error", answer))
 
 
-def _see_through(url: str, successor: Successor, seconds: int) -> None:
+def _see_through(url: str, successor: Replacement, seconds: int) -> None:
     began_s = told_s = time.monotonic()
     told = ""
     while waiting := _step(url, successor):
@@ -238,7 +238,7 @@ def _see_through(url: str, successor: Successor, seconds: int) -> None:
         time.sleep(LOOK_S)
 
 
-def _step(url: str, successor: Successor) -> str:
+def _step(url: str, successor: Replacement) -> str:
     """Do what comes next; what is waited for, "" in the end."""
     standing, place, node = _standing(url), successor.place, successor.node
     if isinstance(standing, str):

@@ -8,7 +8,7 @@ from typing import Any
 
 from comity.console.nodes import Seen
 from comity.console.overview import Known
-from comity.keyspaces.choices import is_chartered, one_survives, promise_of
+from comity.keyspaces.options import is_chartered, one_survives, promise_of
 from comity.protocols import load
 
 PROTOCOLS = load()

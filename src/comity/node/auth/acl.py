@@ -23,7 +23,7 @@ from comity.security.rights import CHANNEL, COMMAND, Denial, Rights
 from comity.security.users import FIRST, RuleError, User, read
 from comity.store import replies
 from comity.store.command import Command
-from comity.store.table import TABLE
+from comity.store.command_table import TABLE
 
 DEFAULT = b"default"
 MONITOR = TABLE[b"MONITOR"]

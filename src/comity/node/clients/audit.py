@@ -21,8 +21,8 @@ from comity.replica import NEVER
 from comity.security.chain import Line
 from comity.security.names import name_of, named_by
 from comity.security.users import open_part
+from comity.store.command_table import find_subcommand, keys_of
 from comity.store.glob import matcher
-from comity.store.table import find_subcommand, keys_of
 
 START, LOGIN, DENIED, ADMINISTRATION = "start", "login", "denied", "administration"
 COMMAND, HEAD, LOST = "command", "head", "lost"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.versions import FIRST, ONCE_FINAL
 from comity.store.command import RANGED
-from comity.store.table import TABLE, Command
+from comity.store.command_table import TABLE, Command
 
 HERE = 0
 LOG = 1

@@ -9,7 +9,7 @@ from comity.node.clients.connection import CommandGroup
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import HotKey
-from comity.store.table import keys_of
+from comity.store.command_table import keys_of
 
 MOST_KEYS = 100
 """Of which it is counted how often they were seen."""

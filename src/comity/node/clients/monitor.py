@@ -10,7 +10,7 @@ from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.latency import COMMAND, NEVER_NS
 from comity.protocols.engine.options import has_password
-from comity.store.table import INTERNAL
+from comity.store.command_table import INTERNAL
 
 MOST_WORDS = 32
 MOST_BYTES = 128

@@ -1,5 +1,5 @@
 """Clients whose next command has to wait, for its keys are between two groups, see
-`comity.keyspaces.moves`, or locked by a transaction."""
+`comity.keyspaces.migrations`, or locked by a transaction."""
 
 from __future__ import annotations
 

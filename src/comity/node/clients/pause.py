@@ -9,7 +9,7 @@ from comity.node.clients.command_info import HERE, READ, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
-from comity.store.table import carried
+from comity.store.command_table import carried
 
 
 @dataclass(eq=False)

@@ -13,8 +13,8 @@ from __future__ import annotations
 import re
 
 from comity.node.runtime import errors
-from comity.store import clients, execution, keyspace, receipts
-from comity.store.commands import moving, ranges
+from comity.store import client_sessions, context, execution, receipts
+from comity.store.commands import migration, ranges
 
 _MIGRATING = b"TRYAGAIN the keys are migrating to another shard: nothing was done; try again"
 _REPLY_DROPPED = b"INDETERMINATE the command was executed once, but its reply is no longer stored"
@@ -35,15 +35,15 @@ REWORDED: dict[bytes, bytes] = {
         b"NOPERM the request is not signed by a client in the current charter"
     ),
     b"ERR malformed order": b"ERR malformed signed request",
-    clients.UNKNOWN_CLIENT: (
+    client_sessions.UNKNOWN_CLIENT: (
         b"INDETERMINATE this client id is not known in this keyspace, or has expired: nothing was done now, "
         b"but an earlier attempt may have been executed; start again with a new client id and sequence 1"
     ),
-    clients.TOO_MANY_FORGOTTEN: (
+    client_sessions.TOO_MANY_FORGOTTEN: (
         b"TRYAGAIN too many short-lived clients that number their requests: nothing was done; reuse each "
         b"client id for many requests, or try again in a few hours"
     ),
-    clients.ANSWER_DROPPED: _REPLY_DROPPED,
+    client_sessions.ANSWER_DROPPED: _REPLY_DROPPED,
     receipts.BELOW_WINDOW: (
         b"INDETERMINATE the reply for this sequence number is no longer stored: nothing was done now, but an "
         b"earlier attempt may have been executed"
@@ -53,21 +53,21 @@ REWORDED: dict[bytes, bytes] = {
         b"send fewer commands at a time"
     ),
     execution.FAULT: b"ERR internal error: the command may have been partly executed; please report the bug",
-    keyspace.TOO_MUCH_MADE: (
+    context.TOO_MUCH_MADE: (
         b"TRYAGAIN this batch of commands would create too much data: nothing was done; send this command "
         b"again after the earlier ones have replied"
     ),
-    keyspace.TOO_MUCH_AT_ONCE: (
+    context.TOO_MUCH_AT_ONCE: (
         b"ERR the command would create more than %d bytes; split it into smaller commands"
     ),
-    keyspace.TOO_MANY_VISITED: (
+    context.TOO_MANY_VISITED: (
         b"TRYAGAIN this batch of commands would scan too many keys or elements: nothing was done; send this "
         b"command again separately"
     ),
-    keyspace.NOT_REMEMBERED: (
+    context.NOT_REMEMBERED: (
         b"ERR CLIENT ONCE cannot store a reply that can differ between nodes: send this command separately"
     ),
-    moving.TOO_LARGE: (
+    migration.TOO_LARGE: (
         b"ERR with key '%b', the command would read more than %d bytes across keyspaces or shards: nothing "
         b"was done; use a hash tag to put its keys in one shard"
     ),

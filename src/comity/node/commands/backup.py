@@ -25,10 +25,10 @@ from comity.node.runtime.backup_buffer import ENTRY_BYTES, Tail
 from comity.node.runtime.backup_messages import MOST_KEYS, RUN, Greeting, Group, Progress
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.replica import NEVER, Answered, Outcome
-from comity.store.cells import CLIENT
-from comity.store.commands.moving import given
+from comity.store.commands.migration import given
 from comity.store.digest import sample_of
 from comity.store.errors import CommandError, StoreError
+from comity.store.keyed_store import CLIENT
 from comity.store.snapshots import SnapshotChunkData, SnapshotSender
 
 ANSWER_BYTES = 1 << 20

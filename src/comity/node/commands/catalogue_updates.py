@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.formats.versions import FIRST, ONCE_FINAL
+from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.creation import Edit
-from comity.keyspaces.definition import Catalogue
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NOBODY, CommandGroup, Connection
 from comity.node.clients.manager import ClientManager

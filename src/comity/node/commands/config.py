@@ -10,8 +10,8 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import WITH_ELEMENTS, WITH_REVISIONS
-from comity.keyspaces.definition import KeyspaceError, Revision
-from comity.keyspaces.revisions import ALL_NODES, differing, numbered, revised
+from comity.keyspaces.catalogue import KeyspaceError, Revision
+from comity.keyspaces.config_history import ALL_NODES, differing, numbered, revised
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import TOO_OLD, CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, always, shown

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from comity.formats import resp
 from comity.formats.errors import FormatError
 from comity.formats.versions import WITH_ELEMENTS
-from comity.keyspaces.definition import Catalogue, KeyspaceError, with_libraries
+from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_libraries
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, always, shown

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from comity.keyspaces.definition import KeyspaceError
+from comity.keyspaces.catalogue import KeyspaceError
 
 WORDS = ("REPLICATION", "CONSISTENCY", "REPLICAS", "PARTITION", "SHARDS", "NODES")
 

@@ -11,10 +11,11 @@ from typing import Any
 import msgspec
 
 from comity.formats import resp
-from comity.keyspaces import definition, moves
+from comity.keyspaces import catalogue as definition
 from comity.keyspaces import explain as spelled
-from comity.keyspaces.choices import AnyProtocol, find_protocol, is_foreign
-from comity.keyspaces.definition import Keyspace, KeyspaceError
+from comity.keyspaces import migrations
+from comity.keyspaces.catalogue import GroupSpec, KeyspaceError
+from comity.keyspaces.options import AnyProtocol, find_protocol, is_foreign
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.keyspace_args import name_of, text_of
@@ -49,11 +50,11 @@ class KeyspaceInfo:
         names = [name for name in catalogue.placed() if catalogue.has(name) and name != definition.DEFAULT]
         known = {name: definition.find(catalogue, name) for name in names}
         rows = [
-            (name, group.replication, group.level, moves.state_of(catalogue, name))
+            (name, group.replication, group.level, migrations.state_of(catalogue, name))
             for name, group in known.items()
         ]
         rows += [
-            (name, wanted.replication, wanted.level, moves.state_of(catalogue, name))
+            (name, wanted.replication, wanted.level, migrations.state_of(catalogue, name))
             for name, wanted in catalogue.wishes.items()
             if name not in known and name != definition.DEFAULT
         ]
@@ -87,7 +88,7 @@ class KeyspaceInfo:
             "levels": list(served.levels),
             "refusals": served.refusals,
             "number": served.number,
-            "state": moves.state_of(catalogue, name),
+            "state": migrations.state_of(catalogue, name),
         }
         if found is not None:
             words = {**_describe(found), **words}
@@ -217,7 +218,7 @@ def begins_at(shards: Shards, start: bytes) -> int | str:
     return int.from_bytes(start, "big") if shards.partition == HASH else start.decode(errors="replace")
 
 
-def _describe(keyspace: Keyspace) -> dict[str, Any]:
+def _describe(keyspace: GroupSpec) -> dict[str, Any]:
     words: dict[str, Any] = msgspec.to_builtins(keyspace)
     view = keyspace.view
     words["view"] = {

@@ -9,8 +9,11 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import WITH_SHARDS
-from comity.keyspaces import definition, moves
-from comity.keyspaces.choices import (
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces import migrations
+from comity.keyspaces.catalogue import ENGINE, Catalogue, DesiredState, GroupSpec, KeyspaceError
+from comity.keyspaces.creation import MOST_SHARDS, Edit, KeyspaceSpec, begun, checked_partition, creation
+from comity.keyspaces.options import (
     AnyProtocol,
     can_move,
     catalogued,
@@ -21,8 +24,6 @@ from comity.keyspaces.choices import (
     is_viewed,
     levels_of,
 )
-from comity.keyspaces.creation import MOST_SHARDS, Edit, Wish, begun, checked_partition, creation
-from comity.keyspaces.definition import ENGINE, Catalogue, Keyspace, KeyspaceError, Wanted
 from comity.node.clients.command_info import READ
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
@@ -141,7 +142,7 @@ class KeyspaceCommands(Commands):
         replicas = count_of(words["REPLICAS"], "REPLICAS") if "REPLICAS" in words else 0
         if "REPLICAS" in words and not replicas:
             raise KeyspaceError("REPLICAS must be at least 1")
-        wish = Wish(
+        wish = KeyspaceSpec(
             name=name,
             replication=words.get("REPLICATION", "raft"),
             level=words.get("CONSISTENCY", ""),
@@ -175,7 +176,7 @@ class KeyspaceCommands(Commands):
 
         def begun(catalogue: Catalogue) -> bool:
             move = catalogue.moves.get(name)
-            over = move is not None and move.wanted.gone and move.stage != moves.COPYING
+            over = move is not None and move.wanted.gone and move.stage != migrations.COPYING
             return name in catalogue.wishes and (over or not ends)
 
         def refused(catalogue: Catalogue) -> str:
@@ -193,9 +194,9 @@ class KeyspaceCommands(Commands):
             removes=ends,
         )
 
-    def _wanted(self, name: str) -> Wanted:
+    def _wanted(self, name: str) -> DesiredState:
         """How a keyspace is to be, as of now."""
-        return moves.as_it_is(self.control.catalogue, name, len(self.control.members.voters))
+        return migrations.as_it_is(self.control.catalogue, name, len(self.control.members.voters))
 
     def _homes(self, text: str) -> tuple[int, ...]:
         """The nodes that a keyspace may be on, none for any."""
@@ -238,7 +239,7 @@ class KeyspaceCommands(Commands):
                     f"keyspace {name!r} cannot be split by range during a migration; try again when "
                     f"KEYSPACE INFO {name} shows that the migration has finished"
                 )
-            placed = self.control.catalogue.placed().get(name, moves.CONTROL)
+            placed = self.control.catalogue.placed().get(name, migrations.CONTROL)
             places = starts(self.directory, name, placed, min(shards, MOST_SHARDS))
         level = words.get("CONSISTENCY")
         if level is None and replication == before.replication and chosen == before.options:
@@ -247,7 +248,7 @@ class KeyspaceCommands(Commands):
         usual = levels_of(known, before.options, before.replicas)[0]
         if level is None and before.level != usual and before.level in levels_of(protocol, chosen, replicas):
             level = before.level  # Somebody has chosen it; else it is the strongest there is.
-        after = Wanted(
+        after = DesiredState(
             replication=replication,
             level=chosen_level(protocol, chosen, replicas, level),
             replicas=replicas,
@@ -266,14 +267,14 @@ class KeyspaceCommands(Commands):
             _check_room(name, replicas, homes, voters)
 
             def edit(catalogue: Catalogue) -> Catalogue:
-                wished = moves.wish(catalogue, name, after)
+                wished = migrations.wish(catalogue, name, after)
                 return begun(wished, name, self.keyspaces.governor.nodes, self.control.driver)
 
             url = chosen["url"] if replication == ENGINE else ""
             return self._begin(connection, name, edit, f"the change to keyspace '{name}'", url=url)
         return self._alter_in_place(connection, name, after)
 
-    def _alter_in_place(self, connection: Connection, name: str, after: Wanted) -> bytes | None:
+    def _alter_in_place(self, connection: Connection, name: str, after: DesiredState) -> bytes | None:
         """Change what holds for the groups of a keyspace as they are."""
         members = self.control.members.voters
         homes, layout = after.homes or members, definition.layout_of(self.control.catalogue)
@@ -350,7 +351,7 @@ class KeyspaceCommands(Commands):
                 catalogue = definition.alter(catalogue, group.name, group.level, nodes, group.replicas)
             return catalogue
 
-        def left(catalogue: Catalogue) -> list[Keyspace]:
+        def left(catalogue: Catalogue) -> list[GroupSpec]:
             """Those that others lead, and that the node still holds."""
             now = [catalogue.keyspaces[name] for name in held if name in catalogue.keyspaces]
             return [group for group in now if node in group.nodes[1:]]
@@ -382,20 +383,20 @@ class KeyspaceCommands(Commands):
         ):
             return self.decisions.change(
                 connection,
-                lambda catalogue: moves.kept(catalogue, name),
+                lambda catalogue: migrations.kept(catalogue, name),
                 f"the removal of keyspace '{name}'",
                 lambda catalogue: not catalogue.has(name),
                 since=WITH_SHARDS,
             )
         if is_kept:
             replicas = len(self.control.members.voters)
-            after = Wanted(replication="raft", level=LINEARIZABLE, replicas=replicas, kept=True)
+            after = DesiredState(replication="raft", level=LINEARIZABLE, replicas=replicas, kept=True)
         else:
             after = msgspec.structs.replace(before, gone=True)
 
         def edit(catalogue: Catalogue) -> Catalogue:
             definition.find(catalogue, name)
-            wished = moves.wish(catalogue, name, after)
+            wished = migrations.wish(catalogue, name, after)
             return begun(wished, name, self.keyspaces.governor.nodes, self.control.driver)
 
         return self._begin(connection, name, edit, f"the removal of keyspace '{name}'", ends=not is_kept)

@@ -17,8 +17,8 @@ from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.dynamic_config import EVENTS
 from comity.store.errors import CommandError
-from comity.store.events import events_of
 from comity.store.glob import matcher
+from comity.store.notifications import events_of
 
 Listeners = dict[bytes, dict[int, Connection]]
 """Channel or pattern -> who listens, by the number of the connection."""

@@ -8,8 +8,8 @@ from itertools import islice
 
 from comity.formats import resp
 from comity.formats.versions import WITH_ELEMENTS
+from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_invited, with_tokens, with_users
 from comity.keyspaces.creation import Edit
-from comity.keyspaces.definition import Catalogue, KeyspaceError, with_invited, with_tokens, with_users
 from comity.node.auth.acl import DEFAULT
 from comity.node.auth.acl_log import Entry
 from comity.node.clients.connection import Connection

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from comity.keyspaces.definition import with_users
+from comity.keyspaces.catalogue import with_users
 from comity.node.auth.acl import AccessControl
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.runtime.config import MILLISECOND_NS

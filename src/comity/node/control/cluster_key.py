@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from comity.keyspaces.definition import with_cluster_key
+from comity.keyspaces.catalogue import with_cluster_key
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext

@@ -11,7 +11,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from comity.formats import resp
-from comity.keyspaces.slots import Stretch, slot_map
+from comity.keyspaces.slots import SlotRange, slot_map
 from comity.node.auth.acl_log import SLOT, TOLD
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
@@ -21,7 +21,7 @@ from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.placement import NOWHERE, slot_of
 from comity.security.rights import Denial
-from comity.store.table import carried, find, keys_of
+from comity.store.command_table import carried, find, keys_of
 
 ACROSS = Denial(SLOT, b"", "CROSSSLOT Keys in request don't hash to the same slot")
 
@@ -58,7 +58,7 @@ class SlotMap:
     """Of all members that have one, by node."""
     living: frozenset[int] = frozenset()
     """Those of them that are up."""
-    stretches: list[Stretch] = field(default_factory=list)
+    stretches: list[SlotRange] = field(default_factory=list)
     _owners: list[tuple[int, ...]] = field(default_factory=list)
     """By slot, who has it."""
     _looked: tuple[int, int] = (-1, -1)

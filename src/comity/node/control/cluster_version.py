@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from comity.formats.versions import FIRST
-from comity.keyspaces.definition import Catalogue, KeyspaceError, with_format
+from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_format
 from comity.node.control.format_1 import Format1Entries
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.groups.peers import Peers

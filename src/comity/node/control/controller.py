@@ -14,8 +14,9 @@ from comity.detectors import GrayFailures, PhiDetector, PhiOptions, Status
 from comity.detectors import Report as GrayReport
 from comity.detectors.messages import Heartbeat
 from comity.formats.versions import WITH_SHARDS
-from comity.keyspaces import definition
-from comity.keyspaces.choices import (
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces.catalogue import ACTIVE, Catalogue, GroupSpec, KeyspaceError
+from comity.keyspaces.options import (
     AnyProtocol,
     can_move,
     chosen_level,
@@ -24,7 +25,6 @@ from comity.keyspaces.choices import (
     majority_settles,
     one_survives,
 )
-from comity.keyspaces.definition import ACTIVE, Catalogue, Keyspace, KeyspaceError
 from comity.node.control.acl_lease import WAITED_OUT_NS
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.control.migration.coordinator import MigrationCoordinator
@@ -300,7 +300,7 @@ class Controller:
             if node not in self.reports or self.reports[node].version < wanted
         ]
 
-    def _still_members(self, keyspace: Keyspace) -> tuple[int, ...]:
+    def _still_members(self, keyspace: GroupSpec) -> tuple[int, ...]:
         """The nodes that are to hold a keyspace: others replace those that are no members any more, and the
         first, which leads where that can be, is one that works well."""
         members = self.control.members
@@ -343,12 +343,12 @@ class Controller:
         """Whether a node is alive and works as it should."""
         return self.alive(node) and node not in self.avoided
 
-    def position(self, keyspace: Keyspace, node: int) -> Position | None:
+    def position(self, keyspace: GroupSpec, node: int) -> Position | None:
         """Where a node's replica stands, as it said last."""
         report = self.reports.get(node)
         return None if report is None else report.groups.get(keyspace.number)
 
-    def _caught_up(self, keyspace: Keyspace, leader: int) -> Iterator[int]:
+    def _caught_up(self, keyspace: GroupSpec, leader: int) -> Iterator[int]:
         """Nodes whose log is complete, as its leader said, and applied, as they have said since: from then on
         they serve their clients themselves."""
         number, said = keyspace.number, self._caught_up_ns.get(leader, {})
@@ -358,14 +358,14 @@ class Controller:
             if (applied and self._heard_ns[node] >= said_ns) or waits_ns > BEHIND_NS:
                 yield node
 
-    def _next_view(self, keyspace: Keyspace) -> View | None:
+    def _next_view(self, keyspace: GroupSpec) -> View | None:
         """The next view of a keyspace, None where the one in force will do."""
         protocol = self.protocols[keyspace.replication]
         if not is_log(protocol):
             return self._next_quorum_view(keyspace, protocol)
         return self._next_ordered_view(keyspace) if is_viewed(protocol) else self._next_voters_view(keyspace)
 
-    def _next_quorum_view(self, keyspace: Keyspace, protocol: AnyProtocol) -> View | None:
+    def _next_quorum_view(self, keyspace: GroupSpec, protocol: AnyProtocol) -> View | None:
         """Registers: no node is left out for being away; a move ends when the state of all has moved."""
         view = keyspace.view
         members = self.control.members.everyone()
@@ -386,12 +386,12 @@ class Controller:
             return View(view.epoch + 1, keyspace.nodes, outgoing=view.nodes)
         return None
 
-    def _settled(self, keyspace: Keyspace, node: int) -> bool:
+    def _settled(self, keyspace: GroupSpec, node: int) -> bool:
         """Whether a node says that nothing of the view before is needed any more."""
         position = self.position(keyspace, node)
         return position is not None and position.settled >= keyspace.view.epoch
 
-    def _next_voters_view(self, keyspace: Keyspace) -> View | None:
+    def _next_voters_view(self, keyspace: GroupSpec) -> View | None:
         """For a log that votes on its own members: who is to hold it follows it first; once all of them have
         caught up they serve it, and vote once everybody knows that."""
         view = keyspace.view
@@ -415,7 +415,7 @@ class Controller:
                 return View(view.epoch + 1, keyspace.nodes, joining=keyspace.nodes, outgoing=before)
         return None
 
-    def _next_ordered_view(self, keyspace: Keyspace) -> View | None:
+    def _next_ordered_view(self, keyspace: GroupSpec) -> View | None:
         """Dead nodes leave; then a caught-up node is appended; then one joins."""
         view = keyspace.view
         # Those who only work badly are left out where others remain to hold what they hold.
@@ -453,7 +453,7 @@ class Controller:
             return View(view.epoch + 1, tuple(staying))
         return None
 
-    def _furthest_first(self, keyspace: Keyspace, nodes: list[int]) -> list[int]:
+    def _furthest_first(self, keyspace: GroupSpec, nodes: list[int]) -> list[int]:
         """The replica that has most takes over: what only the lost primary had is lost."""
 
         def held(node: int) -> tuple[int, int, int]:
@@ -464,7 +464,7 @@ class Controller:
         return [first, *(node for node in nodes if node != first)]
 
 
-def _moves(group: Keyspace) -> bool:
+def _moves(group: GroupSpec) -> bool:
     """Whether others are to hold a group than do."""
     view = group.view
     return bool(view.joining or view.outgoing) or set(view.nodes) != set(group.nodes)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import msgspec
 
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.keyspaces.definition import Catalogue
+from comity.keyspaces.catalogue import Catalogue
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import SECOND_NS

@@ -10,7 +10,7 @@ import hmac
 from dataclasses import dataclass
 from hashlib import sha256
 
-from comity.keyspaces.definition import Catalogue, with_invited
+from comity.keyspaces.catalogue import Catalogue, with_invited
 from comity.node.control.metadata_group import ControlGroup
 
 JOINED = "="

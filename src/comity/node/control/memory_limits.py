@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from comity.keyspaces.definition import DEFAULT, Catalogue
-from comity.keyspaces.moves import CONTROL, COPYING
+from comity.keyspaces.catalogue import DEFAULT, Catalogue
+from comity.keyspaces.migrations import CONTROL, COPYING
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.keyed.eviction import PAUSE_NS, LeaderlessEviction
 from comity.node.groups.keyed.replica import KeyedReplica

@@ -11,9 +11,9 @@ from collections.abc import Callable
 import msgspec
 
 from comity.formats import resp
-from comity.keyspaces import definition
+from comity.keyspaces import catalogue
+from comity.keyspaces.catalogue import Catalogue, GroupSpec, KeyspaceError
 from comity.keyspaces.creation import Edit
-from comity.keyspaces.definition import Catalogue, Keyspace, KeyspaceError
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.groups.router import KeyRouter
@@ -21,8 +21,8 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD
 from comity.replica import LINEARIZABLE, NEVER, Members
+from comity.store.command_table import TABLE
 from comity.store.commands.catalogue import NAME
-from comity.store.table import TABLE
 
 ATTEMPTS = 20
 """How often a change is tried anew because another came before it."""
@@ -67,9 +67,9 @@ class ControlGroup:
         """The users of a new cluster, as long as its catalogue has none."""
         self.context = context
         self.directory = directory
-        self.catalogue = definition.EMPTY
+        self.catalogue = catalogue.EMPTY
         """As this node has adopted it."""
-        self.unsettled: dict[str, Keyspace] = {}
+        self.unsettled: dict[str, GroupSpec] = {}
         """The keyspaces of it about which something may be left to do, see `is_settled`."""
         self.version = 0
         """Of this catalogue."""
@@ -112,9 +112,9 @@ class ControlGroup:
         """Have the control group replace the catalogue of now by this one; `then` gets its answer."""
         connection = Connection(0, "", resp.RequestParser(), self.context.now_ns)
         default = self.directory.default
-        after = definition.with_spaces(after, self.context.draw)
+        after = catalogue.with_spaces(after, self.context.draw)
         after = msgspec.structs.replace(after, version=self.catalogue.version + 1)
-        command = [NAME, b"%d" % self.version, definition.encode(after)]
+        command = [NAME, b"%d" % self.version, catalogue.encode(after)]
         size = sum(map(len, command))
         run = CommandGroup(
             connection, default, self._route, LOG, LINEARIZABLE, [command], self.context.now_ns, size
@@ -169,7 +169,7 @@ class ControlGroup:
 
     def was_dropped(self, number: int) -> bool:
         """Whether there was a group of that number, and is none any more."""
-        numbers = range(definition.FIRST_NUMBER, definition.FIRST_NUMBER + self.catalogue.numbers)
+        numbers = range(catalogue.FIRST_NUMBER, catalogue.FIRST_NUMBER + self.catalogue.numbers)
         return number in numbers and all(
             keyspace.number != number for keyspace in self.catalogue.keyspaces.values()
         )

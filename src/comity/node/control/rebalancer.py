@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from comity.keyspaces import definition
-from comity.keyspaces.choices import AnyProtocol, can_move, is_log, is_viewed
-from comity.keyspaces.definition import ACTIVE, DEFAULT, Catalogue
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces.catalogue import ACTIVE, DEFAULT, Catalogue
+from comity.keyspaces.options import AnyProtocol, can_move, is_log, is_viewed
 from comity.node.control.split_merge import SplitMergePolicy
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
-from comity.keyspaces import definition
-from comity.keyspaces.choices import AnyProtocol, is_settled, is_viewed, one_survives
-from comity.keyspaces.definition import ACTIVE, DEFAULT, Catalogue, Keyspace, Move
-from comity.keyspaces.moves import CONTROL, COPYING, SEALED
-from comity.keyspaces.revisions import in_force
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces.catalogue import ACTIVE, DEFAULT, Catalogue, GroupSpec, Migration
+from comity.keyspaces.config_history import in_force
+from comity.keyspaces.migrations import CONTROL, COPYING, SEALED
+from comity.keyspaces.options import AnyProtocol, is_settled, is_viewed, one_survives
 from comity.node.auth.acl import AccessControl
 from comity.node.control.acl_lease import AclLease
 from comity.node.control.cluster_key import ClusterKey
@@ -295,7 +295,7 @@ class CatalogueReconciler:
         self._report_ns = self.context.now_ns + (0 if urgent else REPORT_NS)
         self.governor.catalogue_changed()
 
-    def _stand_aside(self, move: Move) -> None:
+    def _stand_aside(self, move: Migration) -> None:
         """Others have sealed a source without this node: what it had begun there must not come to
         anything."""
         for source in move.sources:
@@ -313,7 +313,7 @@ class CatalogueReconciler:
                 served.close(served.closed)
             self.recalled(number)
 
-    def _bring_in_line(self, keyspace: Keyspace) -> None:
+    def _bring_in_line(self, keyspace: GroupSpec) -> None:
         if keyspace.replication not in self.protocols:
             self.holdings.lack(keyspace)
             return
@@ -385,7 +385,7 @@ class CatalogueReconciler:
                 return reason
         return ""
 
-    def _needed(self, keyspace: Keyspace, leaving: Sequence[int]) -> str:
+    def _needed(self, keyspace: GroupSpec, leaving: Sequence[int]) -> str:
         """Why a keyspace cannot do without members that are to leave and work, "" if it can."""
         view, owner = keyspace.view, keyspace.keyspace
         protocol = self.directory.serving(keyspace.number).protocol
@@ -410,7 +410,7 @@ class CatalogueReconciler:
                 )
         return ""
 
-    def _reopen(self, keyspaces: Iterable[Keyspace]) -> None:
+    def _reopen(self, keyspaces: Iterable[GroupSpec]) -> None:
         """Which of these keyspaces are served, and why not the others."""
         for keyspace in keyspaces:
             for served in self.directory.known_as(keyspace.number):
@@ -444,7 +444,7 @@ class CatalogueReconciler:
             return known
         return ShardedKeyspace(self.context, name, shards, groups)
 
-    def _closed(self, keyspace: Keyspace) -> str:
+    def _closed(self, keyspace: GroupSpec) -> str:
         if not self.control.ready:
             return STARTING
         if not self._member:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from comity.keyspaces.definition import Keyspace
+from comity.keyspaces.catalogue import GroupSpec
 from comity.node.groups.base import GroupHandle
 from comity.replica import (
     AddMember,
@@ -24,7 +24,7 @@ from comity.replica import (
 )
 
 
-def follow(served: GroupHandle, keyspace: Keyspace, cluster: Members, steady: Collection[int]) -> None:
+def follow(served: GroupHandle, keyspace: GroupSpec, cluster: Members, steady: Collection[int]) -> None:
     """As the leader of its log, take the next step towards the view in force, if one is left to take; then
     let the first of the keyspace's nodes lead it, where that is steadily there. While others are still being
     brought up to date it need not, and a group without a leader would cost its clients more than ever."""
@@ -38,7 +38,7 @@ def follow(served: GroupHandle, keyspace: Keyspace, cluster: Members, steady: Co
             served.administer(operation, _ignore)
 
 
-def next_step(members: Members, keyspace: Keyspace, cluster: Members) -> Operation | None:
+def next_step(members: Members, keyspace: GroupSpec, cluster: Members) -> Operation | None:
     """The change of a keyspace's members that comes next; None where they are as its view says."""
     if members.joint:
         return None

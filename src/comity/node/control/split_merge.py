@@ -13,8 +13,9 @@ from itertools import pairwise
 
 import msgspec
 
-from comity.keyspaces import definition, moves
-from comity.keyspaces.definition import Catalogue, KeyspaceError, Part
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces import migrations
+from comity.keyspaces.catalogue import Catalogue, KeyspaceError, ShardRange
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import Load
@@ -33,7 +34,7 @@ class SplitMergePolicy:
     """What the governor does about the number of shards."""
 
     context: NodeContext
-    nodes: moves.Members
+    nodes: migrations.Members
     _idle: dict[int, int] = field(default_factory=dict)
     """Groups that have nothing to do, and since when."""
 
@@ -54,11 +55,13 @@ class SplitMergePolicy:
             if found is None:
                 continue
             part, reason = found
-            wanted = moves.as_it_is(catalogue, name, members)
+            wanted = migrations.as_it_is(catalogue, name, members)
             count = wanted.shards - len(part.groups) + len(part.starts) + 1
-            wished = moves.wish(catalogue, name, msgspec.structs.replace(wanted, part=part, shards=count))
+            wished = migrations.wish(
+                catalogue, name, msgspec.structs.replace(wanted, part=part, shards=count)
+            )
             try:
-                begun = moves.begin(wished, name, self.nodes, {}, reason)
+                begun = migrations.begin(wished, name, self.nodes, {}, reason)
             except KeyspaceError:
                 continue  # There is no room for more.
             self.context.note("divided anew", keyspace=name, reason=reason)
@@ -76,26 +79,26 @@ class SplitMergePolicy:
         return [group for group in shards.groups if now_ns - self._idle.get(group, now_ns) >= QUIET_NS]
 
 
-def _too_much(shards: Shards, loads: Mapping[int, Load], most: int) -> tuple[Part, str] | None:
+def _too_much(shards: Shards, loads: Mapping[int, Load], most: int) -> tuple[ShardRange, str] | None:
     for group in shards.groups:
         middle = shards.middle_of(group)
         if middle is None:
             continue
         size = max(load.bytes.get(group, 0) for load in loads.values())
         if most and size > most:
-            return Part((group,), (middle,)), f"split a shard of {size:,} bytes"
+            return ShardRange((group,), (middle,)), f"split a shard of {size:,} bytes"
         for node, load in loads.items():
             mine, all_of_them = load.commands.get(group, 0), sum(load.commands.values())
             if load.busy * mine > 1000 * BUSY * all_of_them:
-                return Part((group,), (middle,)), f"split a shard that overloaded node {node}"
+                return ShardRange((group,), (middle,)), f"split a shard that overloaded node {node}"
     return None
 
 
 def _too_little(
     shards: Shards, loads: Mapping[int, Load], most: int, quiet: list[int]
-) -> tuple[Part, str] | None:
+) -> tuple[ShardRange, str] | None:
     sizes = {group: max(load.bytes.get(group, 0) for load in loads.values()) for group in shards.groups}
     for pair in pairwise(shards.groups):
         if set(pair) <= set(quiet) and SMALL * sum(sizes[group] for group in pair) <= most:
-            return Part(pair), "merged two lightly loaded shards"
+            return ShardRange(pair), "merged two lightly loaded shards"
     return None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.keyspaces.definition import KeyspaceError
+from comity.keyspaces.catalogue import KeyspaceError
 from comity.node.groups.router import KeyRouter
 from comity.placement import Shards
 

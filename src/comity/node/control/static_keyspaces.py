@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.formats.versions import WITH_SHARDS
-from comity.keyspaces.choices import AnyProtocol
-from comity.keyspaces.creation import Edit, Wish, contradiction, creation
-from comity.keyspaces.definition import Catalogue, KeyspaceError, find
-from comity.keyspaces.moves import Members, state_of
+from comity.keyspaces.catalogue import Catalogue, KeyspaceError, find
+from comity.keyspaces.creation import Edit, KeyspaceSpec, contradiction, creation
+from comity.keyspaces.migrations import Members, state_of
+from comity.keyspaces.options import AnyProtocol
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
@@ -32,7 +32,7 @@ class StaticKeyspaces:
     context: NodeContext
     control: ControlGroup
     protocols: Mapping[str, AnyProtocol]
-    settings: Mapping[str, Wish]
+    settings: Mapping[str, KeyspaceSpec]
     nodes: Members
     """Where new groups may be."""
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from comity.keyspaces.definition import DEFAULT
-from comity.keyspaces.moves import CONTROL
+from comity.keyspaces.catalogue import DEFAULT
+from comity.keyspaces.migrations import CONTROL
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from comity.store.command_table import carried, find
 from comity.store.commands.transactions import contained
-from comity.store.table import carried, find
 
 
 def adds_data(args: list[bytes]) -> bool:

@@ -28,8 +28,8 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM
 from comity.replica import LINEARIZABLE, NEVER
-from comity.store.table import keys_of
-from comity.store.types.waiting import patience_ms
+from comity.store.command_table import keys_of
+from comity.store.types.blocking import patience_ms
 
 NOTHING = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 """Replies of commands for which there was nothing."""

@@ -25,7 +25,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INDETERMINATE, LOADING, MALFORMED_RELAY, MOVED, STOPPING
 from comity.node.storage.health import DiskHealth
 from comity.replica import EVENTUAL
-from comity.store.table import unknown_command, wrong_arity
+from comity.store.command_table import unknown_command, wrong_arity
 
 FEW = 4
 """So few commands are looked at one by one."""

@@ -15,8 +15,8 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import DEFECT
 from comity.store import replies
 from comity.store.command import Command
+from comity.store.command_table import arity_fits, find_subcommand, unknown_subcommand, wrong_arity
 from comity.store.errors import CommandError
-from comity.store.table import arity_fits, find_subcommand, unknown_subcommand, wrong_arity
 
 Handler = Callable[[Connection, list[bytes]], bytes | None]
 """Returns the reply, or None where it has arranged for one. Everything earlier is answered."""

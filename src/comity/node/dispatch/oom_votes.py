@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from comity.node.dispatch.additions import adds_data
 from comity.node.groups.base import GroupHandle
-from comity.store.commands import voting
-from comity.store.commands.moving import TAKE
+from comity.store.commands import two_phase
+from comity.store.commands.migration import TAKE
 from comity.store.commands.patches import PATCH
 
 
@@ -24,12 +24,12 @@ def reject_growth(served: GroupHandle, commands: list[list[bytes]]) -> dict[int,
         return {}
     votes = {}
     for position, args in enumerate(commands):
-        if args[0] != voting.PREPARE or (prepared := voting.decode_prepare(args)) is None:
+        if args[0] != two_phase.PREPARE or (prepared := two_phase.decode_prepare(args)) is None:
             continue
         name, participants, writes = prepared
         if name in served.machine.context.ledger.votes:
             continue  # A retry: the shard voted before it filled up, and the coordinator needs the replies.
         if any(write[0] in (TAKE, PATCH) or adds_data(write) for write in writes):
-            commands[position] = voting.encode_ask(name, participants)
-            votes[position] = voting.FOR_CLIENTS + error[1:]
+            commands[position] = two_phase.encode_ask(name, participants)
+            votes[position] = two_phase.FOR_CLIENTS + error[1:]
     return votes

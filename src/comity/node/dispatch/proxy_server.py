@@ -24,7 +24,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import BEHIND, MOVED
 from comity.node.runtime.spans import read_mark
 from comity.replica import LINEARIZABLE
-from comity.store.commands.voting import REFUSED
+from comity.store.commands.two_phase import REFUSED
 
 REMEMBERED = 4096
 """Relays of a node remembered beyond the newest ones: none is so late, for links are connections."""

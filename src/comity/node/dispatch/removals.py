@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from comity.store.command_table import TABLE
 from comity.store.commands.transactions import contained
-from comity.store.table import TABLE
 
 # fmt: off
 REMOVALS = frozenset({

@@ -35,10 +35,10 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.replica import LINEARIZABLE
-from comity.store.cells import CLIENT
 from comity.store.command import ALL_SUCCEED, BY_KEY, EACH_SHARD, RANGED, SUM
+from comity.store.command_table import keys_of
 from comity.store.commands.ranges import place_after, range_options
-from comity.store.table import keys_of
+from comity.store.keyed_store import CLIENT
 
 AHEAD = 16
 """So many commands of a pipeline are looked at for one that goes to another group."""

@@ -17,8 +17,8 @@ from comity.node.clients.connection import Connection, Tracking
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.store.changes import EXPIRED
-from comity.store.table import arity_fits, carried, find, keys_of
+from comity.store.change_feed import EXPIRED
+from comity.store.command_table import arity_fits, carried, find, keys_of
 
 MANY = 1000
 """So many keys are not named one by one when all at once have to be forgotten."""

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces.choices import LEVELS, is_log, is_viewed
+from comity.keyspaces.options import LEVELS, is_log, is_viewed
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.runtime.context import NodeContext
@@ -25,7 +25,7 @@ from comity.replica import (
     SnapshotWrite,
     View,
 )
-from comity.store.listing import COUNTED_EXACTLY
+from comity.store.scan import COUNTED_EXACTLY
 
 MOST_SKEW_MS = 5_000
 PAST = -1

@@ -10,8 +10,8 @@ from zlib import crc32
 
 import msgspec
 
-from comity.keyspaces.choices import AnyProtocol, is_foreign, is_log, is_viewed
-from comity.keyspaces.definition import DEFAULT, FIRST_NUMBER, Keyspace
+from comity.keyspaces.catalogue import DEFAULT, FIRST_NUMBER, GroupSpec
+from comity.keyspaces.options import AnyProtocol, is_foreign, is_log, is_viewed
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.disk_jobs import StorageJobs
@@ -29,13 +29,13 @@ from comity.node.storage.wal import WriteAheadLog
 from comity.protocols.byzantine.charter import read_charters
 from comity.replica import CoreContext, KeyedProtocol, Members, Protocol, Recovered, Stream, View
 from comity.store import layout
-from comity.store.cells import CellStore
+from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.engines import Engine
 from comity.store.engines.memory import MemoryEngine
+from comity.store.keyed_store import KeyedStore
 from comity.store.limits import StoreLimits
-from comity.store.machine import StateMachine
 from comity.store.semantics import Semantics
-from comity.store.witnessed import WitnessedMachine
+from comity.store.state_machine import StateMachine
 
 
 def group_number(name: str) -> int:
@@ -94,7 +94,7 @@ class ReplicaFactory:
             secret=self.config.signing_key,
         )
         own = context.node, context.incarnation
-        machine = WitnessedMachine(number, self.engine, self.limits, own, context.changes)
+        machine = ByzantineStateMachine(number, self.engine, self.limits, own, context.changes)
         recovered = Recovered(records=self.journal.recovered(number), applied=machine.applied)
         protocol = cast("Protocol", self.protocols["byzantine"])
         core = protocol.build(surroundings, first.options, recovered)
@@ -107,7 +107,7 @@ class ReplicaFactory:
 
     # -- from the catalogue
 
-    def hold(self, keyspace: Keyspace) -> GroupHandle:
+    def hold(self, keyspace: GroupSpec) -> GroupHandle:
         """Begin to hold a keyspace of the catalogue."""
         number, view = keyspace.number, keyspace.view
         # The log tells a node that joins later who votes, and one whose disk has lost it.
@@ -135,7 +135,7 @@ class ReplicaFactory:
             remote.depart()
             self.directory.departing[served.number] = remote
 
-    def serve_elsewhere(self, keyspace: Keyspace) -> None:
+    def serve_elsewhere(self, keyspace: GroupSpec) -> None:
         """Let the nodes that hold it serve this node's clients."""
         number, directory = keyspace.number, self.directory
         remote, replica = directory.remotes.get(number), directory.replicas.get(number)
@@ -153,7 +153,7 @@ class ReplicaFactory:
         remote.adopt(keyspace.view)
         remote.first = (keyspace.view if remote.viewed else keyspace).nodes[0]
 
-    def lack(self, keyspace: Keyspace) -> None:
+    def lack(self, keyspace: GroupSpec) -> None:
         """Refuse the keys of a group whose protocol this node does not have."""
         number, directory = keyspace.number, self.directory
         if number not in directory.lacking:
@@ -215,7 +215,7 @@ class ReplicaFactory:
             place += 1
         for number in sorted(left - self.directory.lacking.keys()):
             self.context.note("leftover of a keyspace removed", number=number)
-            self.jobs.erase(CellStore(number, self.engine).erase, partial(self.journal.forget, number))
+            self.jobs.erase(KeyedStore(number, self.engine).erase, partial(self.journal.forget, number))
 
     # -- building
 
@@ -247,7 +247,7 @@ class ReplicaFactory:
         self, number: int, replication: str, options: dict[str, Any], surroundings: CoreContext, space: str
     ) -> KeyedReplica:
         protocol = cast("KeyedProtocol", self.protocols[replication])
-        machine = CellStore(number, self.engine, self.limits)
+        machine = KeyedStore(number, self.engine, self.limits)
         machine.restore((record.index, record.data) for record in self.journal.recovered(number))
         semantics = Semantics(protocol.semantics)
         settings = msgspec.convert(options, protocol.options)

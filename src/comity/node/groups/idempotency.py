@@ -11,11 +11,11 @@ from comity.node.clients.connection import CommandGroup
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, MOVED
 from comity.node.runtime.spans import ActiveSpan
-from comity.store.clients import UNKNOWN_CLIENT
-from comity.store.commands import voting
+from comity.store.client_sessions import UNKNOWN_CLIENT
+from comity.store.commands import two_phase
 
 FORGOTTEN = b"-" + UNKNOWN_CLIENT + b"\r\n"
-IDEMPOTENT = frozenset(command.name for command in voting.COMMANDS)
+IDEMPOTENT = frozenset(command.name for command in two_phase.COMMANDS)
 """Commands of nodes that may be sent as often as one likes."""
 OURS = frozenset({"script", "internal"})
 """Commands that no client can number."""

@@ -12,7 +12,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.runtime.spans import ActiveSpan
 from comity.replica import LINEARIZABLE
-from comity.store.table import INTERNAL, TABLE
+from comity.store.command_table import INTERNAL, TABLE
 
 ROUTES = {name: CommandInfo(command) for name, command in {**TABLE, **INTERNAL}.items()}
 

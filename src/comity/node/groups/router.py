@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Sequence
 
 from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.groups.base import REMOTE, GroupHandle
-from comity.store.listing import LISTING, keyspace_of
-from comity.store.table import keys_of
+from comity.store.command_table import keys_of
+from comity.store.scan import LISTING, keyspace_of
 
 
 class KeyRouter:

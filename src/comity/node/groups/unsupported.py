@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from comity.formats import resp
-from comity.keyspaces.definition import Keyspace
+from comity.keyspaces.catalogue import GroupSpec
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import CommandGroup
 from comity.node.clients.manager import ClientManager
@@ -19,7 +19,7 @@ class UnsupportedProtocolGroup(GroupProxy):
     """It relays nothing either: what may be asked twice, and at which level, only the protocol knows."""
 
     def __init__(
-        self, context: NodeContext, clients: ClientManager, peers: Peers, keyspace: Keyspace
+        self, context: NodeContext, clients: ClientManager, peers: Peers, keyspace: GroupSpec
     ) -> None:
         named = msgspec.structs.replace(PROTOCOL, name=keyspace.replication, promise=None, members=False)
         super().__init__(context, clients, peers, keyspace.number, keyspace.name, named)

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from comity.formats.versions import READ, Formats
-from comity.keyspaces.creation import Wish
+from comity.keyspaces.creation import KeyspaceSpec
 from comity.placement import NOWHERE, Machine
 from comity.replica import NEVER, Member
 
@@ -118,7 +118,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     members: tuple[Member, ...] = ()
     joining: bool = False
     keyspaces: tuple[KeyspaceConfig, ...] = (KeyspaceConfig(name="default"),)
-    wanted: tuple[Wish, ...] = ()
+    wanted: tuple[KeyspaceSpec, ...] = ()
     bounds: NodeLimits = NodeLimits()
     version: str = ""
     directory: str = ""

@@ -17,7 +17,7 @@ from comity.node.runtime.throttle import CatchUpThrottle
 from comity.node.runtime.turn import EngineCall, Envelope
 from comity.protocols.engine.contract import Engine, EngineError
 from comity.replica import NodeId
-from comity.store.changes import Changes
+from comity.store.change_feed import ChangeFeed
 
 
 class NodeContext:
@@ -36,7 +36,7 @@ class NodeContext:
         self.settings = DynamicConfig()
         """Those that may change while it runs."""
         self.spikes = LatencyMonitor(self.settings)
-        self.changes = Changes()
+        self.changes = ChangeFeed()
         """What the logs of this node have done to keys, while somebody wants to know."""
         self.events = EventRecorder(config.node, self, note)
         self.note = self.events.note

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from comity.formats import resp
-from comity.keyspaces.definition import Alert, with_alerts
+from comity.keyspaces.catalogue import Alert, with_alerts
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext

@@ -14,8 +14,9 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces import definition, moves
-from comity.keyspaces.definition import Catalogue
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces import migrations
+from comity.keyspaces.catalogue import Catalogue
 from comity.node.clients.manager import ClientManager
 from comity.node.commands.keyspace_info import begins_at
 from comity.node.control.metadata_group import ControlGroup
@@ -231,7 +232,7 @@ class ClusterStatus:
                 "name": name,
                 "replication": first.replication if first is not None else default.protocol.name,
                 "level": first.level if first is not None else default.level,
-                "state": moves.state_of(catalogue, name),
+                "state": migrations.state_of(catalogue, name),
                 "stage": move.stage if move is not None else "",
                 "trouble": catalogue.troubles.get(name, ""),
                 "partition": shards.partition,

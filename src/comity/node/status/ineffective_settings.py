@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from comity.keyspaces.choices import AnyProtocol, is_foreign, is_log
-from comity.keyspaces.definition import DEFAULT, Catalogue
+from comity.keyspaces.catalogue import DEFAULT, Catalogue
+from comity.keyspaces.options import AnyProtocol, is_foreign, is_log
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.placement import HASH

@@ -20,7 +20,7 @@ from comity.formats.errors import CutLog
 from comity.formats.versions import FIRST
 from comity.node.runtime.turn import Envelope, JournalWrite
 from comity.replica import Record
-from comity.store.engines.sealed import Sealer
+from comity.store.engines.encrypted import RowCipher
 
 HOST_GROUP = 0xFFFF_FFFF
 """The pseudo-group under which the host keeps records of its own."""
@@ -87,7 +87,7 @@ class WriteAheadLog:
 
     def __init__(self) -> None:
         self.truncations: list[tuple[str, int]] = []
-        self.cipher: Sealer | None = None
+        self.cipher: RowCipher | None = None
         """What is written, and read, where only who has the key may."""
         self.incarnation = 0
         self.format = 0
@@ -115,7 +115,7 @@ class WriteAheadLog:
 
     @classmethod
     def recover(
-        cls, segments: Iterable[tuple[str, bytes]], durable: int = 0, cipher: Sealer | None = None
+        cls, segments: Iterable[tuple[str, bytes]], durable: int = 0, cipher: RowCipher | None = None
     ) -> WriteAheadLog:
         """Read what a data directory holds. Raises `formats.errors.CorruptLog`.
 

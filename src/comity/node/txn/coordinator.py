@@ -29,11 +29,11 @@ from comity.node.txn.model import Txn, TxnBatch, TxnParticipant
 from comity.node.txn.wait_queue import QueuedTxn, TxnWaitQueue
 from comity.protocols.two_phase import Decided, Name, Request, Step, TwoPhase
 from comity.replica import LINEARIZABLE, NEVER
-from comity.store.commands import moving, voting
+from comity.store.commands import migration, two_phase
 from comity.store.commands.once_parts import encode_part
-from comity.store.ledger import Ledger
 from comity.store.receipts import digest_of
 from comity.store.scripts.effects import Read
+from comity.store.txn_table import TxnTable
 
 LEFT_MS = 300
 """A group that has voted, and has not heard of the outcome for so long, asks for it."""
@@ -64,7 +64,9 @@ CONTENDED = (
     b"again later\r\n"
 )
 
-OBJECTIONS = frozenset({voting.CHANGED, voting.LOCKED, moving.MOVED, voting.REFUSED, voting.FORGOTTEN})
+OBJECTIONS = frozenset(
+    {two_phase.CHANGED, two_phase.LOCKED, migration.MOVED, two_phase.REFUSED, two_phase.FORGOTTEN}
+)
 """Votes against a transaction."""
 
 
@@ -94,7 +96,7 @@ class TxnCoordinator(Commands):
         self.core = TwoPhase(self.context.node, self.context.incarnation)
         self._turns = TxnWaitQueue(self._ledgers)
 
-    def _ledgers(self) -> list[Ledger]:
+    def _ledgers(self) -> list[TxnTable]:
         """Those of the groups of which this node has a replica, where keys are locked."""
         replicas = self.directory.replicas.values()
         return [served.machine.context.ledger for served in replicas if served.locking]
@@ -202,7 +204,7 @@ class TxnCoordinator(Commands):
         digest = digest_of(logged) if self.context.format >= WITH_ENTRY_FORMATS else None
         for part in parts:
             identity = [] if digest is None else [encode_part(digest, part.places)]
-            part.commands.insert(0, [voting.ONCE, once, *identity])
+            part.commands.insert(0, [two_phase.ONCE, once, *identity])
 
     def _finished(self, run: CommandGroup, replies: list[bytes]) -> list[bytes]:
         """It is answered, or goes elsewhere."""
@@ -331,15 +333,15 @@ class TxnCoordinator(Commands):
     def _command(self, request: Request) -> list[bytes]:
         name, step = request.name, request.step
         if step is Step.FORGET:
-            return voting.encode_forget(name, exactly=name in self.core.affairs)
+            return two_phase.encode_forget(name, exactly=name in self.core.affairs)
         participants = self.core.affairs[name].participants if name in self.core.affairs else ()
         if step is Step.DECIDE:
-            return voting.encode_decide(name, participants, request.committed, request.floor)
+            return two_phase.encode_decide(name, participants, request.committed, request.floor)
         joint = self._works.get(name)
         if step is Step.ASK or joint is None:
-            return voting.encode_ask(name, participants)
+            return two_phase.encode_ask(name, participants)
         watches, commands = joint.asked_of(request.participant)
-        return voting.encode_prepare(name, participants, joint.works[0].version, watches, commands)
+        return two_phase.encode_prepare(name, participants, joint.works[0].version, watches, commands)
 
     def _ask(
         self, served: GroupHandle, protocol: int, asked: deque[Request], commands: list[list[bytes]]
@@ -384,7 +386,7 @@ class TxnCoordinator(Commands):
                 self._told(name, participant)
             else:
                 core.failed(now_ns, name, participant)
-        elif reply == voting.COMMITTED:
+        elif reply == two_phase.COMMITTED:
             core.knows(name, committed=True)
         elif reply == resp.OK or reply[:1] == b"$":
             joint = self._works.get(name)
@@ -394,12 +396,12 @@ class TxnCoordinator(Commands):
         elif reply in OBJECTIONS:
             joint = self._works.get(name)
             if joint is not None:
-                joint.objection = reply if reply == voting.FORGOTTEN else joint.objection or reply
+                joint.objection = reply if reply == two_phase.FORGOTTEN else joint.objection or reply
             core.voted(name, participant, yes=False)
-        elif reply.startswith(voting.FOR_CLIENTS):
+        elif reply.startswith(two_phase.FOR_CLIENTS):
             joint = self._works.get(name)
             if joint is not None:
-                joint.objection = b"-" + reply[len(voting.FOR_CLIENTS) :]
+                joint.objection = b"-" + reply[len(two_phase.FOR_CLIENTS) :]
             core.voted(name, participant, yes=False)
         else:
             core.failed(now_ns, name, participant)
@@ -432,18 +434,18 @@ class TxnCoordinator(Commands):
         for work in works:
             if len(joint.works) > 1 and joint.objection not in OBJECTIONS:
                 work.alone = True  # Perhaps the reason was another.
-                self._objected(work, voting.REFUSED)
+                self._objected(work, two_phase.REFUSED)
             else:
                 self._objected(work, joint.objection)
 
     def _objected(self, work: Txn, objection: bytes) -> None:
         """It has not come to be. objection: why not."""
         connection, now_ns = work.run.connection, self.context.now_ns
-        if objection == voting.FORGOTTEN:
+        if objection == two_phase.FORGOTTEN:
             self.clients.deliver([work.run], [INDETERMINATE])
-        elif objection == voting.CHANGED and work.again is None:
+        elif objection == two_phase.CHANGED and work.again is None:
             self.clients.deliver([work.run], [resp.null_array(connection.protocol)])
-        elif objection == moving.MOVED:
+        elif objection == migration.MOVED:
             work.run.done = True
             if work.run.finish is not None:
                 work.run.finish([])

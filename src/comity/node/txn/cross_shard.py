@@ -28,11 +28,11 @@ from comity.node.txn.coordinator import CONTENDED, TxnCoordinator
 from comity.node.txn.model import Txn, TxnParticipant
 from comity.node.txn.read_only import ReadOnlyTxns
 from comity.replica import LINEARIZABLE
-from comity.store.commands import excerpts, moving, voting
+from comity.store.command_table import keys_of
+from comity.store.commands import excerpts, migration, two_phase
 from comity.store.scripts.effects import Read
-from comity.store.scripts.gathered import Gathered, run_on
-from comity.store.scripts.trial import Trial
-from comity.store.table import keys_of
+from comity.store.scripts.fetched_keys import FetchedKeys, run_on
+from comity.store.scripts.overlay import Overlay
 
 PUBLISHING = frozenset({b"PUBLISH", b"SPUBLISH"})
 MOST_ROUNDS = 100
@@ -43,7 +43,7 @@ TOO_MANY_ROUNDS = (
 )
 
 
-ELSEWHERE = frozenset({HELD, MOVED, moving.MOVED})
+ELSEWHERE = frozenset({HELD, MOVED, migration.MOVED})
 """What a group answers whose keys others have, or will have soon."""
 
 
@@ -52,11 +52,11 @@ class CrossShardRequest(msgspec.Struct, eq=False):
 
     run: CommandGroup
     keys: list[bytes]
-    do: Callable[[Trial], bytes]
+    do: Callable[[Overlay], bytes]
     """Does it on a trial; the reply."""
     back: Callable[[], None]
     watches: tuple[Read, ...] = ()
-    found: Gathered | None = None
+    found: FetchedKeys | None = None
     awaited: int = 0
     rounds: int = 0
     tries: int = 0
@@ -138,7 +138,7 @@ class CrossShardExecutor(Commands):
                 else:
                     self.clients.deliver([run], [replies[0]])
                 return
-            found = voting.versions_in(replies[0])
+            found = two_phase.versions_in(replies[0])
             for key, version in zip(some, found, strict=True):
                 if (number, key) not in connection.watches:
                     connection.watches[number, key] = version
@@ -147,7 +147,7 @@ class CrossShardExecutor(Commands):
                 self.clients.deliver([run], [resp.OK])
 
         for served, some in parts.values():
-            asked = voting.encode_versions(self.context.version, some)
+            asked = two_phase.encode_versions(self.context.version, some)
             ask(served, [asked], partial(seen, served.number, some))
         return None
 
@@ -156,7 +156,7 @@ class CrossShardExecutor(Commands):
         connection: Connection,
         route: CommandInfo,
         keys: Iterable[bytes],
-        do: Callable[[Trial], bytes],
+        do: Callable[[Overlay], bytes],
         back: Callable[[], None],
         watches: Iterable[Read] = (),
     ) -> None:
@@ -173,7 +173,7 @@ class CrossShardExecutor(Commands):
     def _start(self, wanted: CrossShardRequest) -> None:
         self._drawn += 1
         draw = self.context.incarnation << 40 | self.context.node << 32 | self._drawn
-        wanted.found, wanted.reply = Gathered(self.context.wall_ms, draw), b""
+        wanted.found, wanted.reply = FetchedKeys(self.context.wall_ms, draw), b""
         wanted.version = self.context.version
         self._bring(wanted, wanted.keys)
 
@@ -195,7 +195,7 @@ class CrossShardExecutor(Commands):
         """Return the command that fetches keys of one group. Before format 8 it fetches whole values."""
         most, found = self.context.bounds.transaction_bytes, wanted.found
         if self.context.format < WITH_ENTRY_FORMATS:
-            return [moving.SEE, b"%d" % most, b"%d" % wanted.version, *keys]
+            return [migration.SEE, b"%d" % most, b"%d" % wanted.version, *keys]
         assert found is not None
         return excerpts.encode_fetch(
             most, wanted.version, {key: found.wanted_rows(key, most) for key in keys}
@@ -305,7 +305,7 @@ class CrossShardExecutor(Commands):
             self.across.begin(work)
             return
         seen = {
-            number: (keys, voting.reply_of([found.version(key) for key in keys]))
+            number: (keys, two_phase.reply_of([found.version(key) for key in keys]))
             for number, part in parts.items()
             for keys in [[watch[0] for watch in part.watches]]
         }

@@ -10,7 +10,7 @@ from comity.node.clients.connection import CommandGroup
 from comity.node.runtime.errors import NOT_KEPT
 from comity.node.runtime.spans import ActiveSpan
 from comity.store.batches import PLAIN_SET
-from comity.store.conflicts import concerns
+from comity.store.lock_checks import concerns
 from comity.store.scripts.effects import Read
 
 SMALL_BYTES = 4096

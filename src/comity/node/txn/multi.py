@@ -26,11 +26,11 @@ from comity.node.txn.cross_shard import CrossShardExecutor
 from comity.node.txn.read_only import ReadOnlyTxns
 from comity.node.txn.scripts import ScriptExecutor
 from comity.replica import LINEARIZABLE
+from comity.store.command_table import keys_of
 from comity.store.commands.transactions import encode_exec
-from comity.store.commands.voting import versions_in
+from comity.store.commands.two_phase import versions_in
 from comity.store.scripts.effects import Read
-from comity.store.scripts.trial import Trial
-from comity.store.table import keys_of
+from comity.store.scripts.overlay import Overlay
 
 IMMEDIATE = frozenset(
     {
@@ -221,7 +221,7 @@ class MultiExec(Commands):
                     return NOT_ONCE % queued.name.encode()
                 keys = [key for queued, args in commands for key in keys_of(queued.command, args)]
 
-                def do(trial: Trial) -> bytes:
+                def do(trial: Overlay) -> bytes:
                     return resp.array(
                         [self.scripts.within(directory.several, connection, trial, given) for given in known]
                     )

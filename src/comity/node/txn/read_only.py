@@ -19,13 +19,13 @@ from comity.node.groups.internal_requests import ask
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.model import Txn
-from comity.store.commands import moving, voting
-from comity.store.conflicts import concerns
+from comity.store.commands import migration, two_phase
+from comity.store.lock_checks import concerns
 
 TRIES = 3
 """So often is looked without locks."""
 
-PASSING = frozenset({HELD, MOVED, OVERLOADED, moving.MOVED})
+PASSING = frozenset({HELD, MOVED, OVERLOADED, migration.MOVED})
 """What a group refuses for a while, or because it is asked for too much at once."""
 
 Versions = Mapping[int, tuple[Sequence[bytes], bytes]]
@@ -69,7 +69,7 @@ class ReadOnlyTxns(Commands):
                 self.confirm(work, found, partial(self.begin, work, tries - 1))
 
         for number, some in keys.items():
-            commands = [voting.encode_versions(work.version, some), *work.parts[number].commands]
+            commands = [two_phase.encode_versions(work.version, some), *work.parts[number].commands]
             self._ask(work, number, commands, partial(read, number))
 
     def confirm(self, work: Txn, found: Versions, otherwise: Callable[[], None]) -> None:
@@ -93,7 +93,7 @@ class ReadOnlyTxns(Commands):
                 otherwise()
 
         for number, (keys, _) in found.items():
-            self._ask(work, number, [voting.encode_versions(work.version, keys)], partial(look, number))
+            self._ask(work, number, [two_phase.encode_versions(work.version, keys)], partial(look, number))
 
     def _ask(
         self, work: Txn, number: int, commands: list[list[bytes]], then: Callable[[list[bytes]], None]
@@ -109,7 +109,7 @@ class ReadOnlyTxns(Commands):
         for number, part in work.parts.items():
             if part.watches:
                 keys, told = found[number]
-                versions = dict(zip(keys, voting.versions_in(told), strict=True))
+                versions = dict(zip(keys, two_phase.versions_in(told), strict=True))
                 if any(versions[key] != (version, deleted) for key, version, deleted in part.watches):
                     return True
         return False

@@ -27,12 +27,12 @@ from comity.node.txn.cross_shard import PUBLISHING, CrossShardExecutor
 from comity.node.txn.speculation import ConflictSet, SpeculationQueue, SpeculativeRequest, joined
 from comity.replica import LINEARIZABLE
 from comity.store import replies
+from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.scripts.effects import Read, encode_effects
 from comity.store.scripts.lua import Lua, Program, ScriptError, flags_of, sha_of
-from comity.store.scripts.trial import Trial
-from comity.store.table import arity_fits, find, keys_of
+from comity.store.scripts.overlay import Overlay
 
 NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
 NO_LOG = (
@@ -181,7 +181,7 @@ class ScriptExecutor(Commands):
         return ScriptCall(program, args[3 : 3 + count], args[3 + count :], reads_only)
 
     def _evaluate(
-        self, served: GroupHandle, connection: Connection, asked: ScriptCall, trial: Trial
+        self, served: GroupHandle, connection: Connection, asked: ScriptCall, trial: Overlay
     ) -> bytes:
         """Run a script or a function."""
         program, keys, words, reads_only = asked
@@ -273,7 +273,7 @@ class ScriptExecutor(Commands):
     ) -> None:
         """Carry out a transaction with scripts in it. commands: see `encode_exec`. back: see `SpeculativeRequest`."""
 
-        def work(trial: Trial) -> bytes:
+        def work(trial: Overlay) -> bytes:
             return resp.array([self.within(served, connection, trial, given) for given in commands])
 
         size = sum([len(word) for given in commands for word in given if isinstance(word, bytes)])
@@ -283,7 +283,7 @@ class ScriptExecutor(Commands):
         )
 
     def within(
-        self, served: GroupHandle, connection: Connection, trial: Trial, given: list[bytes] | bytes
+        self, served: GroupHandle, connection: Connection, trial: Overlay, given: list[bytes] | bytes
     ) -> bytes:
         """Carry out a command of a transaction, or know its reply."""
         if isinstance(given, bytes):
@@ -345,7 +345,7 @@ class ScriptExecutor(Commands):
     def _try(self, served: GroupHandle, line: SpeculationQueue, items: list[SpeculativeRequest]) -> None:
         below = served.machine.context
         below.prefetch([mark for item in items for mark in item.marks if isinstance(mark, bytes)])
-        trial = Trial(below)
+        trial = Overlay(below)
         # One command in the log for all; who was in vain there is by itself the next time.
         apart = any(item.again for item in items)
         together, total = ConflictSet(), 0
@@ -375,7 +375,7 @@ class ScriptExecutor(Commands):
             run.finish = partial(self._applied, served.number, group)
             served.take(run)
 
-    def _reads(self, trial: Trial, group: ConflictSet) -> list[Read]:
+    def _reads(self, trial: Overlay, group: ConflictSet) -> list[Read]:
         """What must not have changed when it is done."""
         watches = [watch for item in group.items.values() for watch in item.watches]
         return [*watches, *(trial.reads[key] for key in sorted(trial.reads.keys() & group.marks))]
@@ -464,7 +464,7 @@ class ScriptExecutor(Commands):
         return resp.OK
 
 
-def _carry_out(item: SpeculativeRequest, trial: Trial) -> None:
+def _carry_out(item: SpeculativeRequest, trial: Overlay) -> None:
     """Try an item, unless a key that it watches has changed; its reply, and what the trial knows of it."""
     trial.touched.clear()
     trial.effects, trial.written = [], 0

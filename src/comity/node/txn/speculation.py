@@ -13,9 +13,9 @@ import msgspec
 
 from comity.node.clients.connection import CommandGroup
 from comity.store.scripts.effects import Read
-from comity.store.scripts.trial import Trial
+from comity.store.scripts.overlay import Overlay
 
-Work = Callable[[Trial], bytes]
+Work = Callable[[Overlay], bytes]
 """Does something on a trial; the reply to its client."""
 
 MOST_AT_ONCE = 256

@@ -9,7 +9,7 @@ import msgspec
 
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
-from comity.store.ledger import Ledger
+from comity.store.txn_table import TxnTable
 
 LOOK_NS = 10 * MILLISECOND_NS
 LOOKED_AT = 1000
@@ -39,7 +39,7 @@ class TxnWaitQueue:
     """Who came first goes first, unless its keys are locked. ledgers: where that is written, as far as this
     node knows."""
 
-    def __init__(self, ledgers: Callable[[], Sequence[Ledger]]) -> None:
+    def __init__(self, ledgers: Callable[[], Sequence[TxnTable]]) -> None:
         self.waiting: list[QueuedTxn] = []
         self.due_ns = NEVER
         """When somebody's turn may have come, if nobody has unlocked anything before."""

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from comity.keyspaces.definition import Catalogue
+from comity.keyspaces.catalogue import Catalogue
 from comity.protocols.byzantine import ByzantineCore, ledger, messages, pool
 from comity.protocols.byzantine.asking import Asking
 from comity.protocols.byzantine.charter import Charter

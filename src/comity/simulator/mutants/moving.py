@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces import moves
-from comity.keyspaces.definition import Catalogue
-from comity.keyspaces.moves import SEALED
+from comity.keyspaces import migrations
+from comity.keyspaces.catalogue import Catalogue
+from comity.keyspaces.migrations import SEALED
 from comity.node.control.migration.log_source import LogSource
 from comity.node.control.migration.worker import MigrationWorker
 from comity.node.groups.log.writes import WritePipeline
@@ -19,10 +19,10 @@ from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import Course, often, world
 from comity.simulator.settings import Fault, Settings
 from comity.store.batches import Answer, Batch, decode_batch, encode_batch
-from comity.store.departures import Departure
-from comity.store.keyspace import Context
-from comity.store.machine import StateMachine
+from comity.store.context import CommandContext
+from comity.store.migration_cursor import MigrationCursor
 from comity.store.receipts import Receipt, Receipts
+from comity.store.state_machine import StateMachine
 
 _step, _seal = MigrationWorker.step, LogSource.seal
 _find_receipt = Receipts.find
@@ -37,7 +37,7 @@ def step_and_delete(self: MigrationWorker) -> None:
         self._send(self.source.served.number, [[b"FLUSHALL"]])
 
 
-def apply_by_any_map(self: StateMachine, context: Context, batch: Batch, index: int) -> Answer | None:
+def apply_by_any_map(self: StateMachine, context: CommandContext, batch: Batch, index: int) -> Answer | None:
     """It makes no difference by which map commands came here."""
     sealed, context.sealed = context.sealed, 0
     answer: Answer | None = _apply_batch(self, context, batch, index)
@@ -69,7 +69,9 @@ def _marked(batch: Batch) -> bytes:
     )
 
 
-def apply_unless_marked(self: StateMachine, context: Context, batch: Batch, index: int) -> Answer | None:
+def apply_unless_marked(
+    self: StateMachine, context: CommandContext, batch: Batch, index: int
+) -> Answer | None:
     """Only what the leader has marked is refused."""
     sealed, context.sealed = context.sealed, min(context.sealed, 1)
     answer: Answer | None = _apply_batch(self, context, batch, index)
@@ -194,7 +196,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="move-misses-changes",
         wrong="keys that change during the copy are not copied again",
         rule="all changes are copied before the target takes over",
-        replacements=((Departure, "_fresh", always(())),),
+        replacements=((MigrationCursor, "_fresh", always(())),),
         plan=world(Settings(), often("reshape", 500, 0)),
         nodes=3,
     ),
@@ -202,7 +204,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="moves-cross",
         wrong="two migrations move the same keys concurrently",
         rule="overlapping migrations run one after the other",
-        replacements=((moves, "may_begin", may_always_begin),),
+        replacements=((migrations, "may_begin", may_always_begin),),
         plan=crossings,
         nodes=3,
         per_second=200,

@@ -17,15 +17,15 @@ from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import LEADERS_CUT_OFF, often, world
 from comity.simulator.settings import Settings
 from comity.store import layout
+from comity.store.batch_dedup import BatchDedupTable, OriginRow
 from comity.store.batches import Answer, Batch, decode_proposal, encode_proposal
-from comity.store.forgotten import Forgotten
-from comity.store.machine import StateMachine
-from comity.store.origins import OriginRow, OriginTable
+from comity.store.expired_sessions import ExpiredSessions
+from comity.store.state_machine import StateMachine
 
 _recover, _start, _admit, _stage = (
     WriteAheadLog.recover,
     Host.__init__,
-    OriginTable.admit,
+    BatchDedupTable.admit,
     StateMachine.stage_chunk,
 )
 _skipped: dict[int, set[int]] = {}
@@ -54,7 +54,7 @@ def start_with_local_clock(self: Host, *arguments: Any, **options: Any) -> None:
         group.machine.apply = partial(apply, group.machine.apply)
 
 
-def admit_again(self: OriginTable, batch: Batch, index: int) -> OriginRow | None:
+def admit_again(self: BatchDedupTable, batch: Batch, index: int) -> OriginRow | None:
     """A batch that was applied before is applied again."""
     row = _admit(self, batch, index)
     if row is not None and batch.sequence <= row.last:
@@ -62,7 +62,7 @@ def admit_again(self: OriginTable, batch: Batch, index: int) -> OriginRow | None
     return row
 
 
-def admit_gaps(self: OriginTable, batch: Batch, index: int) -> OriginRow | None:
+def admit_gaps(self: BatchDedupTable, batch: Batch, index: int) -> OriginRow | None:
     """A batch is applied although the one it must follow is missing, and that one when it comes."""
     row = _admit(self, batch, index)
     if row is None:
@@ -162,7 +162,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="retry-applied-twice",
         wrong="a retried batch is applied twice",
         rule="each batch is applied once",
-        replacements=((OriginTable, "admit", admit_again),),
+        replacements=((BatchDedupTable, "admit", admit_again),),
         plan=plans.confusion,
     ),
     Mutant(
@@ -170,7 +170,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a retried batch is applied after later batches",
         rule="a connection's commands are applied in order, once each",
         replacements=(
-            (OriginTable, "admit", admit_gaps),
+            (BatchDedupTable, "admit", admit_gaps),
             (WritePipeline, "_forward", forward_only_new),
         ),
         plan=plans.confusion,
@@ -201,7 +201,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="forgets-that-it-forgot",
         wrong="the first request of an expired client session is executed again",
         rule="a request's record is kept while the client may retry it (RIFL 2015)",
-        replacements=((Forgotten, "holds", always(False)),),
+        replacements=((ExpiredSessions, "holds", always(False)),),
         plan=crowds,
         nodes=3,
     ),

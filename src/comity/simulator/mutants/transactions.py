@@ -10,45 +10,45 @@ from comity.protocols.two_phase.core import Affair
 from comity.simulator.mutants.mutation import Mutant, Replacement
 from comity.simulator.mutants.plans import often, world
 from comity.simulator.settings import Settings
-from comity.store import machine
-from comity.store.ledger import Ledger, Vote
+from comity.store import state_machine
+from comity.store.txn_table import PreparedTxn, TxnTable
 
-_end, _keep, _blocks, _encode = Ledger.end, Ledger.keep, Ledger.blocks, Ledger.encode
+_end, _keep, _blocks, _encode = TxnTable.end, TxnTable.keep, TxnTable.blocks, TxnTable.encode
 _decide = vars(TwoPhase)["_decide"]
 
 
 def end_again(
-    self: Ledger, name: Name, committed: bool, participants: Sequence[int], now_ms: int
-) -> Vote | None:
+    self: TxnTable, name: Name, committed: bool, participants: Sequence[int], now_ms: int
+) -> PreparedTxn | None:
     """Whoever tells the outcome has it done, also if that was told before."""
     vote = _end(self, name, committed, participants, now_ms)
-    done: dict[Name, Vote] = vars(vars(Ledger)["_readers"].__get__(self)).setdefault("done", {})
+    done: dict[Name, PreparedTxn] = vars(vars(TxnTable)["_readers"].__get__(self)).setdefault("done", {})
     if vote is not None:
         done[name] = vote
     return vote or done.get(name)
 
 
 def end_and_forget(
-    self: Ledger, name: Name, committed: bool, participants: Sequence[int], now_ms: int
-) -> Vote | None:
+    self: TxnTable, name: Name, committed: bool, participants: Sequence[int], now_ms: int
+) -> PreparedTxn | None:
     """What has become of a transaction is forgotten as soon as it is done."""
     vote = _end(self, name, committed, participants, now_ms)
     self.outcomes.pop(name, None)
     return vote
 
 
-def keep_no_reads(self: Ledger, name: Name, vote: Vote) -> None:
+def keep_no_reads(self: TxnTable, name: Name, vote: PreparedTxn) -> None:
     """Only what is written is locked."""
     vote.reads = []
     _keep(self, name, vote)
 
 
-def blocks_writes(self: Ledger, keys: Collection[bytes] | None, writes: bool) -> bool:
+def blocks_writes(self: TxnTable, keys: Collection[bytes] | None, writes: bool) -> bool:
     """Who only reads does not wait."""
     return writes and bool(_blocks(self, keys, writes))
 
 
-def encode_without_votes(self: Ledger) -> bytes:
+def encode_without_votes(self: TxnTable) -> bytes:
     """A restart, and a replica that gets a snapshot, know nothing of locks."""
     votes, self.votes = self.votes, {}
     data = _encode(self)
@@ -68,7 +68,7 @@ def voted_by_most(self: TwoPhase, name: Name, participant: int, *, yes: bool) ->
         self._decide(name, affair, committed=True)
 
 
-def refuses_what_is_known(self: Ledger, name: Name) -> bool:
+def refuses_what_is_known(self: TxnTable, name: Name) -> bool:
     """Of what was forgotten a late request is taken for a new one."""
     return name in self.outcomes
 
@@ -101,31 +101,31 @@ MUTANTS: tuple[Mutant, ...] = (
         "done-twice",
         "a participant applies a repeated commit message twice",
         "a prepared transaction is applied once",
-        (Ledger, "end", end_again),
+        (TxnTable, "end", end_again),
     ),
     _mutant(
         "outcome-forgotten",
         "a participant forgets an outcome too early and then reports an abort",
         "an outcome is kept until every participant knows it (Gray 1978)",
-        (Ledger, "end", end_and_forget),
+        (TxnTable, "end", end_and_forget),
     ),
     _mutant(
         "reads-unlocked",
         "keys that a transaction has read can change before it is decided",
         "read locks are held until the outcome is known",
-        (Ledger, "keep", keep_no_reads),
+        (TxnTable, "keep", keep_no_reads),
     ),
     _mutant(
         "readers-do-not-wait",
         "a read returns the old value of a key that a prepared transaction writes",
         "a read sees every transaction acknowledged before it began",
-        (Ledger, "blocks", blocks_writes),
+        (TxnTable, "blocks", blocks_writes),
     ),
     _mutant(
         "locks-lost",
         "a restart or snapshot loses prepared transactions",
         "a vote is part of the replicated state",
-        (Ledger, "encode", encode_without_votes),
+        (TxnTable, "encode", encode_without_votes),
     ),
     _mutant(
         "vote-missing",
@@ -137,7 +137,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "late-vote",
         "a participant prepares a finished transaction that it has forgotten",
         "a prepare request for a forgotten transaction is always rejected",
-        (Ledger, "refuses", refuses_what_is_known),
+        (TxnTable, "refuses", refuses_what_is_known),
         plan=LOSSES,
     ),
     _mutant(
@@ -151,6 +151,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "beside-a-vote",
         "commands in the same batch as a prepare can change the keys it locked",
         "locks take effect as soon as the prepare is applied",
-        (machine, "PREPARE", b""),
+        (state_machine, "PREPARE", b""),
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from comity.formats.versions import UNTOLD
-from comity.keyspaces.definition import Catalogue, with_format
+from comity.keyspaces.catalogue import Catalogue, with_format
 from comity.node import Host
 from comity.node.control.cluster_version import ClusterVersion
 from comity.replica import Stream

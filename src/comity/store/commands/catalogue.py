@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from comity.formats.resp import OK
 from comity.store.command import command
 from comity.store.commands.arguments import integer
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 
 CONFLICT = b"CONFLICT the catalogue has changed meanwhile"
 NAME = b"COMITY.CATALOGUE"
 
 
-def catalogue(ctx: Context, args: Sequence[bytes]) -> bytes:
+def catalogue(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
     """COMITY.CATALOGUE version data: replace the catalogue if it has that version still; it gets the next."""
     if integer(args[1]) != ctx.catalogue_version:
         raise CommandError(CONFLICT)

@@ -6,11 +6,11 @@ from comity.formats.errors import FormatError
 from comity.formats.resp import OK
 from comity.store.command import ONE_KEY, READ, command
 from comity.store.commands.arguments import integer, syntax_error
-from comity.store.dumps.checksum import crc64
-from comity.store.dumps.reading import read
-from comity.store.dumps.writing import written
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
+from comity.store.rdb.crc64 import crc64
+from comity.store.rdb.reading import read
+from comity.store.rdb.writing import written
 from comity.store.replies import bulk
 from comity.store.types.elements import decimal, few, place_of
 from comity.store.types.sorted_sets.order import contents
@@ -31,7 +31,7 @@ WRONG = b"ERR DUMP payload version or checksum are wrong"
 BAD = b"ERR Bad data format"
 
 
-def dump(ctx: Context, args: list[bytes]) -> bytes:
+def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
     """A value as Redis would keep it in a file."""
     cell = ctx.cell(args[1])
     if cell is None:
@@ -47,7 +47,7 @@ def dump(ctx: Context, args: list[bytes]) -> bytes:
     return bulk(data + crc64(data).to_bytes(8, "little"))
 
 
-def _value(ctx: Context, kind: str, found: list[bytes]) -> bytes | Value:
+def _value(ctx: CommandContext, kind: str, found: list[bytes]) -> bytes | Value:
     if kind == "string":
         return found[0]
     ctx.visit(few(len(found)))
@@ -66,7 +66,7 @@ def _value(ctx: Context, kind: str, found: list[bytes]) -> bytes | Value:
     return new_value(SORTED_SET, ctx.rows).fill(*contents(list(zip(names, scores, strict=True))))
 
 
-def restore(ctx: Context, args: list[bytes]) -> bytes:
+def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Keep what DUMP has given, here or at a Redis."""
     replaces = absolute = False
     words = iter(args[4:])

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from comity.formats.resp import integer as number
 from comity.store.command import command
 from comity.store.commands.arguments import integer
-from comity.store.keyspace import Context
+from comity.store.context import CommandContext
 
 NAME = b"COMITY.EVICT"
 
 
-def evict(ctx: Context, args: Sequence[bytes]) -> bytes:
+def evict(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
     """COMITY.EVICT {key version}...: delete those that nobody has written since they were chosen."""
     chosen = [
         key

@@ -13,16 +13,16 @@ import msgspec
 
 from comity.store.command import command
 from comity.store.commands.arguments import integer
-from comity.store.commands.moving import MALFORMED, MOVED, TOO_LARGE, brought
+from comity.store.commands.migration import MALFORMED, MOVED, TOO_LARGE, brought
 from comity.store.commands.patches import is_large
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import bulk
 from comity.store.values.node import Node
 from comity.store.values.rows import LAST_ROW, Packed, Rows, packed
 from comity.store.values.tree import MOST_BYTES
 from comity.store.values.value import Value
-from comity.store.working_set import weight_of
+from comity.store.write_back_cache import weight_of
 
 FETCH = b"COMITY.FETCH"
 
@@ -95,7 +95,7 @@ def _excerpt(value: Value, expires_ms: int, wanted: Collection[int], room: int) 
     return excerpt, weight
 
 
-def fetch(ctx: Context, args: list[bytes]) -> bytes:
+def fetch(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Answer COMITY.FETCH bytes version rows key... with at most `bytes` of keys and values."""
     if integer(args[2]) < ctx.sealed:
         return MOVED

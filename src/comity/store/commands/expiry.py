@@ -5,8 +5,8 @@ from __future__ import annotations
 from comity.formats.resp import integer as number
 from comity.store.command import LARGE_VALUE, ONE_KEY, READ, UPDATE, command
 from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, expiry_error, integer
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import ONE, ZERO
 
 NO_KEY = b":-2\r\n"
@@ -29,7 +29,7 @@ def _options(args: list[bytes]) -> set[bytes]:
     return chosen
 
 
-def _expire(ctx: Context, args: list[bytes], base_ms: int, unit_ms: int) -> bytes:
+def _expire(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) -> bytes:
     options = _options(args) if len(args) > 3 else None
     time = integer(args[2]) * unit_ms
     if not INTEGER_MIN <= time <= INTEGER_MAX - base_ms:
@@ -56,27 +56,27 @@ def _expire(ctx: Context, args: list[bytes], base_ms: int, unit_ms: int) -> byte
     return ONE
 
 
-def expire(ctx: Context, args: list[bytes]) -> bytes:
+def expire(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Expire in some seconds."""
     return _expire(ctx, args, ctx.now_ms, 1000)
 
 
-def pexpire(ctx: Context, args: list[bytes]) -> bytes:
+def pexpire(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Expire in some milliseconds."""
     return _expire(ctx, args, ctx.now_ms, 1)
 
 
-def expireat(ctx: Context, args: list[bytes]) -> bytes:
+def expireat(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Expire at a unix time in seconds."""
     return _expire(ctx, args, 0, 1000)
 
 
-def pexpireat(ctx: Context, args: list[bytes]) -> bytes:
+def pexpireat(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Expire at a unix time in milliseconds."""
     return _expire(ctx, args, 0, 1)
 
 
-def _time(ctx: Context, key: bytes, base_ms: int, unit_ms: int) -> bytes:
+def _time(ctx: CommandContext, key: bytes, base_ms: int, unit_ms: int) -> bytes:
     cell = ctx.cell(key)
     if cell is None:
         return NO_KEY
@@ -85,27 +85,27 @@ def _time(ctx: Context, key: bytes, base_ms: int, unit_ms: int) -> bytes:
     return number((cell[2] - base_ms + unit_ms // 2) // unit_ms)
 
 
-def ttl(ctx: Context, args: list[bytes]) -> bytes:
+def ttl(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Seconds left, rounded."""
     return _time(ctx, args[1], ctx.now_ms, 1000)
 
 
-def pttl(ctx: Context, args: list[bytes]) -> bytes:
+def pttl(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Milliseconds left."""
     return _time(ctx, args[1], ctx.now_ms, 1)
 
 
-def expiretime(ctx: Context, args: list[bytes]) -> bytes:
+def expiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
     """When, in unix seconds, rounded."""
     return _time(ctx, args[1], 0, 1000)
 
 
-def pexpiretime(ctx: Context, args: list[bytes]) -> bytes:
+def pexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
     """When, in unix milliseconds."""
     return _time(ctx, args[1], 0, 1)
 
 
-def persist(ctx: Context, args: list[bytes]) -> bytes:
+def persist(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Never expire."""
     cell = ctx.cell(args[1])
     if cell is None or not cell[2]:

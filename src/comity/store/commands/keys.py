@@ -24,9 +24,9 @@ from comity.store.command import (
     command,
 )
 from comity.store.commands.arguments import NO_SUCH_KEY, WRONG_DATABASE, integer, syntax_error
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
-from comity.store.keyspace import Context
 from comity.store.layout import HASH_BYTES
 from comity.store.replies import ONE, ZERO, bulk
 from comity.store.values.node import ENTRY_BYTES
@@ -35,20 +35,20 @@ SCAN_COUNT = 10
 CURSOR_MAX = (1 << 64) - 1
 
 
-def delete(ctx: Context, args: list[bytes]) -> bytes:
+def delete(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Delete keys."""
     if len(args) > 2:
         ctx.prefetch(args[1:])
     return number(sum(ctx.delete(key) for key in args[1:]))
 
 
-def exists(ctx: Context, args: list[bytes]) -> bytes:
+def exists(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many of the keys exist, counting repetitions."""
     ctx.prefetch(args[1:])
     return number(sum(ctx.cell(key) is not None for key in args[1:]))
 
 
-def type_(ctx: Context, args: list[bytes]) -> bytes:
+def type_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The type of the value of a key."""
     cell = ctx.cell(args[1])
     return b"+none\r\n" if cell is None else b"+%b\r\n" % type_of(cell[0])
@@ -59,18 +59,18 @@ def type_of(data: Any) -> bytes:
     return b"string" if data.__class__ is bytes else data.kind.name
 
 
-def rename(ctx: Context, args: list[bytes]) -> bytes:
+def rename(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Give a value another key, with its time to live."""
     _rename(ctx, args[1], args[2], replaces=True)
     return OK
 
 
-def renamenx(ctx: Context, args: list[bytes]) -> bytes:
+def renamenx(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Rename, unless the new key exists."""
     return ONE if _rename(ctx, args[1], args[2], replaces=False) else ZERO
 
 
-def _rename(ctx: Context, source: bytes, target: bytes, *, replaces: bool) -> bool:
+def _rename(ctx: CommandContext, source: bytes, target: bytes, *, replaces: bool) -> bool:
     cell = ctx.cell(source)
     if cell is None:
         raise CommandError(NO_SUCH_KEY)
@@ -81,7 +81,7 @@ def _rename(ctx: Context, source: bytes, target: bytes, *, replaces: bool) -> bo
     return True
 
 
-def copy(ctx: Context, args: list[bytes]) -> bytes:
+def copy(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Copy a value, with its time to live."""
     replaces = False
     position = 3
@@ -113,7 +113,7 @@ def copy(ctx: Context, args: list[bytes]) -> bytes:
     return ONE
 
 
-def randomkey(ctx: Context, args: list[bytes]) -> bytes:
+def randomkey(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Some key: the first one at or after a random place in the order of hashes."""
     for start in (ctx.random_word(), 0):
         for place, _ in ctx.live(start):
@@ -121,7 +121,7 @@ def randomkey(ctx: Context, args: list[bytes]) -> bytes:
     return ctx.null
 
 
-def keys(ctx: Context, args: list[bytes]) -> bytes:
+def keys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """All keys that match a pattern."""
     ctx.survey(ctx.keys)
     found: Iterator[bytes] = (place[HASH_BYTES:] for place, _ in ctx.live())
@@ -172,7 +172,7 @@ def scan_options(args: Sequence[bytes]) -> ScanOptions:
     return ScanOptions(position, pattern, type_name, count)
 
 
-def scan(ctx: Context, args: list[bytes]) -> bytes:
+def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Some keys from a cursor on, and the next cursor.
 
     A cursor is a place in the order of hashes, so none is ever stale, and whatever is there from the
@@ -208,12 +208,12 @@ def scan_cursor(text: bytes) -> int:
     raise CommandError(b"ERR invalid cursor")
 
 
-def dbsize(ctx: Context, args: list[bytes]) -> bytes:
+def dbsize(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many keys there are, counting expired ones that are not reclaimed yet."""
     return number(ctx.keys)
 
 
-def flushall(ctx: Context, args: list[bytes]) -> bytes:
+def flushall(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Delete all keys."""
     if len(args) > 2 or (len(args) == 2 and args[1].upper() not in (b"SYNC", b"ASYNC")):
         raise syntax_error()

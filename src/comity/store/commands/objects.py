@@ -8,15 +8,15 @@ from comity.formats.resp import integer as number
 from comity.store.command import LOOK, READ, command
 from comity.store.commands.arguments import arity_error, positive, syntax_error
 from comity.store.commands.encodings import encoding_of
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import bulk
-from comity.store.working_set import weight_of
+from comity.store.write_back_cache import weight_of
 
 _SUBCOMMANDS = (b"ENCODING", b"FREQ", b"IDLETIME", b"REFCOUNT")
 
 
-def object_(ctx: Context, args: list[bytes]) -> bytes:
+def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """What Redis would say of how a value is kept."""
     sub = args[1].upper()
     if sub == b"HELP" and len(args) == 2:
@@ -39,7 +39,7 @@ def object_(ctx: Context, args: list[bytes]) -> bytes:
     return number(1 if sub == b"REFCOUNT" else 0)
 
 
-def memory(ctx: Context, args: list[bytes]) -> bytes:
+def memory(ctx: CommandContext, args: list[bytes]) -> bytes:
     """About how many bytes a key takes in memory."""
     sub = args[1].upper()
     if sub != b"USAGE":

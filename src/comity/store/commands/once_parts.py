@@ -11,9 +11,9 @@ from collections.abc import Sequence
 
 import msgspec
 
-from comity.store.clients import ANSWER_DROPPED
+from comity.store.client_sessions import ANSWER_DROPPED
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.receipts import ANY_SCOPE, SEQUENCE_REUSED, Receipt
 from comity.store.replies import translated
 
@@ -36,7 +36,7 @@ def encode_part(digest: bytes, places: Sequence[int]) -> bytes:
     return _encode(OncePart(digest, list(places)))
 
 
-def earlier_replies(ctx: Context, name: bytes, encoded_part: bytes) -> list[bytes] | None:
+def earlier_replies(ctx: CommandContext, name: bytes, encoded_part: bytes) -> list[bytes] | None:
     """The replies to a part if the transaction was executed before, or None if it may be executed now.
 
     Raises `CommandError` if it must not be executed and its replies are not known.
@@ -65,7 +65,9 @@ def earlier_replies(ctx: Context, name: bytes, encoded_part: bytes) -> list[byte
     return [known[place] for place in part.places]
 
 
-def record_replies(ctx: Context, name: bytes, protocol: int, replies: bytes, encoded_part: bytes) -> None:
+def record_replies(
+    ctx: CommandContext, name: bytes, protocol: int, replies: bytes, encoded_part: bytes
+) -> None:
     """Record the encoded replies to a part of a transaction that has committed."""
     part = _decode_part(encoded_part)
     placed = dict(zip(part.places, _decode_replies(replies), strict=True))
@@ -74,5 +76,5 @@ def record_replies(ctx: Context, name: bytes, protocol: int, replies: bytes, enc
     ctx.clients.record(name, Receipt(sequence, ANY_SCOPE, part.digest, protocol, _encode(placed)), ctx.now_ms)
 
 
-def _in_protocol(ctx: Context, reply: bytes, protocol: int) -> bytes:
+def _in_protocol(ctx: CommandContext, reply: bytes, protocol: int) -> bytes:
     return reply if protocol == ctx.protocol else translated(reply, ctx.protocol)

@@ -14,10 +14,10 @@ import msgspec
 from comity.formats.resp import OK
 from comity.store.command import command
 from comity.store.commands.arguments import integer
-from comity.store.commands.moving import MALFORMED, PART_BYTES
+from comity.store.commands.migration import MALFORMED, PART_BYTES
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
-from comity.store.values.deadlines import deadline_of, set_deadline
+from comity.store.values.field_ttl import deadline_of, set_deadline
 from comity.store.values.journal import Action, Edit, Journal
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.tree import Tree
@@ -207,7 +207,7 @@ def _edit_keys(value: Value, edits: list[Edit]) -> None:
             set_deadline(value, key, expires_ms)
 
 
-def _has_base(ctx: Context, key: bytes, patch: Patch) -> bool:
+def _has_base(ctx: CommandContext, key: bytes, patch: Patch) -> bool:
     """Return whether the key holds what the sender expects. It may have expired, or missed a patch."""
     cell = ctx.cell(key)
     value = None if cell is None else cell[0]
@@ -218,7 +218,7 @@ def _has_base(ctx: Context, key: bytes, patch: Patch) -> bool:
     return value is not None
 
 
-def apply_patch(ctx: Context, args: list[bytes]) -> bytes:
+def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Apply COMITY.PATCH key expires patch. The key gets that expiry time, 0 for none."""
     try:
         patch = _decode(args[3])

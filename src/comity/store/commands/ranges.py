@@ -8,8 +8,8 @@ from typing import NamedTuple
 from comity.formats.resp import array
 from comity.store.command import LOOK, ONE_KEY, RANGED, command
 from comity.store.commands.arguments import positive, syntax_error
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import bulk
 
 LIMIT = 1000
@@ -54,7 +54,7 @@ def place_after(key: bytes, backwards: bool) -> bytes:
     return key if backwards else key + b"\0"
 
 
-def range_(ctx: Context, args: list[bytes]) -> bytes:
+def range_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Some keys from one up to another, and where the next call goes on.
 
     That is a place between keys, not a key, so none is missed or given twice whatever comes or goes.

@@ -5,11 +5,11 @@ from __future__ import annotations
 from comity.formats.resp import integer as number
 from comity.store.command import ONE_KEY, READ, command
 from comity.store.commands.arguments import integer, syntax_error
+from comity.store.context import WRONG_TYPE, CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import WRONG_TYPE, Context
 from comity.store.replies import bulk
 from comity.store.types.elements import decimal, few, gathered, light, place_of
-from comity.store.values.deadlines import visible
+from comity.store.values.field_ttl import visible
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, Value, new_value
 
@@ -45,7 +45,7 @@ class _Options:
                 raise syntax_error()
 
 
-def _elements(ctx: Context, key: bytes) -> tuple[list[bytes], bool, bool]:
+def _elements(ctx: CommandContext, key: bytes) -> tuple[list[bytes], bool, bool]:
     """(elements, whether they have an order, whether that is one of scores)."""
     cell = ctx.cell(key)
     if cell is None:
@@ -61,7 +61,7 @@ def _elements(ctx: Context, key: bytes) -> tuple[list[bytes], bool, bool]:
     return [member[SCORE_BYTES:] for member in light(value.trees[1].span_keys())], True, True
 
 
-def _looked_up(ctx: Context, pattern: bytes, element: bytes) -> bytes | None:
+def _looked_up(ctx: CommandContext, pattern: bytes, element: bytes) -> bytes | None:
     """What a pattern such as weight_* or user_*->name means for an element."""
     if pattern == b"#":
         return element
@@ -81,7 +81,7 @@ def _looked_up(ctx: Context, pattern: bytes, element: bytes) -> bytes | None:
     return cell[0] if cell[0].__class__ is bytes else None
 
 
-def _sorted(ctx: Context, options: _Options, found: list[bytes]) -> list[bytes]:
+def _sorted(ctx: CommandContext, options: _Options, found: list[bytes]) -> list[bytes]:
     weights = [_looked_up(ctx, options.by, element) for element in found]
     if options.alphabetic:
         order = [
@@ -93,7 +93,7 @@ def _sorted(ctx: Context, options: _Options, found: list[bytes]) -> list[bytes]:
     return [element for _, element in sorted(zip(numbers, found, strict=True), reverse=options.reverse)]
 
 
-def sort(ctx: Context, args: list[bytes]) -> bytes:
+def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The elements in order, or what belongs to them; kept in another key if wanted."""
     options = _Options(args[2:], stores=args[0].upper() == b"SORT")
     found, ordered, ranked = _elements(ctx, args[1])

@@ -15,8 +15,8 @@ from comity.formats.resp import OK, array, bulk
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.store.command import ALL_KEYS, LOOK, command, elsewhere
 from comity.store.commands.arguments import INTEGER_MAX, arity_error, integer
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.receipts import Receipt, digest_of, scope_of
 from comity.store.replies import translated
 
@@ -43,7 +43,7 @@ def contained(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
     return [watch[0] for watch in watches], [each for each in commands if not isinstance(each, bytes)]
 
 
-def exec_(ctx: Context, args: list[bytes]) -> bytes:
+def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Carry out commands in one go, unless a watched key changed. One that fails does not stop the others."""
     if len(args) != 3:
         raise CommandError(MALFORMED)
@@ -63,7 +63,7 @@ def exec_(ctx: Context, args: list[bytes]) -> bytes:
     return array(answers)
 
 
-def client(ctx: Context, args: list[bytes]) -> bytes:
+def client(ctx: CommandContext, args: list[bytes]) -> bytes:
     """CLIENT ONCE id sequence command [argument ...]: carry a command out, or repeat its answer."""
     if len(args) < 2 or args[1].upper() != b"ONCE":
         raise CommandError(b"ERR only CLIENT ONCE can be in the log")
@@ -100,12 +100,12 @@ def client(ctx: Context, args: list[bytes]) -> bytes:
     return answer
 
 
-def watch(ctx: Context, args: list[bytes]) -> bytes:
+def watch(ctx: CommandContext, args: list[bytes]) -> bytes:
     """In the log, for a client that trusts no node: the versions of the keys, as EXEC wants them."""
     return bulk(_encode([ctx.version(key) for key in args[1:]]))
 
 
-def unwatch(ctx: Context, args: list[bytes]) -> bytes:
+def unwatch(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Nothing: EXEC has looked at the watched keys already."""
     return OK
 

@@ -13,11 +13,11 @@ import msgspec
 from comity.formats.resp import OK
 from comity.store.command import command
 from comity.store.commands.arguments import integer
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 
 Read = tuple[bytes, int, int]
-"""(key, version, last deletion), as `Context.version` gave them."""
+"""(key, version, last deletion), as `CommandContext.version` gave them."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_reads = msgspec.msgpack.Decoder(list[Read]).decode
@@ -37,7 +37,7 @@ def contained(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
         return [], []
 
 
-def effects(ctx: Context, args: list[bytes]) -> bytes:
+def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Carry out commands, unless a key that was read has changed: then nothing, for which null stands."""
     try:
         reads, commands = _decode_reads(args[1]), _decode_commands(args[2])
@@ -51,7 +51,7 @@ def effects(ctx: Context, args: list[bytes]) -> bytes:
     return OK
 
 
-def carry_out_as_of(ctx: Context, commands: Sequence[list[bytes]], tried_ms: int) -> None:
+def carry_out_as_of(ctx: CommandContext, commands: Sequence[list[bytes]], tried_ms: int) -> None:
     """Do what was tried at that time: it comes out the same."""
     # They were within the bounds of an entry where they were tried: nothing else in this one counts.
     made, visited, left, now_ms = ctx.made, ctx.visited, ctx.left, ctx.now_ms

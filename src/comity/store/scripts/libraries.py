@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from comity.formats.errors import FormatError
-from comity.store.dumps.checksum import crc64
-from comity.store.dumps.reading import Reader
-from comity.store.dumps.writing import string
+from comity.store.rdb.crc64 import crc64
+from comity.store.rdb.reading import Reader
+from comity.store.rdb.writing import string
 
 ENGINE = "LUA"
 VERSION = 10

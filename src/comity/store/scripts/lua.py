@@ -15,7 +15,7 @@ from lupa import lua51
 from comity.formats import resp
 from comity.store import replies
 from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN
-from comity.store.scripts import numbers
+from comity.store.scripts import lua_libs
 from comity.store.scripts.libraries import Function
 
 MEMORY_BYTES = 64 << 20
@@ -150,11 +150,11 @@ class Lua:
         )
         table = runtime.table_from
         given = {
-            b"bit": self._module(numbers.BIT),
-            b"struct": self._module(numbers.STRUCT),
-            b"double": _guarded(numbers.double),
-            b"long": _guarded(numbers.long),
-            b"real": _guarded(numbers.real),
+            b"bit": self._module(lua_libs.BIT),
+            b"struct": self._module(lua_libs.STRUCT),
+            b"double": _guarded(lua_libs.double),
+            b"long": _guarded(lua_libs.long),
+            b"real": _guarded(lua_libs.real),
             b"seed": self._seed(),
         }
         self._compile, self._run, self._library = runtime.execute(

@@ -9,8 +9,8 @@ from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.command import CHANGE, ONE_KEY, READ, command
 from comity.store.commands.arguments import integer, syntax_error
+from comity.store.context import CommandContext, checked_length
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context, checked_length
 from comity.store.limits import COPIES_PER_MADE, MAX_STRING_BYTES
 from comity.store.replies import ONE, ZERO
 
@@ -35,7 +35,7 @@ def _offset(text: bytes, width: int = 0) -> int:
     return place
 
 
-def setbit(ctx: Context, args: list[bytes]) -> bytes:
+def setbit(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Set or clear a bit; what it was."""
     place = _offset(args[2])
     if args[3] not in (b"0", b"1"):
@@ -53,7 +53,7 @@ def setbit(ctx: Context, args: list[bytes]) -> bytes:
     return ONE if byte & mask else ZERO
 
 
-def getbit(ctx: Context, args: list[bytes]) -> bytes:
+def getbit(ctx: CommandContext, args: list[bytes]) -> bytes:
     """A bit."""
     place = _offset(args[2])
     data = ctx.get(args[1]) or b""
@@ -85,7 +85,7 @@ def _masked(data: bytes, start: int, stop: int, fill: int) -> bytes:
     return bytes(part)
 
 
-def bitcount(ctx: Context, args: list[bytes]) -> bytes:
+def bitcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many bits are set."""
     if len(args) > 2:
         _span(args, 2, 0)  # Its mistakes are told first.
@@ -100,7 +100,7 @@ def bitcount(ctx: Context, args: list[bytes]) -> bytes:
     return number(found)
 
 
-def bitpos(ctx: Context, args: list[bytes]) -> bytes:
+def bitpos(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Where the first bit is that is set, or clear."""
     if args[2] not in (b"0", b"1"):
         integer(args[2])
@@ -131,7 +131,7 @@ _OPERATIONS: dict[bytes, Callable[[int, int], int]] = {
 }
 
 
-def bitop(ctx: Context, args: list[bytes]) -> bytes:
+def bitop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Combine strings bit by bit, and keep the result; its length."""
     name = args[1].upper()
     if name != b"NOT" and name not in _OPERATIONS:
@@ -208,7 +208,7 @@ def _fit(field: _Field, total: int) -> int | None:
     return None if field.overflow == b"FAIL" else max(least, min(most, total))
 
 
-def bitfield(ctx: Context, args: list[bytes]) -> bytes:
+def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Read, set and add to numbers of any width within a string."""
     fields = _fields(args[2:])
     cell = ctx.string(args[1])
@@ -245,7 +245,7 @@ def bitfield(ctx: Context, args: list[bytes]) -> bytes:
     return array(replies)
 
 
-def bitfield_ro(ctx: Context, args: list[bytes]) -> bytes:
+def bitfield_ro(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Read numbers of any width within a string."""
     if any(word.upper() in (b"SET", b"INCRBY", b"OVERFLOW") for word in args[2:]):
         raise CommandError(b"ERR BITFIELD_RO only supports the GET subcommand")

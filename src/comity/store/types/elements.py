@@ -10,11 +10,11 @@ from xxhash import xxh3_64_digest
 
 from comity.store.commands.arguments import integer, positive, syntax_error
 from comity.store.commands.keys import scan_cursor
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
-from comity.store.keyspace import Context
 from comity.store.replies import bulk
-from comity.store.values.deadlines import Visible
+from comity.store.values.field_ttl import Visible
 from comity.store.values.tree import Tree
 
 HASH_BYTES = 8
@@ -55,7 +55,7 @@ def few(count: int) -> int:
     return count
 
 
-def compared(sizes: list[int], ctx: Context) -> None:
+def compared(sizes: list[int], ctx: CommandContext) -> None:
     """Count what it takes to combine sets of these sizes. Raises before anything is done."""
     ctx.visit(few(sum(sizes)) + few(max(sizes, default=0) * len(sizes) // LOOKUPS))
 
@@ -67,7 +67,7 @@ def light(places: list[bytes]) -> list[bytes]:
     return places
 
 
-def strings(ctx: Context, count: int, parts: Iterable[Sequence[bytes]], head: bytes = b"*") -> bytes:
+def strings(ctx: CommandContext, count: int, parts: Iterable[Sequence[bytes]], head: bytes = b"*") -> bytes:
     """An array of so many strings, put together a part at a time as long as there is room for it."""
     room = ctx.limits.answer_bytes
     encoded = [b"%b%d\r\n" % (head, count)]
@@ -79,7 +79,7 @@ def strings(ctx: Context, count: int, parts: Iterable[Sequence[bytes]], head: by
     return b"".join(encoded)
 
 
-def gathered(ctx: Context, count: int, pieces: Iterable[bytes], head: bytes = b"*") -> bytes:
+def gathered(ctx: CommandContext, count: int, pieces: Iterable[bytes], head: bytes = b"*") -> bytes:
     """An array of so many things that come encoded, one by one, as long as there is room for them."""
     room = ctx.limits.answer_bytes
     encoded = [b"%b%d\r\n" % (head, count)]
@@ -91,7 +91,7 @@ def gathered(ctx: Context, count: int, pieces: Iterable[bytes], head: bytes = b"
     return b"".join(encoded)
 
 
-def hand_out(ctx: Context, found: Sequence[bytes]) -> None:
+def hand_out(ctx: CommandContext, found: Sequence[bytes]) -> None:
     """Count elements that a command will remove and reply with. Raises before anything is done."""
     size = sum(map(len, found)) + HANDED_BYTES * len(found)
     if size > ctx.limits.answer_bytes:
@@ -106,7 +106,7 @@ def batched(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
 
 
 def scanned(
-    ctx: Context, args: list[bytes], tree: Tree | Visible | None
+    ctx: CommandContext, args: list[bytes], tree: Tree | Visible | None
 ) -> tuple[int, list[tuple[bytes, object]], bool]:
     """(next cursor, members with their values, whether values are wanted) of HSCAN, SSCAN or ZSCAN. Members
     of one hash are returned together."""
@@ -149,7 +149,7 @@ def scanned(
     return 0, found, valued
 
 
-def drawn(ctx: Context, tree: Tree | Visible, count: int) -> list[int]:
+def drawn(ctx: CommandContext, tree: Tree | Visible, count: int) -> list[int]:
     """Positions at random: so many different ones, or with a negative count, some of them perhaps again."""
     size = len(tree)
     if count < 0:

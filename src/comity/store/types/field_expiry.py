@@ -6,10 +6,10 @@ from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.command import ONE_KEY, READ, UPDATE, Apply, Command, command
 from comity.store.commands.arguments import INTEGER_MAX, expiry_error, integer
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.types.elements import place_of
-from comity.store.values.deadlines import deadline_of, set_deadline
+from comity.store.values.field_ttl import deadline_of, set_deadline
 from comity.store.values.value import HASH
 
 NO_FIELD, NO_EXPIRY, NOT_MET, DONE, GONE = -2, -1, 0, 1, 2
@@ -41,7 +41,7 @@ def _holds(condition: bytes, now: int, wanted: int) -> bool:
     }[condition]
 
 
-def _expire(ctx: Context, args: list[bytes], base_ms: int, unit_ms: int) -> bytes:
+def _expire(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) -> bytes:
     time = integer(args[2])
     if time < 0 or time * unit_ms > INTEGER_MAX - base_ms:
         raise expiry_error(args[0])
@@ -71,27 +71,27 @@ def _expire(ctx: Context, args: list[bytes], base_ms: int, unit_ms: int) -> byte
     return array([number(each) for each in said])
 
 
-def hexpire(ctx: Context, args: list[bytes]) -> bytes:
+def hexpire(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Expire in some seconds."""
     return _expire(ctx, args, ctx.now_ms, 1000)
 
 
-def hpexpire(ctx: Context, args: list[bytes]) -> bytes:
+def hpexpire(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Expire in some milliseconds."""
     return _expire(ctx, args, ctx.now_ms, 1)
 
 
-def hexpireat(ctx: Context, args: list[bytes]) -> bytes:
+def hexpireat(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Expire at a unix time in seconds."""
     return _expire(ctx, args, 0, 1000)
 
 
-def hpexpireat(ctx: Context, args: list[bytes]) -> bytes:
+def hpexpireat(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Expire at a unix time in milliseconds."""
     return _expire(ctx, args, 0, 1)
 
 
-def hpersist(ctx: Context, args: list[bytes]) -> bytes:
+def hpersist(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Never expire."""
     fields = _fields(args, 2)
     if ctx.value(args[1], HASH) is None:
@@ -112,7 +112,7 @@ def hpersist(ctx: Context, args: list[bytes]) -> bytes:
     return array([number(each) for each in said])
 
 
-def _times(ctx: Context, args: list[bytes], base_ms: int, unit_ms: int) -> bytes:
+def _times(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) -> bytes:
     fields = _fields(args, 2)
     value = ctx.value(args[1], HASH)
     said = []
@@ -126,22 +126,22 @@ def _times(ctx: Context, args: list[bytes], base_ms: int, unit_ms: int) -> bytes
     return array([number(each) for each in said])
 
 
-def httl(ctx: Context, args: list[bytes]) -> bytes:
+def httl(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Seconds left, rounded."""
     return _times(ctx, args, ctx.now_ms, 1000)
 
 
-def hpttl(ctx: Context, args: list[bytes]) -> bytes:
+def hpttl(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Milliseconds left."""
     return _times(ctx, args, ctx.now_ms, 1)
 
 
-def hexpiretime(ctx: Context, args: list[bytes]) -> bytes:
+def hexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
     """When, in unix seconds, rounded."""
     return _times(ctx, args, 0, 1000)
 
 
-def hpexpiretime(ctx: Context, args: list[bytes]) -> bytes:
+def hpexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
     """When, in unix milliseconds."""
     return _times(ctx, args, 0, 1)
 

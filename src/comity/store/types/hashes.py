@@ -8,19 +8,19 @@ from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
 from comity.store.command import ADD, CHANGE, LOOK, ONE_KEY, READ, command
 from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, arity_error, integer, syntax_error
-from comity.store.commands.strings import OVERFLOW, check_finite, sum_of
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import ONE, ZERO, bulk
 from comity.store.types.elements import HASH_BYTES, drawn, gathered, place_of, scanned, strings
-from comity.store.values.deadlines import Visible, set_deadline, visible
+from comity.store.types.strings import OVERFLOW, check_finite, sum_of
+from comity.store.values.field_ttl import Visible, set_deadline, visible
 from comity.store.values.tree import Tree
 from comity.store.values.value import HASH
 
 LARGE = "the hash is large"
 
 
-def _tree(ctx: Context, key: bytes) -> Tree | Visible | None:
+def _tree(ctx: CommandContext, key: bytes) -> Tree | Visible | None:
     value = ctx.value(key, HASH)
     if value is None or not 0 < (value.facts or 0) <= ctx.now_ms:
         return None if value is None else value.trees[0]
@@ -28,13 +28,13 @@ def _tree(ctx: Context, key: bytes) -> Tree | Visible | None:
     return seen if len(seen) else None
 
 
-def _field(ctx: Context, args: list[bytes]) -> bytes | None:
+def _field(ctx: CommandContext, args: list[bytes]) -> bytes | None:
     tree = _tree(ctx, args[1])
     found: bytes | None = None if tree is None else tree.get(place_of(args[2]))
     return found
 
 
-def hset(ctx: Context, args: list[bytes], keeps: bool = False) -> bytes:
+def hset(ctx: CommandContext, args: list[bytes], keeps: bool = False) -> bytes:
     """Set fields, which then never expire, unless that is kept; how many are new."""
     if len(args) % 2:
         raise arity_error(args[0])
@@ -50,13 +50,13 @@ def hset(ctx: Context, args: list[bytes], keeps: bool = False) -> bytes:
     return number(added)
 
 
-def hmset(ctx: Context, args: list[bytes]) -> bytes:
+def hmset(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Set fields."""
     hset(ctx, args)
     return OK
 
 
-def hsetnx(ctx: Context, args: list[bytes]) -> bytes:
+def hsetnx(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Set a field that is not there."""
     if _field(ctx, args) is not None:
         return ZERO
@@ -64,20 +64,20 @@ def hsetnx(ctx: Context, args: list[bytes]) -> bytes:
     return ONE
 
 
-def hget(ctx: Context, args: list[bytes]) -> bytes:
+def hget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The value of a field."""
     found = _field(ctx, args)
     return ctx.null if found is None else bulk(found)
 
 
-def hmget(ctx: Context, args: list[bytes]) -> bytes:
+def hmget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The values of several fields."""
     tree = _tree(ctx, args[1])
     found = (None if tree is None else tree.get(place_of(field)) for field in args[2:])
     return gathered(ctx, len(args) - 2, (ctx.null if each is None else bulk(each) for each in found))
 
 
-def hdel(ctx: Context, args: list[bytes]) -> bytes:
+def hdel(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Remove fields; how many were there."""
     if ctx.value(args[1], HASH) is None:
         return ZERO
@@ -92,18 +92,18 @@ def hdel(ctx: Context, args: list[bytes]) -> bytes:
     return number(removed)
 
 
-def hlen(ctx: Context, args: list[bytes]) -> bytes:
+def hlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many fields there are."""
     tree = _tree(ctx, args[1])
     return ZERO if tree is None else number(len(tree))
 
 
-def hexists(ctx: Context, args: list[bytes]) -> bytes:
+def hexists(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Whether there is a field."""
     return ZERO if _field(ctx, args) is None else ONE
 
 
-def hstrlen(ctx: Context, args: list[bytes]) -> bytes:
+def hstrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The length of the value of a field."""
     return number(len(_field(ctx, args) or b""))
 
@@ -118,19 +118,19 @@ def _pairs(tree: Tree | Visible | None) -> Iterator[list[bytes]]:
         yield [each for key, value in zip(keys, values, strict=True) for each in (key[HASH_BYTES:], value)]
 
 
-def hkeys(ctx: Context, args: list[bytes]) -> bytes:
+def hkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """All fields."""
     tree = _tree(ctx, args[1])
     return strings(ctx, 0 if tree is None else len(tree), _fields(tree))
 
 
-def hvals(ctx: Context, args: list[bytes]) -> bytes:
+def hvals(ctx: CommandContext, args: list[bytes]) -> bytes:
     """All values."""
     tree = _tree(ctx, args[1])
     return b"*0\r\n" if tree is None else strings(ctx, len(tree), (values for _, values in tree.spans()))
 
 
-def hgetall(ctx: Context, args: list[bytes]) -> bytes:
+def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
     """All fields and values."""
     tree = _tree(ctx, args[1])
     count = 0 if tree is None else len(tree)
@@ -141,7 +141,7 @@ def hgetall(ctx: Context, args: list[bytes]) -> bytes:
     )
 
 
-def hincrby(ctx: Context, args: list[bytes]) -> bytes:
+def hincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Add to the number in a field."""
     amount = integer(args[3])
     try:
@@ -158,7 +158,7 @@ def hincrby(ctx: Context, args: list[bytes]) -> bytes:
     return number(total)
 
 
-def hincrbyfloat(ctx: Context, args: list[bytes]) -> bytes:
+def hincrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Add to the decimal number in a field."""
     check_finite(args[3])
     text = sum_of(_field(ctx, args) or b"0", args[3], b"ERR hash value is not a float")
@@ -166,7 +166,7 @@ def hincrbyfloat(ctx: Context, args: list[bytes]) -> bytes:
     return bulk(text)
 
 
-def hrandfield(ctx: Context, args: list[bytes]) -> bytes:
+def hrandfield(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Fields at random, with their values if wanted."""
     valued = len(args) == 4 and args[3].upper() == b"WITHVALUES"
     if len(args) > 4 or (len(args) == 4 and not valued):
@@ -187,7 +187,7 @@ def hrandfield(ctx: Context, args: list[bytes]) -> bytes:
     return strings(ctx, 2 * len(chosen), ((key[HASH_BYTES:], value) for key, value in found))
 
 
-def hscan(ctx: Context, args: list[bytes]) -> bytes:
+def hscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Some fields from a cursor on, and the next cursor."""
     following, found, valued = scanned(ctx, args, _tree(ctx, args[1]))
     encoded = [

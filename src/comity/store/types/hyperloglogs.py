@@ -13,8 +13,8 @@ from binascii import a2b_base64, b2a_base64
 from comity.formats.resp import OK
 from comity.formats.resp import integer as number
 from comity.store.command import ADD, ALL_KEYS, ONE_KEY, command
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import ONE, ZERO
 from comity.store.types.elements import few
 
@@ -59,7 +59,7 @@ def place_of(element: bytes) -> tuple[int, int]:
     return found & REGISTERS - 1, (rest & -rest).bit_length()
 
 
-def _held(ctx: Context, key: bytes) -> bytes | None:
+def _held(ctx: CommandContext, key: bytes) -> bytes | None:
     """What a key holds, if it is one of these; None where there is none."""
     data = ctx.get(key)
     if data is None:
@@ -158,7 +158,7 @@ def _sigma(share: float) -> float:
     return total
 
 
-def pfadd(ctx: Context, args: list[bytes]) -> bytes:
+def pfadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Add elements; whether that changes the estimate."""
     data = _held(ctx, args[1])
     if data is not None and data[4] == DENSE:
@@ -175,7 +175,7 @@ def pfadd(ctx: Context, args: list[bytes]) -> bytes:
     return ONE if changed else ZERO
 
 
-def _add_to_dense(ctx: Context, key: bytes, data: bytes, elements: list[bytes]) -> bytes:
+def _add_to_dense(ctx: CommandContext, key: bytes, data: bytes, elements: list[bytes]) -> bytes:
     """Change the registers where they lie, for there are many and few of them change."""
     found = bytearray(data)
     changed = False
@@ -194,25 +194,25 @@ def _add_to_dense(ctx: Context, key: bytes, data: bytes, elements: list[bytes]) 
     return ONE if changed else ZERO
 
 
-def _keep(ctx: Context, key: bytes, data: bytes) -> None:
+def _keep(ctx: CommandContext, key: bytes, data: bytes) -> None:
     ctx.make(BYTES)
     cell = ctx.cell(key)
     ctx.put(key, data, cell[2] if cell else 0)
 
 
-def _merged(ctx: Context, keys: list[bytes]) -> bytearray:
+def _merged(ctx: CommandContext, keys: list[bytes]) -> bytearray:
     keys = list(dict.fromkeys(keys))
     ctx.visit(few(len(keys) * REGISTERS // ESTIMATED))
     found = [_registers(data) for key in keys if (data := _held(ctx, key)) is not None]
     return bytearray(map(max, *found)) if len(found) > 1 else found[0] if found else bytearray(REGISTERS)
 
 
-def pfcount(ctx: Context, args: list[bytes]) -> bytes:
+def pfcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     """About how many different elements were added to any of these."""
     return number(estimate(_merged(ctx, args[1:])))
 
 
-def pfmerge(ctx: Context, args: list[bytes]) -> bytes:
+def pfmerge(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Keep what was added to any of these."""
     _keep(ctx, args[1], _packed(_merged(ctx, args[1:])))
     return OK

@@ -10,8 +10,8 @@ from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.store.command import ADD, LOOK, ONE_KEY, READ, TWO_KEYS, UPDATE, command
 from comity.store.commands.arguments import NO_SUCH_KEY, integer, positive, syntax_error
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import ZERO, bulk
 from comity.store.types.elements import MOST_AT_ONCE, batched, counted, few, hand_out, strings
 from comity.store.values.tree import Tree
@@ -25,13 +25,13 @@ OUT_OF_RANGE = b"ERR index out of range"
 NOT_POSITIVE = b"ERR value is out of range, must be positive"
 
 
-def held(ctx: Context, key: bytes) -> Tree | None:
+def held(ctx: CommandContext, key: bytes) -> Tree | None:
     """The elements of a list, to be read; None where there is none."""
     value = ctx.value(key, LIST)
     return None if value is None else value.trees[0]
 
 
-def _push(ctx: Context, key: bytes, elements: list[bytes], left: bool) -> bytes:
+def _push(ctx: CommandContext, key: bytes, elements: list[bytes], left: bool) -> bytes:
     value = ctx.change(key, LIST)
     tree = value.trees[0]
     for element in elements:
@@ -41,27 +41,27 @@ def _push(ctx: Context, key: bytes, elements: list[bytes], left: bool) -> bytes:
     return number(len(tree))
 
 
-def lpush(ctx: Context, args: list[bytes]) -> bytes:
+def lpush(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Put elements before the first one, each before the one given before it."""
     return _push(ctx, args[1], args[2:], left=True)
 
 
-def rpush(ctx: Context, args: list[bytes]) -> bytes:
+def rpush(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Put elements behind the last one."""
     return _push(ctx, args[1], args[2:], left=False)
 
 
-def lpushx(ctx: Context, args: list[bytes]) -> bytes:
+def lpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The same as LPUSH, of a list that is there."""
     return ZERO if held(ctx, args[1]) is None else lpush(ctx, args)
 
 
-def rpushx(ctx: Context, args: list[bytes]) -> bytes:
+def rpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The same as RPUSH, of a list that is there."""
     return ZERO if held(ctx, args[1]) is None else rpush(ctx, args)
 
 
-def pop(ctx: Context, key: bytes, count: int, left: bool) -> list[bytes]:
+def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
     """Take so many elements from an end, the outermost first."""
     value = ctx.change(key, LIST)
     tree = value.trees[0]
@@ -79,7 +79,7 @@ def pop(ctx: Context, key: bytes, count: int, left: bool) -> list[bytes]:
     return found if left else found[::-1]
 
 
-def _popped(ctx: Context, args: list[bytes], left: bool) -> bytes:
+def _popped(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
     if len(args) > 3:
         raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())
     count = 1
@@ -91,23 +91,23 @@ def _popped(ctx: Context, args: list[bytes], left: bool) -> bytes:
     return bulk(found[0]) if len(args) == 2 else strings(ctx, len(found), batched(found))
 
 
-def lpop(ctx: Context, args: list[bytes]) -> bytes:
+def lpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Take the first elements out."""
     return _popped(ctx, args, left=True)
 
 
-def rpop(ctx: Context, args: list[bytes]) -> bytes:
+def rpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Take the last elements out."""
     return _popped(ctx, args, left=False)
 
 
-def llen(ctx: Context, args: list[bytes]) -> bytes:
+def llen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many elements there are."""
     tree = held(ctx, args[1])
     return ZERO if tree is None else number(len(tree))
 
 
-def lindex(ctx: Context, args: list[bytes]) -> bytes:
+def lindex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The element at a position; a negative one counts from the end."""
     tree = held(ctx, args[1])
     if tree is None:
@@ -117,7 +117,7 @@ def lindex(ctx: Context, args: list[bytes]) -> bytes:
     return bulk(tree.at(place)[1]) if 0 <= place < len(tree) else ctx.null
 
 
-def lset(ctx: Context, args: list[bytes]) -> bytes:
+def lset(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Replace the element at a position."""
     if held(ctx, args[1]) is None:
         raise CommandError(NO_SUCH_KEY)
@@ -139,7 +139,7 @@ def window(size: int, start: int, end: int) -> tuple[int, int]:
     return (start, end + 1) if start <= end else (0, 0)
 
 
-def lrange(ctx: Context, args: list[bytes]) -> bytes:
+def lrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The elements between two positions."""
     start, end = integer(args[2]), integer(args[3])
     tree = held(ctx, args[1])
@@ -149,7 +149,7 @@ def lrange(ctx: Context, args: list[bytes]) -> bytes:
     return strings(ctx, stop - start, (values for _, values in tree.spans(start, stop)) if stop else ())
 
 
-def ltrim(ctx: Context, args: list[bytes]) -> bytes:
+def ltrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Remove what is not between two positions."""
     start, end = integer(args[2]), integer(args[3])
     if held(ctx, args[1]) is None:
@@ -178,7 +178,7 @@ def _matches(tree: Tree, element: bytes, backwards: bool, length: int) -> Iterat
 
 
 def _find(
-    ctx: Context, tree: Tree, element: bytes, count: int, *, backwards: bool = False, maxlen: int = 0
+    ctx: CommandContext, tree: Tree, element: bytes, count: int, *, backwards: bool = False, maxlen: int = 0
 ) -> list[int]:
     """Return the first `count` positions of an element among `maxlen` from one end. 0 means no bound."""
     size = len(tree)
@@ -211,7 +211,7 @@ def _places(tree: Tree, element: bytes, backwards: bool) -> list[int]:
     return found[::-1] if backwards else found
 
 
-def lrem(ctx: Context, args: list[bytes]) -> bytes:
+def lrem(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Remove elements that are equal to one: so many from the left, or with a negative count from the
     right."""
     count = integer(args[2])
@@ -227,7 +227,7 @@ def lrem(ctx: Context, args: list[bytes]) -> bytes:
     return number(len(found))
 
 
-def linsert(ctx: Context, args: list[bytes]) -> bytes:
+def linsert(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Put an element before or behind another."""
     where = args[2].upper()
     if where not in (b"BEFORE", b"AFTER"):
@@ -244,7 +244,7 @@ def linsert(ctx: Context, args: list[bytes]) -> bytes:
     return number(len(value.trees[0]))
 
 
-def lpos(ctx: Context, args: list[bytes]) -> bytes:
+def lpos(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Where an element is."""
     given = {b"RANK": 1, b"COUNT": 1, b"MAXLEN": 0}
     several = False
@@ -284,7 +284,7 @@ def _side(word: bytes) -> bool:
     return word.upper() == b"LEFT"
 
 
-def _move(ctx: Context, source: bytes, target: bytes, taken_left: bool, put_left: bool) -> bytes:
+def _move(ctx: CommandContext, source: bytes, target: bytes, taken_left: bool, put_left: bool) -> bytes:
     if held(ctx, source) is None:
         return ctx.null
     held(ctx, target)  # Of another type nothing is done.
@@ -293,12 +293,12 @@ def _move(ctx: Context, source: bytes, target: bytes, taken_left: bool, put_left
     return bulk(element)
 
 
-def lmove(ctx: Context, args: list[bytes]) -> bytes:
+def lmove(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Move an element from an end of a list to an end of another."""
     return _move(ctx, args[1], args[2], _side(args[3]), _side(args[4]))
 
 
-def rpoplpush(ctx: Context, args: list[bytes]) -> bytes:
+def rpoplpush(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Move the last element of a list to the beginning of another."""
     return _move(ctx, args[1], args[2], taken_left=False, put_left=True)
 
@@ -312,7 +312,7 @@ def popped_count(options: list[bytes]) -> int:
     return positive(options[1], b"ERR count should be greater than 0", least=1)
 
 
-def lmpop(ctx: Context, args: list[bytes]) -> bytes:
+def lmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Take elements out of the first list that is there."""
     keys, rest = counted(args, 1)
     if not rest:

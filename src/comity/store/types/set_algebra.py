@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.store.keyspace import Context
+from comity.store.context import CommandContext
 from comity.store.types.elements import LOOKUPS, compared, few
 from comity.store.values.tree import Tree
 
@@ -17,7 +17,7 @@ Inputs = Sequence[Tree | None]
 """The member trees of the keys of a command, with None for a key that does not exist."""
 
 
-def charge_all(ctx: Context, trees: Inputs) -> None:
+def charge_all(ctx: CommandContext, trees: Inputs) -> None:
     """Count the work of reading every input in full. Raises `CommandError` if it exceeds a limit."""
     compared([len(tree) for tree in trees if tree is not None], ctx)
 
@@ -26,7 +26,7 @@ def _cost(members: int, inputs: int) -> int:
     return few(members) + few(members * inputs // LOOKUPS)
 
 
-def _charge(ctx: Context, trees: Inputs, members: int) -> None:
+def _charge(ctx: CommandContext, trees: Inputs, members: int) -> None:
     """Count the work of looking up `members` members in all inputs."""
     if ctx.format < WITH_ENTRY_FORMATS:
         charge_all(ctx, trees)
@@ -45,14 +45,14 @@ def _smallest_first(trees: Inputs) -> tuple[Tree | None, list[Tree]]:
     return (present[0], present[1:]) if len(present) == len(trees) else (None, [])
 
 
-def intersection(ctx: Context, trees: Inputs) -> list[bytes]:
+def intersection(ctx: CommandContext, trees: Inputs) -> list[bytes]:
     """Return the tree keys that are in all inputs, in tree order."""
     smallest, others = _smallest_first(trees)
     _charge(ctx, trees, 0 if smallest is None else len(smallest))
     return [key for key in _members(smallest) if all(key in tree for tree in others)]
 
 
-def intersection_size(ctx: Context, trees: Inputs, limit: int) -> int:
+def intersection_size(ctx: CommandContext, trees: Inputs, limit: int) -> int:
     """Count the members that are in all inputs, and stop at `limit` unless it is 0."""
     if not limit or ctx.format < WITH_ENTRY_FORMATS:
         size = len(intersection(ctx, trees))
@@ -71,14 +71,14 @@ def intersection_size(ctx: Context, trees: Inputs, limit: int) -> int:
     return count
 
 
-def difference(ctx: Context, trees: Inputs) -> list[bytes]:
+def difference(ctx: CommandContext, trees: Inputs) -> list[bytes]:
     """Return the tree keys of the first input that are in no other, in tree order."""
     first, others = trees[0], [tree for tree in trees[1:] if tree is not None]
     _charge(ctx, trees, 0 if first is None else len(first))
     return [key for key in _members(first) if not any(key in tree for tree in others)]
 
 
-def union(ctx: Context, trees: Inputs) -> list[bytes]:
+def union(ctx: CommandContext, trees: Inputs) -> list[bytes]:
     """Return the tree keys that are in any input, in tree order."""
     charge_all(ctx, trees)
     found: set[bytes] = set()

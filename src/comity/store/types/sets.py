@@ -16,7 +16,7 @@ from comity.store.command import (
     command,
 )
 from comity.store.commands.arguments import integer, positive, syntax_error
-from comity.store.keyspace import Context
+from comity.store.context import CommandContext
 from comity.store.replies import ONE, ZERO, bulk
 from comity.store.types.elements import (
     HASH_BYTES,
@@ -44,12 +44,12 @@ def _members(tree: Tree) -> Iterator[list[bytes]]:
         yield [key[HASH_BYTES:] for key in keys]
 
 
-def _tree(ctx: Context, key: bytes) -> Tree | None:
+def _tree(ctx: CommandContext, key: bytes) -> Tree | None:
     value = ctx.value(key, SET)
     return None if value is None else value.trees[0]
 
 
-def sadd(ctx: Context, args: list[bytes]) -> bytes:
+def sadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Add members; how many are new."""
     value = ctx.change(args[1], SET)
     tree = value.trees[0]
@@ -62,7 +62,7 @@ def sadd(ctx: Context, args: list[bytes]) -> bytes:
     return number(added)
 
 
-def srem(ctx: Context, args: list[bytes]) -> bytes:
+def srem(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Remove members; how many were there."""
     if ctx.value(args[1], SET) is None:
         return ZERO
@@ -73,29 +73,29 @@ def srem(ctx: Context, args: list[bytes]) -> bytes:
     return number(removed)
 
 
-def scard(ctx: Context, args: list[bytes]) -> bytes:
+def scard(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many members there are."""
     tree = _tree(ctx, args[1])
     return ZERO if tree is None else number(len(tree))
 
 
-def sismember(ctx: Context, args: list[bytes]) -> bytes:
+def sismember(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Whether something is a member."""
     tree = _tree(ctx, args[1])
     return ONE if tree is not None and place_of(args[2]) in tree else ZERO
 
 
-def smismember(ctx: Context, args: list[bytes]) -> bytes:
+def smismember(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Whether each of these is a member."""
     tree = _tree(ctx, args[1])
     return array([ONE if tree is not None and place_of(each) in tree else ZERO for each in args[2:]])
 
 
-def _head(ctx: Context) -> bytes:
+def _head(ctx: CommandContext) -> bytes:
     return b"~" if ctx.protocol == 3 else b"*"
 
 
-def smembers(ctx: Context, args: list[bytes]) -> bytes:
+def smembers(ctx: CommandContext, args: list[bytes]) -> bytes:
     """All members."""
     tree = _tree(ctx, args[1])
     return (
@@ -105,7 +105,7 @@ def smembers(ctx: Context, args: list[bytes]) -> bytes:
     )
 
 
-def srandmember(ctx: Context, args: list[bytes]) -> bytes:
+def srandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Members at random."""
     if len(args) > 3:
         raise syntax_error()
@@ -121,7 +121,7 @@ def srandmember(ctx: Context, args: list[bytes]) -> bytes:
     return strings(ctx, len(chosen), ([tree.at(place)[0][HASH_BYTES:]] for place in chosen))
 
 
-def spop(ctx: Context, args: list[bytes]) -> bytes:
+def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Remove members at random and reply with them."""
     if len(args) > 3:
         raise syntax_error()
@@ -144,7 +144,7 @@ def spop(ctx: Context, args: list[bytes]) -> bytes:
     return bulk(found[0]) if len(args) == 2 else strings(ctx, len(found), batched(found), _head(ctx))
 
 
-def _popped(ctx: Context, key: bytes, tree: Tree, places: Sequence[int]) -> bytes:
+def _popped(ctx: CommandContext, key: bytes, tree: Tree, places: Sequence[int]) -> bytes:
     """Remove so many that what is left is written again in less time."""
     ctx.visit(len(tree))
     members, gone = tree.span_keys(), set(places)
@@ -159,7 +159,7 @@ def _popped(ctx: Context, key: bytes, tree: Tree, places: Sequence[int]) -> byte
     return strings(ctx, len(found), batched(found), _head(ctx))
 
 
-def smove(ctx: Context, args: list[bytes]) -> bytes:
+def smove(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Move a member from one set to another."""
     source, member = _tree(ctx, args[1]), place_of(args[3])
     if source is None:
@@ -181,19 +181,19 @@ def smove(ctx: Context, args: list[bytes]) -> bytes:
 # -- several sets
 
 
-Operation = Callable[[Context, Inputs], list[bytes]]
+Operation = Callable[[CommandContext, Inputs], list[bytes]]
 
 
-def _trees(ctx: Context, keys: list[bytes]) -> Inputs:
+def _trees(ctx: CommandContext, keys: list[bytes]) -> Inputs:
     return [_tree(ctx, key) for key in (keys[0], *dict.fromkeys(keys[1:]))]
 
 
-def _combine(ctx: Context, args: list[bytes], operation: Operation) -> bytes:
+def _combine(ctx: CommandContext, args: list[bytes], operation: Operation) -> bytes:
     found = operation(ctx, _trees(ctx, args[1:]))
     return strings(ctx, len(found), ([key[HASH_BYTES:]] for key in found), _head(ctx))
 
 
-def _store(ctx: Context, args: list[bytes], operation: Operation) -> bytes:
+def _store(ctx: CommandContext, args: list[bytes], operation: Operation) -> bytes:
     found = operation(ctx, _trees(ctx, args[2:]))
     ctx.make(sum(map(len, found)) + ENTRY_BYTES * len(found))
     ctx.delete(args[1])
@@ -202,37 +202,37 @@ def _store(ctx: Context, args: list[bytes], operation: Operation) -> bytes:
     return number(len(found))
 
 
-def sunion(ctx: Context, args: list[bytes]) -> bytes:
+def sunion(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The members of any of the sets."""
     return _combine(ctx, args, union)
 
 
-def sinter(ctx: Context, args: list[bytes]) -> bytes:
+def sinter(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The members of all of the sets."""
     return _combine(ctx, args, intersection)
 
 
-def sdiff(ctx: Context, args: list[bytes]) -> bytes:
+def sdiff(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The members of the first set that are in none of the others."""
     return _combine(ctx, args, difference)
 
 
-def sunionstore(ctx: Context, args: list[bytes]) -> bytes:
+def sunionstore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Keep the members of any of the sets; how many."""
     return _store(ctx, args, union)
 
 
-def sinterstore(ctx: Context, args: list[bytes]) -> bytes:
+def sinterstore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Keep the members of all of the sets; how many."""
     return _store(ctx, args, intersection)
 
 
-def sdiffstore(ctx: Context, args: list[bytes]) -> bytes:
+def sdiffstore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Keep the members of the first set that are in none of the others; how many."""
     return _store(ctx, args, difference)
 
 
-def sintercard(ctx: Context, args: list[bytes]) -> bytes:
+def sintercard(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many members are in all of the sets, counted up to a limit."""
     keys, options = counted(args, 1)
     limit = limit_of(options)
@@ -249,7 +249,7 @@ def limit_of(options: list[bytes]) -> int:
     return limit
 
 
-def sscan(ctx: Context, args: list[bytes]) -> bytes:
+def sscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Some members from a cursor on, and the next cursor."""
     following, found, _ = scanned(ctx, args, _tree(ctx, args[1]))
     return array([bulk(b"%d" % following), array([bulk(member) for member, _ in found])])

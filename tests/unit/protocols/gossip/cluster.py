@@ -11,7 +11,7 @@ from tests.unit.protocols.cluster import MS, Faults, Node
 from comity.protocols.gossip import GossipCore, GossipOptions
 from comity.protocols.gossip.messages import CODEC
 from comity.replica import Answered, KeyOperation, Outcome
-from comity.store.lattices import Lattices, payload_of
+from comity.store.crdt import CrdtSemantics, payload_of
 
 __all__ = ["MS", "Cluster"]
 
@@ -20,7 +20,7 @@ class Cluster(registers.Cluster[GossipCore]):
     """Nodes 1 to `nodes`. sync_ms: how long a disk takes at most. skew_ms: how far clocks are apart."""
 
     codec, make = CODEC, GossipCore
-    semantics, usual = Lattices(), GossipOptions()
+    semantics, usual = CrdtSemantics(), GossipOptions()
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Cluster(registers.Cluster[GossipCore]):
 
     def digest(self, number: int) -> dict[bytes, bytes]:
         """Every client's key and what a client sees of it."""
-        lattices, found = Lattices(), {}
+        lattices, found = CrdtSemantics(), {}
         for _, key, cell in self.nodes[number].disk.walk():
             if key[:1] == b"k":
                 state = self[number].client_value(cell)

@@ -18,7 +18,7 @@ from comity.replica import (
     Unknown,
     View,
 )
-from comity.store.lattices import payload_of
+from comity.store.crdt import payload_of
 
 TINY = GossipOptions(max_message_bytes=200, max_log_bytes=200, max_buffer_bytes=1000)
 
@@ -140,9 +140,9 @@ def test_an_effect_waits_for_its_cause() -> None:
 
 
 def _delta(key: bytes, node: int) -> bytes:
-    from comity.store.lattices import Lattices
+    from comity.store.crdt import CrdtSemantics
 
-    delta, _ = Lattices().mutate(payload_of(2, [[b"SET", key, b"v"]]), None, node, 1, 1, 0)
+    delta, _ = CrdtSemantics().mutate(payload_of(2, [[b"SET", key, b"v"]]), None, node, 1, 1, 0)
     assert delta is not None
     return delta
 

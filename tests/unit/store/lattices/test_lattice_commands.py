@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from comity.store.lattices import Lattices, payload_of, refusal
-from comity.store.table import TABLE
+from comity.store.command_table import TABLE
+from comity.store.crdt import CrdtSemantics, payload_of, refusal
 
-LATTICES = Lattices()
+LATTICES = CrdtSemantics()
 
 
 class Replica:

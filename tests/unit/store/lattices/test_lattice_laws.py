@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from comity.store.lattices import Lattices, payload_of
-from comity.store.lattices.cells import decode, join, visible
+from comity.store.crdt import CrdtSemantics, payload_of
+from comity.store.crdt.cells import decode, join, visible
 
-LATTICES = Lattices()
+LATTICES = CrdtSemantics()
 NOW_MS = 1_000
 KEY = b"key"
 

@@ -7,8 +7,8 @@ from itertools import islice
 
 import msgspec
 
-from comity.store.clients import ClientRecord, ClientTable, compact, for_keyspace
-from comity.store.commands.moving import REMEMBER
+from comity.store.client_sessions import ClientRecord, SessionTable, compact, for_keyspace
+from comity.store.commands.migration import REMEMBER
 
 CLIENTS_PER_COMMAND = 256
 TRACES_PER_COMMAND = 5000
@@ -26,9 +26,9 @@ class ClientExport:
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
         self._uses = -1
-        """The value of `ClientTable.uses` at the last export."""
+        """The value of `SessionTable.uses` at the last export."""
 
-    def commands(self, clients: ClientTable, forgotten: Sequence[bytes] = ()) -> Iterator[list[bytes]]:
+    def commands(self, clients: SessionTable, forgotten: Sequence[bytes] = ()) -> Iterator[list[bytes]]:
         """The whole table on the first call, and later what has changed since the previous call.
 
         `forgotten` holds the traces that were flushed since the first call.

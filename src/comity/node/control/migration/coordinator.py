@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
-from comity.keyspaces import moves
-from comity.keyspaces.choices import AnyProtocol, is_log, majority_settles
-from comity.keyspaces.definition import Catalogue, KeyspaceError, Move, Wanted, decided
-from comity.keyspaces.moves import CLEARING, COPYING, SEALED
+from comity.keyspaces import migrations
+from comity.keyspaces.catalogue import Catalogue, DesiredState, KeyspaceError, Migration, decided
+from comity.keyspaces.migrations import CLEARING, COPYING, SEALED
+from comity.keyspaces.options import AnyProtocol, is_log, majority_settles
 from comity.node.control.migration.external_source import open_space
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
@@ -65,7 +65,7 @@ class MigrationCoordinator:
     reports: Mapping[int, NodeReport]
     present: Callable[[int], bool]
     """Whether a node is there, as far as can be told at once."""
-    nodes: moves.Members
+    nodes: migrations.Members
     """Where new groups may be."""
     unconfirmed: Callable[[int], list[int]]
     protocol: Callable[[int], AnyProtocol]
@@ -89,8 +89,10 @@ class MigrationCoordinator:
             if after is not None:
                 return after
         for name in catalogue.wishes:
-            if moves.may_begin(catalogue, name):
-                return self._try(catalogue, name, lambda name: moves.begin(catalogue, name, self.nodes, {}))
+            if migrations.may_begin(catalogue, name):
+                return self._try(
+                    catalogue, name, lambda name: migrations.begin(catalogue, name, self.nodes, {})
+                )
         return None
 
     def _try(self, catalogue: Catalogue, name: str, change: Callable[[str], Catalogue]) -> Catalogue:
@@ -98,12 +100,12 @@ class MigrationCoordinator:
             return change(name)
         except KeyspaceError as error:
             self._note(name, "given up", reason=str(error))
-            return moves.given_up(catalogue, name, str(error))
+            return migrations.given_up(catalogue, name, str(error))
 
     def _note(self, name: str, what: str, **fields: object) -> None:
         self.context.note("move " + what, keyspace=name, **fields)
 
-    def _step(self, catalogue: Catalogue, name: str, move: Move) -> Catalogue | None:
+    def _step(self, catalogue: Catalogue, name: str, move: Migration) -> Catalogue | None:
         if move.after is not None and any(source in self.lacking for source in move.sources):
             return None  # Only its protocol knows when all keys have left: this waits for another governor.
         now = self.context.now_ns
@@ -115,18 +117,18 @@ class MigrationCoordinator:
         told = self._told(move)
         if reason := next((each.impossible for each in told.values() if each.impossible), ""):
             self._note(name, "given up", reason=reason)
-            return moves.given_up(catalogue, name, reason)
+            return migrations.given_up(catalogue, name, reason)
         if (reason := self._lost(move, told)) and move.stage != CLEARING:
             if now < looked.anew_ns:
                 return None
             looked.anew_ns, looked.wait_ns = now + looked.wait_ns, min(2 * looked.wait_ns, MOST_PAUSE_NS)
             self._note(name, "begins anew", reason=reason)
-            return self._try(catalogue, name, lambda name: moves.anew(catalogue, name, self.nodes))
+            return self._try(catalogue, name, lambda name: migrations.anew(catalogue, name, self.nodes))
         wished = catalogue.wishes.get(name)
         if move.stage == COPYING and wished is not None and _overtakes(wished, move.wanted):
-            return self._try(catalogue, name, lambda name: moves.anew(catalogue, name, self.nodes))
+            return self._try(catalogue, name, lambda name: migrations.anew(catalogue, name, self.nodes))
         if drivers := self._drivers(move):
-            return moves.driven(catalogue, name, drivers)
+            return migrations.driven(catalogue, name, drivers)
         done = all(source in told and told[source].done for source in move.sources)
         awaited: list[int] = []
         if move.after is None and move.stage != CLEARING:
@@ -152,13 +154,13 @@ class MigrationCoordinator:
                     catalogue = decided(catalogue, self.context.wall_ms, reason)
                 keys = sum(each.brought for each in told.values())
                 self._note(name, "switched", keys=keys, compared=sum(each.compared for each in told.values()))
-                return moves.switched(catalogue, name, _floors(move, told))
+                return migrations.switched(catalogue, name, _floors(move, told))
             if now - looked.since_ns > looked.sealed_ns:
                 looked.again_ns = now + looked.pause_ns
                 looked.pause_ns = min(2 * looked.pause_ns, MOST_PAUSE_NS)
                 looked.sealed_ns = min(2 * looked.sealed_ns, MOST_SEALED_NS)
                 self._note(name, "opened again", pause_ms=looked.pause_ns // MILLISECOND_NS)
-                return moves.opened(catalogue, name)
+                return migrations.opened(catalogue, name)
         else:
             waited_out = now - looked.since_ns > WAITED_OUT_NS
             cleared = all(
@@ -167,10 +169,10 @@ class MigrationCoordinator:
             )
             if cleared and (not self.unconfirmed(move.since) or waited_out):
                 self._note(name, "is over")
-                return moves.cleared(catalogue, name)
+                return migrations.cleared(catalogue, name)
         return None
 
-    def _shut(self, catalogue: Catalogue, move: Move, looked: MigrationState) -> bool:
+    def _shut(self, catalogue: Catalogue, move: Migration, looked: MigrationState) -> bool:
         """Whether dropped keys are closed to nodes that are away: an engine would go on serving them.
         One that does not answer is not waited for long."""
         if not self.unconfirmed(move.since) or self.context.now_ns - looked.since_ns > SHUT_NS:
@@ -184,12 +186,12 @@ class MigrationCoordinator:
                 self.context.errand(url, partial(open_space, space), *told)
         return all(looked.fences[space] for space in urls)
 
-    def _ends_alone(self, move: Move, source: int, waited_out: bool) -> bool:
+    def _ends_alone(self, move: Migration, source: int, waited_out: bool) -> bool:
         """Whether a source that nobody sees to can go. Others may yet ask a log what has become of
         transactions."""
         return source not in move.staying and (waited_out or not is_log(self.protocol(source)))
 
-    def _seal(self, catalogue: Catalogue, name: str, move: Move) -> Catalogue:
+    def _seal(self, catalogue: Catalogue, name: str, move: Migration) -> Catalogue:
         protocols = {source: self.protocol(source) for source in move.sources if source}
         fenced = [
             source
@@ -202,15 +204,15 @@ class MigrationCoordinator:
             nodes = ", ".join(map(str, absent))
             told = f"{name}: migrated without node {nodes}: writes held only there are lost"
             catalogue = decided(catalogue, self.context.wall_ms, told)
-        return moves.sealed(catalogue, name, absent, fenced)
+        return migrations.sealed(catalogue, name, absent, fenced)
 
-    def _serving(self, move: Move) -> list[int]:
+    def _serving(self, move: Migration) -> list[int]:
         """Members that may still take something for the sources of a move. Who is away could get nothing into
         registers that were fenced."""
         logs = any(is_log(self.protocol(source)) for source in move.sources)
         return [node for node in self.unconfirmed(move.since) if logs or self.present(node)]
 
-    def _absent(self, catalogue: Catalogue, move: Move) -> list[int]:
+    def _absent(self, catalogue: Catalogue, move: Migration) -> list[int]:
         """Holders of registers that are away, where the others know all that counts, or it does not
         matter."""
         absent = []
@@ -222,7 +224,7 @@ class MigrationCoordinator:
                 absent += [node for node in group.view.nodes if not self.present(node)]
         return sorted(set(absent))
 
-    def _told(self, move: Move) -> dict[int, MigrationProgress]:
+    def _told(self, move: Migration) -> dict[int, MigrationProgress]:
         """By source, what its driver says of the stage of now."""
         told = {}
         for source, (node, incarnation) in move.drivers.items():
@@ -232,7 +234,7 @@ class MigrationCoordinator:
                 told[source] = found
         return told
 
-    def _lost(self, move: Move, told: Mapping[int, MigrationProgress]) -> str:
+    def _lost(self, move: Migration, told: Mapping[int, MigrationProgress]) -> str:
         """Why a move cannot go on as it is, "" where it can."""
         for source, (node, incarnation) in move.drivers.items():
             report = self.reports.get(node)
@@ -245,7 +247,7 @@ class MigrationCoordinator:
                 return f"leadership moved from node {node} to node {leader[0]}"
         return ""
 
-    def _drivers(self, move: Move) -> dict[int, tuple[int, int]]:
+    def _drivers(self, move: Migration) -> dict[int, tuple[int, int]]:
         """Nodes that could see to sources that nobody sees to any more."""
         found = {}
         for source in move.sources:
@@ -266,12 +268,12 @@ class MigrationCoordinator:
         return min(leading, key=lambda found: (found[0] != driver, found), default=None)
 
 
-def _overtakes(wished: Wanted, begun: Wanted) -> bool:
+def _overtakes(wished: DesiredState, begun: DesiredState) -> bool:
     """Whether a wish does not wait for a copy, which may never end."""
     return (wished.force and not begun.force) or (wished.gone and not begun.gone)
 
 
-def _floors(move: Move, told: Mapping[int, MigrationProgress]) -> dict[int, tuple[bytes, ...]]:
+def _floors(move: Migration, told: Mapping[int, MigrationProgress]) -> dict[int, tuple[bytes, ...]]:
     """By target, what has to be seen there before anything is read."""
     return {
         target: tuple(each.floors[target] for each in told.values() if target in each.floors)

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces.definition import Catalogue
+from comity.keyspaces.catalogue import Catalogue
 from comity.node.control.migration.log_source import Leaving, Source
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
@@ -35,7 +35,7 @@ from comity.protocols.engine.contract import (
     place_of,
 )
 from comity.replica import NEVER
-from comity.store.commands.moving import GIVE, given
+from comity.store.commands.migration import GIVE, given
 
 AGAIN_NS = 100 * MILLISECOND_NS
 ERASE_AGAIN_NS = 60 * SECOND_NS

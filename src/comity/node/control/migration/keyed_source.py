@@ -16,8 +16,8 @@ from typing import cast
 
 import msgspec
 
-from comity.keyspaces.choices import majority_settles
-from comity.keyspaces.definition import Catalogue
+from comity.keyspaces.catalogue import Catalogue
+from comity.keyspaces.options import majority_settles
 from comity.node.control.migration.log_source import Leaving, Source
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.router import KeyRouter
@@ -26,8 +26,8 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import DirtyKeysRequest, DirtyKeysResponse
 from comity.replica import EVENTUAL, NEVER, Answered, KeyOperation, Outcome
-from comity.store.cells import CLIENT
-from comity.store.commands.moving import given
+from comity.store.commands.migration import given
+from comity.store.keyed_store import CLIENT
 
 TOLD_AT_ONCE = 1000
 TOLD_BYTES = 4 << 20

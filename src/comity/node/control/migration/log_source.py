@@ -10,10 +10,10 @@ from comity.node.clients.connection import Connection
 from comity.node.control.migration.client_export import ClientExport
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import bring
-from comity.store.commands.moving import SEAL, brought
+from comity.store.commands.migration import SEAL, brought
 from comity.store.commands.patches import PatchSender, is_large
-from comity.store.departures import Departure
 from comity.store.layout import Cell
+from comity.store.migration_cursor import MigrationCursor
 
 Leaving = list[tuple[bytes, list[list[bytes]]]]
 """Keys, each with the commands that have another group hold what it holds."""
@@ -96,7 +96,7 @@ class LogSource(Source):
     def __init__(self, served: GroupHandle, prefix: bytes) -> None:
         super().__init__(served, prefix)
         self.machine = served.machine
-        self.departure = Departure(self.machine.context, prefix)
+        self.departure = MigrationCursor(self.machine.context, prefix)
         self.machine.departures.append(self.departure)
         self._sealing = 0
         """The seal that the log was asked for and has not answered; 0 for none."""

@@ -4,7 +4,7 @@ compared before the switch."""
 from __future__ import annotations
 
 from comity.node.control.migration.log_source import Leaving
-from comity.store.commands.moving import given
+from comity.store.commands.migration import given
 from comity.store.registers import Registers, payload_of
 
 SKEW_MS = 10_000

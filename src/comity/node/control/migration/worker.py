@@ -1,5 +1,5 @@
 """The drivers of moves: whoever sees to a source brings its keys to the targets, see
-`comity.keyspaces.moves`.
+`comity.keyspaces.migrations`.
 
 A key that has changed since it was brought is brought again; so little is left when the source is sealed.
 Between two logs, a large collection is copied in chunks, and afterwards only its edits are sent.
@@ -16,9 +16,9 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.keyspaces.choices import is_foreign, is_lattice
-from comity.keyspaces.definition import DEFAULT, Catalogue, Move
-from comity.keyspaces.moves import CLEARING, COPYING, SEALED
+from comity.keyspaces.catalogue import DEFAULT, Catalogue, Migration
+from comity.keyspaces.migrations import CLEARING, COPYING, SEALED
+from comity.keyspaces.options import is_foreign, is_lattice
 from comity.node.clients.connection import Connection
 from comity.node.clients.wording import reworded
 from comity.node.control.migration.client_export import ClientExport
@@ -37,7 +37,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import MigrationProgress
 from comity.protocols.engine.contract import EngineError, Rejected, Space
 from comity.replica import NEVER, KeyedProtocol
-from comity.store.commands.moving import GIVE, GONE, element_by_element
+from comity.store.commands.migration import GIVE, GONE, element_by_element
 from comity.store.errors import CommandError
 
 LEAST, MOST = 16, 512
@@ -73,7 +73,7 @@ class MigrationWorker:
     """Sees to one source of a move."""
 
     def __init__(
-        self, directory: KeyRouter, name: str, move: Move, source: Source, spaces: dict[int, str]
+        self, directory: KeyRouter, name: str, move: Migration, source: Source, spaces: dict[int, str]
     ) -> None:
         self.directory = directory
         self.spaces = spaces
@@ -131,7 +131,7 @@ class MigrationWorker:
             self.move.since, True, self.done, brought, self.floors, trouble, self.impossible, compared
         )
 
-    def at_stage(self, move: Move, source: Source | None) -> None:
+    def at_stage(self, move: Migration, source: Source | None) -> None:
         """The move has gone on, or back. source: of what is to be cleared."""
         if move.since != self.move.since:
             self.done = self.told_last = False
@@ -471,7 +471,7 @@ class MigrationWorkers:
                 begins = move.stage == CLEARING and driver.move.stage != CLEARING
                 driver.at_stage(move, self._source(name, move, served) if begins else None)
 
-    def _source(self, name: str, move: Move, served: GroupHandle) -> Source:
+    def _source(self, name: str, move: Migration, served: GroupHandle) -> Source:
         """What leaves a group: where it stays, for it has other keys too, those with the keyspace's name."""
         prefix = f"{name}:".encode() if served.number in move.staying and name != DEFAULT else b""
         if is_foreign(served.protocol):
@@ -527,7 +527,7 @@ def _keeps_order(target: GroupHandle) -> bool:
     return target.logged and target.core is not None
 
 
-def _same(before: Move, now: Move) -> bool:
+def _same(before: Migration, now: Migration) -> bool:
     """Whether this is the same move, with the same targets, at some stage."""
     over = now.stage == CLEARING and before.sources == now.sources
     return over or (before.targets == now.targets and now.stage in (COPYING, SEALED))

@@ -16,7 +16,7 @@ from comity.node.runtime.errors import MOVED, OVERLOADED
 from comity.protocols.engine.contract import Engine, EngineError, Space
 from comity.protocols.engine.core import FENCED, LARGE_BYTES, EngineCore
 from comity.replica import Outcome, Refused
-from comity.store.listing import LOOKING
+from comity.store.scan import LOOKING
 
 LISTINGS = 8
 LEFT = resp.error("TRYAGAIN this key has just moved: nothing was done; try again")

@@ -14,8 +14,8 @@ from comity.store import replies
 from comity.store.commands.keys import scan_options
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
-from comity.store.listing import COUNTED_EXACTLY, SPREAD
 from comity.store.registers import type_of
+from comity.store.scan import COUNTED_EXACTLY, SPREAD
 
 PAGE = 1000
 MOST_BYTES = 16 << 20

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 
 from comity.replica import NEVER
-from comity.store.cells import CLIENT, CellStore, Put
+from comity.store.keyed_store import CLIENT, KeyedStore, Put
 
 INDEX_BYTES = 16 << 20
 ENTRY_BYTES = 200
@@ -23,7 +23,7 @@ class DeadlineIndex:
     deadline in a cell in Unix milliseconds, 0 for none.
     """
 
-    def __init__(self, cells: CellStore, deadline_of: Callable[[bytes], int]) -> None:
+    def __init__(self, cells: KeyedStore, deadline_of: Callable[[bytes], int]) -> None:
         self.cells = cells
         self.deadline_of = deadline_of
         self.limit_bytes = INDEX_BYTES

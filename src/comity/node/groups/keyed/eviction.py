@@ -19,10 +19,10 @@ from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log.eviction import CHOSEN
 from comity.node.groups.memory_budget import MemoryBudget
 from comity.node.runtime.config import MILLISECOND_NS
-from comity.store.cells import CLIENT
-from comity.store.table import TABLE
-from comity.store.uses import FEWEST, Uses
-from comity.store.working_set import weight_of
+from comity.store.access_tracker import FEWEST, AccessTracker
+from comity.store.command_table import TABLE
+from comity.store.keyed_store import CLIENT
+from comity.store.write_back_cache import weight_of
 
 STEP_CELLS, STEP_BYTES = 256, 4 << 20
 """One step of a pass reads at most this much."""
@@ -58,7 +58,7 @@ class LeaderlessEviction:
         """Apply this budget from now on, or none."""
         self.budget, self._owed_bytes = budget, 0
         ranked = budget is not None and budget.policy.endswith(("lru", "lfu"))
-        self.replica.uses = (self.replica.uses or Uses()) if ranked else None
+        self.replica.uses = (self.replica.uses or AccessTracker()) if ranked else None
 
     def poll(self, now_ns: int, reachable: Collection[int]) -> int:
         """Take the next step, if there is one. Returns the nanoseconds until the next call."""

@@ -25,7 +25,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER, Answered, KeyOperation, Outcome, ReplicaError
 from comity.replica.upkeep import StabilityCore, TrimmingCore
-from comity.store.cells import CLIENT, Put
+from comity.store.keyed_store import CLIENT, Put
 from comity.store.reclaim import Marker, Reclaim
 
 MARGIN_MS = 2000

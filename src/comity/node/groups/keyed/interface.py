@@ -10,7 +10,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.runtime.context import NodeContext
 from comity.replica import KeyedCore, KeyedProtocol, KeyOperation, Outcome
-from comity.store.cells import CellStore
+from comity.store.keyed_store import KeyedStore
 from comity.store.semantics import Semantics
 
 
@@ -23,7 +23,7 @@ class KeyedReplica(Protocol):
     number: int
     key: int
     core: KeyedCore
-    machine: CellStore
+    machine: KeyedStore
     semantics: Semantics
     protocol: KeyedProtocol
     levels: tuple[str, ...]

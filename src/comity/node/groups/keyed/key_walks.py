@@ -8,7 +8,7 @@ from comity.node.groups.keyed.pages import END, PAGE_CELLS
 from comity.node.runtime.messages import ListedKey, PageReply
 from comity.store.commands.keys import scan_options
 from comity.store.glob import matcher
-from comity.store.listing import ANSWER_BYTES, COUNTED_EXACTLY, SPREAD
+from comity.store.scan import ANSWER_BYTES, COUNTED_EXACTLY, SPREAD
 
 HASHES = 1 << 64
 RANDOM_CELLS = 16

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from comity.node.runtime.messages import ListedKey, PageReply, PageRequest
-from comity.store.cells import CLIENT, CellStore
 from comity.store.glob import matcher
+from comity.store.keyed_store import CLIENT, KeyedStore
 
 PAGE_CELLS = 2000
 PAGE_KEY_BYTES = 1 << 20
@@ -18,7 +18,7 @@ Describe = Callable[[int, bytes, bytes], ListedKey]
 """Makes an entry from a hash, a client's key and its cell."""
 
 
-def read_page(cells: CellStore, request: PageRequest, describe: Describe) -> PageReply:
+def read_page(cells: KeyedStore, request: PageRequest, describe: Describe) -> PageReply:
     """The matching keys from a position on, tombstones included. Raises `CommandError` for a bad pattern."""
     matches, most = matcher(request.pattern), max(min(request.count, PAGE_CELLS), 1)
     keys: list[ListedKey] = []

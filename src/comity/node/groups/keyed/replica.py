@@ -43,14 +43,14 @@ from comity.replica import (
     Refused,
     View,
 )
-from comity.store import listing
-from comity.store.cells import CLIENT, CellStore
-from comity.store.commands.moving import GIVE
+from comity.store import scan
+from comity.store.access_tracker import AccessTracker
+from comity.store.command_table import keys_of, wrong_arity
+from comity.store.commands.migration import GIVE
+from comity.store.keyed_store import CLIENT, KeyedStore
 from comity.store.limits import FORMAT_1_REQUEST_BYTES
 from comity.store.registers import reaches
 from comity.store.semantics import KEY_TOO_LONG, Semantics
-from comity.store.table import keys_of, wrong_arity
-from comity.store.uses import Uses
 
 RUNS = 32
 """Commands that make more than this part of `bounds.register_bytes` are taken alone."""
@@ -92,8 +92,8 @@ class KeyedReplica(GroupHandle):
     keyed = True
     choosy = True
     core: KeyedCore
-    machine: CellStore
-    uses: Uses | None = None
+    machine: KeyedStore
+    uses: AccessTracker | None = None
     """Recent accesses to keys, while an LRU or LFU eviction policy needs them."""
 
     def __init__(
@@ -105,7 +105,7 @@ class KeyedReplica(GroupHandle):
         name: str,
         protocol: KeyedProtocol,
         core: KeyedCore,
-        machine: CellStore,
+        machine: KeyedStore,
         semantics: Semantics,
     ) -> None:
         super().__init__(context, number, name, protocol)
@@ -144,9 +144,9 @@ class KeyedReplica(GroupHandle):
     def suits(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
         """Note a command that is to join a run; why it cannot."""
         keys = keys_of(route.command, args)
-        if run.looked and (len(run.looked) >= RUN_COMMANDS or listing.LOOKING & {route.name, run.route.name}):
+        if run.looked and (len(run.looked) >= RUN_COMMANDS or scan.LOOKING & {route.name, run.route.name}):
             return OVERLOADED
-        if route.name not in listing.LOOKING:
+        if route.name not in scan.LOOKING:
             error = self._unsuited(route, args, keys, run)
             if error is not None:
                 return error
@@ -217,7 +217,7 @@ class KeyedReplica(GroupHandle):
         """Carry out commands of a connection, in their turn where they make much."""
         self.commands += run.count
         connection = run.connection
-        if run.route.name in listing.LOOKING:
+        if run.route.name in scan.LOOKING:
             self.key_listings.begin(run)
             return
         connection.begin(LOG, self.number, run.count)
@@ -260,9 +260,9 @@ class KeyedReplica(GroupHandle):
                 words = [name, key, args[2 + 2 * position]] if route.name == "mset" else [name, key]
                 self._begin(KeyedSubRequest(owner, slot, key, words, writes, gather, position))
 
-    def count_keys(self, most: int = listing.COUNTED_EXACTLY) -> tuple[int | None, bool]:
+    def count_keys(self, most: int = scan.COUNTED_EXACTLY) -> tuple[int | None, bool]:
         """(how many keys this replica has, whether that is exact)."""
-        return listing.count_cells(self.machine.look, self._exists, most)
+        return scan.count_cells(self.machine.look, self._exists, most)
 
     def _exists(self, cell: bytes) -> bool:
         value = self.core.client_value(cell)

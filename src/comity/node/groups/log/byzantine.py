@@ -19,10 +19,10 @@ from comity.protocols.byzantine import ByzantineCore
 from comity.protocols.byzantine.checkpoints import SELF
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, ORDER, Block, Request, read_block
 from comity.replica import NEVER, Committed, SnapshotChunk, SnapshotRead, SnapshotWrite
+from comity.store.batch_dedup import SESSIONS
 from comity.store.batches import Batch, decode_batch, decode_proposal
-from comity.store.origins import SESSIONS
+from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.snapshots import SnapshotChunkData
-from comity.store.witnessed import WitnessedMachine
 
 WORD_BYTES, BATCH_BYTES = 5, 1024
 """What a word of a command, and a batch, take at most beside what they hold."""
@@ -32,7 +32,7 @@ class ByzantineReplica(LogReplica):
     """The requests of one such keyspace: of stock clients as in any log, and signed orders."""
 
     core: ByzantineCore
-    machine: WitnessedMachine
+    machine: ByzantineStateMachine
 
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)

@@ -15,11 +15,11 @@ from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.memory_budget import EMPTY_BYTES, MemoryBudget
 from comity.replica import LINEARIZABLE
+from comity.store.access_tracker import FEWEST, AccessTracker
+from comity.store.command_table import INTERNAL
 from comity.store.commands.eviction import NAME
 from comity.store.layout import HASH_BYTES, Cell
-from comity.store.table import INTERNAL
-from comity.store.uses import FEWEST, Uses
-from comity.store.working_set import weight_of
+from comity.store.write_back_cache import weight_of
 
 SAMPLE = 64
 AT_ONCE = 16
@@ -48,7 +48,9 @@ class Eviction:
         """Apply this budget from now on, or none."""
         self.budget = budget
         self.policy = "noeviction" if budget is None else budget.policy
-        self.machine.uses = (self.machine.uses or Uses()) if self.policy.endswith(("lru", "lfu")) else None
+        self.machine.uses = (
+            (self.machine.uses or AccessTracker()) if self.policy.endswith(("lru", "lfu")) else None
+        )
         if budget is not None:
             self.context.stirred[self.log.key] = None
 

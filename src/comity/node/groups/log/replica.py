@@ -42,10 +42,10 @@ from comity.replica import (
     TransferLeadership,
     View,
 )
-from comity.store.changes import UNWATCHED
-from comity.store.conflicts import is_blocked
-from comity.store.listing import COUNTED_EXACTLY
-from comity.store.machine import StateMachine
+from comity.store.change_feed import UNWATCHED
+from comity.store.lock_checks import is_blocked
+from comity.store.scan import COUNTED_EXACTLY
+from comity.store.state_machine import StateMachine
 
 COMMAND_BYTES = 128
 """Could have been applied in the time that a command takes."""

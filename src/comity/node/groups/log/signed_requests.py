@@ -15,8 +15,8 @@ from comity.node.runtime.errors import INDETERMINATE, OVERLOADED
 from comity.protocols.byzantine import ByzantineCore, signatures
 from comity.protocols.byzantine.asking import ORDERED, Order, Testimony
 from comity.protocols.byzantine.messages import BLOCK_REQUESTS, Request, read
+from comity.store.batch_dedup import SESSIONS
 from comity.store.batches import Batch
-from comity.store.origins import SESSIONS
 
 KEPT_BYTES, ANSWER_BYTES = 64 << 20, 1024
 """Answers that are kept for who asks late; what one takes beside its replies."""

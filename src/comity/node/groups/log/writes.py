@@ -23,7 +23,7 @@ from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, NOT_KEPT
 from comity.node.runtime.spans import ActiveSpan, read_mark
 from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
 from comity.store.batches import LOCKED, SEALED, encode_batch, encode_proposal, is_from
-from comity.store.commands.voting import DECIDE
+from comity.store.commands.two_phase import DECIDE
 
 
 class BatchBuilder(msgspec.Struct, eq=False):

@@ -6,8 +6,8 @@ from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.command import CHANGE, ONE_KEY, command
 from comity.store.commands.arguments import arity_error, integer, positive, syntax_error
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import ONE, ZERO, bulk
 from comity.store.types.elements import counted, decimal, few, hand_out, place_of
 from comity.store.types.lists import NOT_POSITIVE, popped_count, window
@@ -51,7 +51,7 @@ def options_of(args: list[bytes]) -> tuple[frozenset[bytes], list[bytes]]:
     return options, pairs
 
 
-def zadd(ctx: Context, args: list[bytes]) -> bytes:
+def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Add members with their scores, or change these; how many are new."""
     if len(args) == 4 and args[2].upper() not in _OPTIONS:  # One member, as most often.
         score = decimal(args[2])
@@ -99,12 +99,12 @@ def zadd(ctx: Context, args: list[bytes]) -> bytes:
     return number(changed if b"CH" in options else added)
 
 
-def zincrby(ctx: Context, args: list[bytes]) -> bytes:
+def zincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Add to the score of a member."""
     return zadd(ctx, [args[0], args[1], b"INCR", args[2], args[3]])
 
 
-def zrem(ctx: Context, args: list[bytes]) -> bytes:
+def zrem(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Remove members; how many were there."""
     if ctx.value(args[1], SORTED_SET) is None:
         return ZERO
@@ -115,35 +115,35 @@ def zrem(ctx: Context, args: list[bytes]) -> bytes:
     return number(removed)
 
 
-def _remove_range(ctx: Context, key: bytes, start: int, stop: int) -> bytes:
+def _remove_range(ctx: CommandContext, key: bytes, start: int, stop: int) -> bytes:
     if start >= stop:
         return ZERO
     ctx.visit(few(stop - start))
     return number(len(remove_between(ctx, key, ctx.change(key, SORTED_SET), start, stop)))
 
 
-def zremrangebyrank(ctx: Context, args: list[bytes]) -> bytes:
+def zremrangebyrank(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Remove the members between two ranks; how many."""
     start, end = integer(args[2]), integer(args[3])
     found = sorted_set(ctx, args[1])
     return ZERO if found is None else _remove_range(ctx, args[1], *window(len(found[1]), start, end))
 
 
-def zremrangebyscore(ctx: Context, args: list[bytes]) -> bytes:
+def zremrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Remove the members between two scores; how many."""
     check_scores(args[2], args[3])
     found = sorted_set(ctx, args[1])
     return ZERO if found is None else _remove_range(ctx, args[1], *by_score(found[1], args[2], args[3]))
 
 
-def zremrangebylex(ctx: Context, args: list[bytes]) -> bytes:
+def zremrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Remove the members between two strings; how many."""
     check_strings(args[2], args[3])
     found = sorted_set(ctx, args[1])
     return ZERO if found is None else _remove_range(ctx, args[1], *by_string(found[1], args[2], args[3]))
 
 
-def pop(ctx: Context, key: bytes, count: int, least: bool) -> list[Scored]:
+def pop(ctx: CommandContext, key: bytes, count: int, least: bool) -> list[Scored]:
     """Take out those with the least or the highest scores."""
     value = ctx.change(key, SORTED_SET)
     size = len(value.trees[1])
@@ -154,7 +154,7 @@ def pop(ctx: Context, key: bytes, count: int, least: bool) -> list[Scored]:
     return found if least else found[::-1]
 
 
-def _popped(ctx: Context, args: list[bytes], least: bool) -> bytes:
+def _popped(ctx: CommandContext, args: list[bytes], least: bool) -> bytes:
     if len(args) > 3:
         raise arity_error(args[0])
     count = 1
@@ -168,17 +168,17 @@ def _popped(ctx: Context, args: list[bytes], least: bool) -> bytes:
     return listed(ctx, found, with_scores=True)
 
 
-def zpopmin(ctx: Context, args: list[bytes]) -> bytes:
+def zpopmin(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Take out the members with the least scores."""
     return _popped(ctx, args, least=True)
 
 
-def zpopmax(ctx: Context, args: list[bytes]) -> bytes:
+def zpopmax(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Take out the members with the highest scores."""
     return _popped(ctx, args, least=False)
 
 
-def zmpop(ctx: Context, args: list[bytes]) -> bytes:
+def zmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Take members out of the first sorted set that is there."""
     keys, rest = counted(args, 1)
     if not rest or rest[0].upper() not in (b"MIN", b"MAX"):

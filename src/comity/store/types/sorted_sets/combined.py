@@ -10,8 +10,8 @@ from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.store.command import READ, command
 from comity.store.commands.arguments import integer, syntax_error
+from comity.store.context import WRONG_TYPE, CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import WRONG_TYPE, Context
 from comity.store.types.elements import HASH_BYTES, decimal, light
 from comity.store.types.set_algebra import Inputs, charge_all, difference, intersection, intersection_size
 from comity.store.types.sets import limit_of
@@ -22,7 +22,7 @@ from comity.store.values.value import SET, SORTED_SET, Value
 
 Scores = dict[bytes, float]
 Aggregate = Callable[[float, float], float]
-Combine = Callable[[Context, Inputs, list[float], Aggregate], Scores]
+Combine = Callable[[CommandContext, Inputs, list[float], Aggregate], Scores]
 
 
 def _sum(left: float, right: float) -> float:
@@ -48,13 +48,13 @@ def _check_bytes(trees: Inputs) -> None:
         light([] if tree is None else tree.span_keys())
 
 
-def _check_old_limit(ctx: Context, trees: Inputs) -> None:
+def _check_old_limit(ctx: CommandContext, trees: Inputs) -> None:
     """Apply the limit on the bytes of each input to an entry that was logged before format 8."""
     if ctx.format < WITH_ENTRY_FORMATS:
         _check_bytes(trees)
 
 
-def _union(ctx: Context, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
+def _union(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
     charge_all(ctx, trees)
     _check_bytes(trees)
     found: Scores = {}
@@ -66,7 +66,7 @@ def _union(ctx: Context, trees: Inputs, weights: list[float], aggregate: Aggrega
     return found
 
 
-def _intersection(ctx: Context, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
+def _intersection(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
     places = intersection(ctx, trees)
     _check_old_limit(ctx, trees)
     inputs = [(tree, weight) for tree, weight in zip(trees, weights, strict=True) if tree is not None]
@@ -76,13 +76,13 @@ def _intersection(ctx: Context, trees: Inputs, weights: list[float], aggregate: 
     }
 
 
-def _difference(ctx: Context, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
+def _difference(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
     first, places = trees[0], difference(ctx, trees)
     _check_old_limit(ctx, trees)
     return {} if first is None else {place[HASH_BYTES:]: _score(first, place, 1.0) for place in light(places)}
 
 
-def _source(ctx: Context, key: bytes) -> Tree | None:
+def _source(ctx: CommandContext, key: bytes) -> Tree | None:
     """Return the member tree of a sorted set or a set, or None if the key does not exist."""
     cell = ctx.cell(key)
     if cell is None:
@@ -102,7 +102,7 @@ def _keys(args: list[bytes], at: int) -> tuple[list[bytes], list[bytes]]:
     return args[at + 1 : at + 1 + count], args[at + 1 + count :]
 
 
-def _combined(ctx: Context, args: list[bytes], at: int, combine: Combine) -> tuple[list[Scored], bool]:
+def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine) -> tuple[list[Scored], bool]:
     """(members in order, whether their scores are wanted), the number of keys being at that place."""
     keys, options = _keys(args, at)
     sources = [_source(ctx, key) for key in keys]
@@ -130,37 +130,37 @@ def _combined(ctx: Context, args: list[bytes], at: int, combine: Combine) -> tup
     return sorted(found.items(), key=lambda pair: sortable(pair[1]) + pair[0]), with_scores
 
 
-def zunion(ctx: Context, args: list[bytes]) -> bytes:
+def zunion(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The members of any of the sorted sets."""
     return listed(ctx, *_combined(ctx, args, 1, _union))
 
 
-def zinter(ctx: Context, args: list[bytes]) -> bytes:
+def zinter(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The members of all of the sorted sets."""
     return listed(ctx, *_combined(ctx, args, 1, _intersection))
 
 
-def zdiff(ctx: Context, args: list[bytes]) -> bytes:
+def zdiff(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The members of the first sorted set that are in none of the others."""
     return listed(ctx, *_combined(ctx, args, 1, _difference))
 
 
-def zunionstore(ctx: Context, args: list[bytes]) -> bytes:
+def zunionstore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Keep the members of any of the sorted sets; how many."""
     return store(ctx, args[1], _combined(ctx, args, 2, _union)[0])
 
 
-def zinterstore(ctx: Context, args: list[bytes]) -> bytes:
+def zinterstore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Keep the members of all of the sorted sets; how many."""
     return store(ctx, args[1], _combined(ctx, args, 2, _intersection)[0])
 
 
-def zdiffstore(ctx: Context, args: list[bytes]) -> bytes:
+def zdiffstore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Keep the members of the first sorted set that are in none of the others; how many."""
     return store(ctx, args[1], _combined(ctx, args, 2, _difference)[0])
 
 
-def zintercard(ctx: Context, args: list[bytes]) -> bytes:
+def zintercard(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many members are in all of the sorted sets, counted up to a limit."""
     keys, options = _keys(args, 1)
     trees = [_source(ctx, key) for key in keys]

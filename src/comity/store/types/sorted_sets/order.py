@@ -6,8 +6,8 @@ from bisect import bisect_left
 from struct import Struct
 
 from comity.formats.resp import array
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import bulk
 from comity.store.types.elements import decimal, few, gathered, light, place_of, strings, text_of
 from comity.store.values.tree import Tree
@@ -44,7 +44,7 @@ def score_of(place: bytes) -> float:
     return float(score)
 
 
-def sorted_set(ctx: Context, key: bytes) -> tuple[Tree, Tree] | None:
+def sorted_set(ctx: CommandContext, key: bytes) -> tuple[Tree, Tree] | None:
     """(members, order) of a sorted set, to be read; None where there is none."""
     value = ctx.value(key, SORTED_SET)
     return None if value is None else (value.trees[0], value.trees[1])
@@ -81,7 +81,7 @@ def remove(value: Value, member: bytes) -> bool:
     return True
 
 
-def remove_between(ctx: Context, key: bytes, value: Value, start: int, stop: int) -> list[Scored]:
+def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, stop: int) -> list[Scored]:
     """Remove those between two ranks, and keep the rest; who they were."""
     members, order = value.trees
     found = scored(order, start, stop)
@@ -152,12 +152,12 @@ def _place_of(order: Tree, member: bytes) -> int:
     return bisect_left(range(len(order)), member, key=lambda place: order.at(place)[0][SCORE_BYTES:])
 
 
-def score_reply(ctx: Context, score: float) -> bytes:
+def score_reply(ctx: CommandContext, score: float) -> bytes:
     """A score: a double in RESP3, a string in RESP2."""
     return b",%b\r\n" % text_of(score) if ctx.protocol == 3 else bulk(text_of(score))
 
 
-def listed(ctx: Context, found: list[Scored], with_scores: bool, in_pairs: bool = False) -> bytes:
+def listed(ctx: CommandContext, found: list[Scored], with_scores: bool, in_pairs: bool = False) -> bytes:
     """Members, with their scores if wanted: in pairs in RESP3, or always."""
     if not with_scores:
         return strings(ctx, len(found), [[member for member, _ in found]])

@@ -8,8 +8,8 @@ from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.command import LOOK, ONE_KEY, READ, TWO_KEYS, command
 from comity.store.commands.arguments import integer, syntax_error
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import ZERO, bulk
 from comity.store.types.elements import drawn, place_of, scanned, text_of
 from comity.store.types.lists import window
@@ -32,27 +32,27 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import SORTED_SET, new_value
 
 
-def zcard(ctx: Context, args: list[bytes]) -> bytes:
+def zcard(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many members there are."""
     found = sorted_set(ctx, args[1])
     return ZERO if found is None else number(len(found[0]))
 
 
-def zscore(ctx: Context, args: list[bytes]) -> bytes:
+def zscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The score of a member."""
     found = sorted_set(ctx, args[1])
     score = None if found is None else found[0].get(place_of(args[2]))
     return ctx.null if score is None else score_reply(ctx, score)
 
 
-def zmscore(ctx: Context, args: list[bytes]) -> bytes:
+def zmscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The scores of several members."""
     found = sorted_set(ctx, args[1])
     scores = [None if found is None else found[0].get(place_of(member)) for member in args[2:]]
     return array([ctx.null if score is None else score_reply(ctx, score) for score in scores])
 
 
-def _rank(ctx: Context, args: list[bytes], reverse: bool) -> bytes:
+def _rank(ctx: CommandContext, args: list[bytes], reverse: bool) -> bytes:
     with_score = len(args) == 4 and args[3].upper() == b"WITHSCORE"
     if len(args) > 4 or (len(args) == 4 and not with_score):
         raise syntax_error()
@@ -65,17 +65,17 @@ def _rank(ctx: Context, args: list[bytes], reverse: bool) -> bytes:
     return array([reply, score_reply(ctx, score)]) if with_score else reply
 
 
-def zrank(ctx: Context, args: list[bytes]) -> bytes:
+def zrank(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many members come before one."""
     return _rank(ctx, args, reverse=False)
 
 
-def zrevrank(ctx: Context, args: list[bytes]) -> bytes:
+def zrevrank(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many members come behind one."""
     return _rank(ctx, args, reverse=True)
 
 
-def zcount(ctx: Context, args: list[bytes]) -> bytes:
+def zcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many members have a score between two."""
     check_scores(args[2], args[3])
     found = sorted_set(ctx, args[1])
@@ -83,7 +83,7 @@ def zcount(ctx: Context, args: list[bytes]) -> bytes:
     return number(stop - start)
 
 
-def zlexcount(ctx: Context, args: list[bytes]) -> bytes:
+def zlexcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many members lie between two strings."""
     check_strings(args[2], args[3])
     found = sorted_set(ctx, args[1])
@@ -105,7 +105,7 @@ _CHECKS: dict[Ends, Callable[[bytes, bytes], None]] = {by_score: check_scores, b
 
 
 def between(
-    ctx: Context, args: list[bytes], at: int, ends: Ends, options: frozenset[bytes]
+    ctx: CommandContext, args: list[bytes], at: int, ends: Ends, options: frozenset[bytes]
 ) -> tuple[list[Scored], bool]:
     """(members, whether their scores are wanted) of a range command whose key is at that place. options:
     those that the command may have, and REVERSED where it goes backwards."""
@@ -168,43 +168,43 @@ _REVERSED = frozenset({b"REVERSED"})
 _STORED = frozenset({b"BYSCORE", b"BYLEX", b"REV", b"LIMIT"})
 
 
-def zrange(ctx: Context, args: list[bytes]) -> bytes:
+def zrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Members between two ranks, scores or strings."""
     return listed(ctx, *between(ctx, args, 1, by_rank, _STORED | _BY_RANK))
 
 
-def zrevrange(ctx: Context, args: list[bytes]) -> bytes:
+def zrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Members between two ranks, from the highest score down."""
     return listed(ctx, *between(ctx, args, 1, by_rank, _BY_RANK | _REVERSED))
 
 
-def zrangebyscore(ctx: Context, args: list[bytes]) -> bytes:
+def zrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Members between two scores."""
     return listed(ctx, *between(ctx, args, 1, by_score, _BY_SCORE))
 
 
-def zrevrangebyscore(ctx: Context, args: list[bytes]) -> bytes:
+def zrevrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Members between two scores, from the highest down."""
     return listed(ctx, *between(ctx, args, 1, by_score, _BY_SCORE | _REVERSED))
 
 
-def zrangebylex(ctx: Context, args: list[bytes]) -> bytes:
+def zrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Members between two strings."""
     return listed(ctx, *between(ctx, args, 1, by_string, _BY_STRING))
 
 
-def zrevrangebylex(ctx: Context, args: list[bytes]) -> bytes:
+def zrevrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Members between two strings, from the last one back."""
     return listed(ctx, *between(ctx, args, 1, by_string, _BY_STRING | _REVERSED))
 
 
-def zrangestore(ctx: Context, args: list[bytes]) -> bytes:
+def zrangestore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Keep what ZRANGE would list; how many."""
     found, _ = between(ctx, args, 2, by_rank, _STORED)
     return store(ctx, args[1], found)
 
 
-def store(ctx: Context, key: bytes, found: list[Scored]) -> bytes:
+def store(ctx: CommandContext, key: bytes, found: list[Scored]) -> bytes:
     """Have a key hold these and nothing else; how many."""
     ctx.visit(len(found))
     ctx.make(2 * sum(len(member) + ENTRY_BYTES for member, _ in found))
@@ -214,7 +214,7 @@ def store(ctx: Context, key: bytes, found: list[Scored]) -> bytes:
     return number(len(found))
 
 
-def zrandmember(ctx: Context, args: list[bytes]) -> bytes:
+def zrandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Members at random, with their scores if wanted."""
     with_scores = len(args) == 4 and args[3].upper() == b"WITHSCORES"
     if len(args) > 4 or (len(args) == 4 and not with_scores):
@@ -228,7 +228,7 @@ def zrandmember(ctx: Context, args: list[bytes]) -> bytes:
     return bulk(found[0][0]) if len(args) == 2 else listed(ctx, found, with_scores)
 
 
-def zscan(ctx: Context, args: list[bytes]) -> bytes:
+def zscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Some members from a cursor on with their scores, and the next cursor."""
     trees = sorted_set(ctx, args[1])
     following, found, valued = scanned(ctx, args, None if trees is None else trees[0])

@@ -1,8 +1,8 @@
 """Streams: a tree of entries by id, and one of what was delivered to groups of consumers and not
 acknowledged."""
 
-from comity.store.types.streams import entries, groups, information, pending
+from comity.store.types.streams import entries, groups, pending, xinfo
 
-COMMANDS = (*entries.COMMANDS, *groups.COMMANDS, *pending.COMMANDS, *information.COMMANDS)
+COMMANDS = (*entries.COMMANDS, *groups.COMMANDS, *pending.COMMANDS, *xinfo.COMMANDS)
 
 __all__ = ["COMMANDS"]

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.formats.errors import FormatError
-from comity.store.dumps.packs import listpack, packed
-from comity.store.dumps.reading import Reader
-from comity.store.dumps.writing import length, string
-from comity.store.keyspace import Context
+from comity.store.context import CommandContext
+from comity.store.rdb.listpack import listpack, packed
+from comity.store.rdb.reading import Reader
+from comity.store.rdb.writing import length, string
+from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
     UNKNOWN,
     ZERO_ID,
@@ -20,7 +21,6 @@ from comity.store.types.streams.state import (
     pack,
     unpack,
 )
-from comity.store.types.streams.waiting import Waiting
 from comity.store.values.value import STREAM, Value, new_value
 
 OLDEST, COUNTED, NEWEST = 15, 19, 21
@@ -74,7 +74,7 @@ def written(value: Value) -> bytes:
     parts += [length(len(tree)), _id(facts.last), _id(first), _id(facts.deleted), length(facts.added)]
     parts.append(length(len(facts.groups)))
     for name, group in facts.groups.items():
-        waiting = Waiting(value, group)
+        waiting = PendingEntries(value, group)
         places = waiting.all()
         parts += [string(name), _id(group.last), length(group.read % (2 * MOST_READ)), length(len(places))]
         for place in places:
@@ -131,7 +131,7 @@ class _Stream(Reader):
         return int.from_bytes(self.take(8), "little", signed=True)
 
 
-def read(ctx: Context, data: bytes) -> Value:
+def read(ctx: CommandContext, data: bytes) -> Value:
     """A stream from a dump without its footer. Raises `FormatError`."""
     value = new_value(STREAM, ctx.rows)
     try:
@@ -175,7 +175,7 @@ def _group(reader: _Stream, value: Value, facts: Facts, form: int) -> Facts:
     number = facts.numbers + 1
     group = Group(number, last, read if read < MOST_READ else UNKNOWN, {})
     pending = {reader.take(16): (reader.time(), reader.count()) for _ in range(reader.length()[0])}
-    waiting = Waiting(value, group)
+    waiting = PendingEntries(value, group)
     for _ in range(reader.length()[0]):
         number += 1
         who, seen_ms = reader.string(), reader.time()

@@ -8,9 +8,10 @@ from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
 from comity.store.command import ALL_KEYS, LOOK, ONE_KEY, READ, UPDATE, command
 from comity.store.commands.arguments import NO_SUCH_KEY, arity_error, integer, positive, syntax_error
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import ZERO, bulk
+from comity.store.types.blocking import milliseconds
 from comity.store.types.elements import TOO_LONG
 from comity.store.types.streams.state import (
     LAST_ID,
@@ -28,7 +29,6 @@ from comity.store.types.streams.state import (
     stream,
     text_of,
 )
-from comity.store.types.waiting import milliseconds
 from comity.store.values.tree import Tree
 from comity.store.values.value import STREAM
 
@@ -95,7 +95,7 @@ def _trimmed(tree: Tree, trim: _Trim, added: int) -> int:
     return gone
 
 
-def _new_id(ctx: Context, text: bytes, last: bytes) -> bytes:
+def _new_id(ctx: CommandContext, text: bytes, last: bytes) -> bytes:
     """The id that an entry is to have, above the last one."""
     if text == b"*":
         place = max(made(ctx.now_ms, 0), next_id(last) if last != LAST_ID else LAST_ID)
@@ -112,7 +112,7 @@ def _new_id(ctx: Context, text: bytes, last: bytes) -> bytes:
     return place
 
 
-def xadd(ctx: Context, args: list[bytes]) -> bytes:
+def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Add an entry; its id."""
     at, creates, trim = 2, True, _NO_TRIM
     while at < len(args) and args[at] != b"*":
@@ -143,7 +143,7 @@ def xadd(ctx: Context, args: list[bytes]) -> bytes:
     return bulk(text_of(place))
 
 
-def xtrim(ctx: Context, args: list[bytes]) -> bytes:
+def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Remove the oldest entries; how many."""
     if args[2].upper() not in (b"MAXLEN", b"MINID"):
         raise syntax_error()
@@ -159,7 +159,7 @@ def xtrim(ctx: Context, args: list[bytes]) -> bytes:
     return count_of(gone)
 
 
-def xdel(ctx: Context, args: list[bytes]) -> bytes:
+def xdel(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Remove entries; how many were there."""
     if ctx.value(args[1], STREAM) is None:
         return ZERO
@@ -173,7 +173,7 @@ def xdel(ctx: Context, args: list[bytes]) -> bytes:
     return count_of(len(gone))
 
 
-def xsetid(ctx: Context, args: list[bytes]) -> bytes:
+def xsetid(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Say what the last id was."""
     last = id_of(args[2])
     added, deleted = -1, b""
@@ -212,13 +212,13 @@ def xsetid(ctx: Context, args: list[bytes]) -> bytes:
     return OK
 
 
-def xlen(ctx: Context, args: list[bytes]) -> bytes:
+def xlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """How many entries there are."""
     found = stream(ctx, args[1])
     return ZERO if found is None else count_of(len(found[0]))
 
 
-def _range(ctx: Context, args: list[bytes], start: bytes, end: bytes, reverse: bool) -> bytes:
+def _range(ctx: CommandContext, args: list[bytes], start: bytes, end: bytes, reverse: bool) -> bytes:
     first, last = ends(start, end)
     count = -1
     for at in range(4, len(args), 2):
@@ -231,12 +231,12 @@ def _range(ctx: Context, args: list[bytes], start: bytes, end: bytes, reverse: b
     return entries(between(found[0], first, last, count, reverse), ctx) if count else ctx.null_array
 
 
-def xrange_(ctx: Context, args: list[bytes]) -> bytes:
+def xrange_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The entries between two ids."""
     return _range(ctx, args, args[2], args[3], reverse=False)
 
 
-def xrevrange(ctx: Context, args: list[bytes]) -> bytes:
+def xrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The entries between two ids, the last first."""
     return _range(ctx, args, args[3], args[2], reverse=True)
 
@@ -282,7 +282,7 @@ def asked(args: list[bytes], at: int) -> Asked:
     raise syntax_error()
 
 
-def streams(ctx: Context, found: list[tuple[bytes, bytes]]) -> bytes:
+def streams(ctx: CommandContext, found: list[tuple[bytes, bytes]]) -> bytes:
     """Entries by key: (key, encoded entries) of each; null for none."""
     if not found:
         return ctx.null_array
@@ -291,7 +291,7 @@ def streams(ctx: Context, found: list[tuple[bytes, bytes]]) -> bytes:
     return array([array([bulk(key), held]) for key, held in found])
 
 
-def xread(ctx: Context, args: list[bytes]) -> bytes:
+def xread(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The entries behind ids, of several streams."""
     wanted = asked(args, 1)
     after = []
@@ -315,7 +315,7 @@ def xread(ctx: Context, args: list[bytes]) -> bytes:
     return streams(ctx, found)
 
 
-def last_ids(ctx: Context, args: list[bytes]) -> bytes:
+def last_ids(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The last ids of streams: from there on it is all new."""
     held = [stream(ctx, key) for key in args[1:]]
     return array([bulk(text_of(ZERO_ID if each is None else each[1].last)) for each in held])

@@ -6,11 +6,12 @@ from comity.formats.resp import OK, array, simple
 from comity.formats.resp import integer as count_of
 from comity.store.command import READ, command
 from comity.store.commands.arguments import arity_error, integer, syntax_error
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import ONE, ZERO
 from comity.store.types.elements import hand_out
 from comity.store.types.streams.entries import asked, streams
+from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
     LAST_ID,
     UNKNOWN,
@@ -28,7 +29,6 @@ from comity.store.types.streams.state import (
     next_id,
     stream,
 )
-from comity.store.types.streams.waiting import Waiting
 from comity.store.values.value import STREAM, Value
 
 NO_KEY = (
@@ -78,7 +78,7 @@ def _read_count(words: list[bytes], at: int) -> int:
     return read
 
 
-def _create(ctx: Context, args: list[bytes]) -> bytes:
+def _create(ctx: CommandContext, args: list[bytes]) -> bytes:
     words = [word for word in args[5:] if word.upper() != b"MKSTREAM"]
     makes = len(words) < len(args[5:])
     read = _read_count(words, 0)
@@ -96,7 +96,7 @@ def _create(ctx: Context, args: list[bytes]) -> bytes:
     return OK
 
 
-def _held(ctx: Context, args: list[bytes]) -> tuple[Value, Facts, Group]:
+def _held(ctx: CommandContext, args: list[bytes]) -> tuple[Value, Facts, Group]:
     """The stream and the group that XGROUP is about, to be changed."""
     found = stream(ctx, args[2])
     if found is None:
@@ -107,7 +107,7 @@ def _held(ctx: Context, args: list[bytes]) -> tuple[Value, Facts, Group]:
     return ctx.change(args[2], STREAM), found[1], group
 
 
-def _set_id(ctx: Context, args: list[bytes]) -> bytes:
+def _set_id(ctx: CommandContext, args: list[bytes]) -> bytes:
     read = _read_count(args, 5)
     value, facts, group = _held(ctx, args)
     value.facts = with_group(facts, args[3], group._replace(last=_place(facts, args[4]), read=read))
@@ -115,21 +115,21 @@ def _set_id(ctx: Context, args: list[bytes]) -> bytes:
     return OK
 
 
-def _destroy(ctx: Context, args: list[bytes]) -> bytes:
+def _destroy(ctx: CommandContext, args: list[bytes]) -> bytes:
     found = stream(ctx, args[2])
     if found is None:
         raise CommandError(NO_KEY)
     if args[3] not in found[1].groups:
         return ZERO
     value, facts, group = _held(ctx, args)
-    Waiting(value, group).forget_all()
+    PendingEntries(value, group).forget_all()
     value.facts = with_group(facts, args[3], None)
     ctx.keep(args[2], value)
     ctx.arrive(args[2])  # Who waits as one of the group is told that it is gone.
     return ONE
 
 
-def _create_consumer(ctx: Context, args: list[bytes]) -> bytes:
+def _create_consumer(ctx: CommandContext, args: list[bytes]) -> bytes:
     value, facts, group = _held(ctx, args)
     if args[4] in group.consumers:
         return ZERO
@@ -138,12 +138,12 @@ def _create_consumer(ctx: Context, args: list[bytes]) -> bytes:
     return ONE
 
 
-def _delete_consumer(ctx: Context, args: list[bytes]) -> bytes:
+def _delete_consumer(ctx: CommandContext, args: list[bytes]) -> bytes:
     value, facts, group = _held(ctx, args)
     consumer = group.consumers.get(args[4])
     if consumer is None:
         return ZERO
-    gone = Waiting(value, group).forget(consumer)
+    gone = PendingEntries(value, group).forget(consumer)
     consumers = {name: held for name, held in group.consumers.items() if name != args[4]}
     value.facts = with_group(facts, args[3], group._replace(consumers=consumers))
     ctx.keep(args[2], value)
@@ -159,7 +159,7 @@ _SUBCOMMANDS = {
 }
 
 
-def xgroup(ctx: Context, args: list[bytes]) -> bytes:
+def xgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Make a group of consumers, change it or forget it."""
     sub = args[1].upper()
     if sub == b"HELP":
@@ -174,7 +174,7 @@ def xgroup(ctx: Context, args: list[bytes]) -> bytes:
     return apply(ctx, args)
 
 
-def xreadgroup(ctx: Context, args: list[bytes]) -> bytes:
+def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
     """The next entries for a consumer of a group, which are then pending until they are acknowledged."""
     if args[1].upper() != b"GROUP":
         raise syntax_error()
@@ -208,7 +208,9 @@ def xreadgroup(ctx: Context, args: list[bytes]) -> bytes:
     return streams(ctx, found)
 
 
-def _due(ctx: Context, key: bytes, name: bytes, who: bytes, after: bytes | None, count: int) -> list[bytes]:
+def _due(
+    ctx: CommandContext, key: bytes, name: bytes, who: bytes, after: bytes | None, count: int
+) -> list[bytes]:
     """The fields of what a consumer is going to get, from behind an id on or of what is new."""
     value = ctx.value(key, STREAM)
     assert value is not None
@@ -220,11 +222,14 @@ def _due(ctx: Context, key: bytes, name: bytes, who: bytes, after: bytes | None,
     if consumer is None or after == LAST_ID:
         return []
     return [
-        tree.get(place) or b"" for place in Waiting(value, group).of(consumer, next_id(after), LAST_ID, count)
+        tree.get(place) or b""
+        for place in PendingEntries(value, group).of(consumer, next_id(after), LAST_ID, count)
     ]
 
 
-def _news(ctx: Context, value: Value, name: bytes, who: bytes, count: int, no_ack: bool) -> bytes | None:
+def _news(
+    ctx: CommandContext, value: Value, name: bytes, who: bytes, count: int, no_ack: bool
+) -> bytes | None:
     """What nobody of the group has got yet; None for nothing."""
     tree, facts = value.trees[0], facts_of(value)
     group = facts.groups[name]
@@ -232,7 +237,7 @@ def _news(ctx: Context, value: Value, name: bytes, who: bytes, count: int, no_ac
     value.facts, consumer = with_consumer(facts, name, who, ctx.now_ms, active=bool(news))
     if not news:
         return None
-    waiting, read = Waiting(value, group), group.read
+    waiting, read = PendingEntries(value, group), group.read
     before, first = group.last, tree.at(0)[0]
     for place, _ in news:
         if read != UNKNOWN and before >= first and not has_gap(tree, facts, before):
@@ -247,11 +252,11 @@ def _news(ctx: Context, value: Value, name: bytes, who: bytes, count: int, no_ac
     return entries(news, ctx)
 
 
-def _history(ctx: Context, value: Value, name: bytes, who: bytes, after: bytes, count: int) -> bytes:
+def _history(ctx: CommandContext, value: Value, name: bytes, who: bytes, after: bytes, count: int) -> bytes:
     """What the consumer has got and not acknowledged, from behind an id on."""
     facts = facts_of(value)
     value.facts, consumer = with_consumer(facts, name, who, ctx.now_ms, active=False)
-    waiting, tree = Waiting(value, facts.groups[name]), value.trees[0]
+    waiting, tree = PendingEntries(value, facts.groups[name]), value.trees[0]
     places = waiting.of(consumer, next_id(after) if after != LAST_ID else LAST_ID, LAST_ID, count)
     for place in places:
         waiting.deliver(place, consumer, ctx.now_ms, waiting.get(place)[2] + 1)

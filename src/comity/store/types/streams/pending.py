@@ -10,11 +10,12 @@ from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.store.command import ONE_KEY, READ, UPDATE, command
 from comity.store.commands.arguments import integer, positive, syntax_error
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import ZERO, bulk
 from comity.store.types.elements import few, hand_out
 from comity.store.types.streams.groups import with_consumer
+from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
     LAST_ID,
     Facts,
@@ -26,7 +27,6 @@ from comity.store.types.streams.state import (
     stream,
     text_of,
 )
-from comity.store.types.streams.waiting import Waiting
 from comity.store.values.value import STREAM, Value
 
 MOST_CLAIMED = 10_000
@@ -37,21 +37,21 @@ MOST_COUNTED = ((1 << 63) - 1) // 16
 """The highest COUNT that it takes."""
 
 
-def xack(ctx: Context, args: list[bytes]) -> bytes:
+def xack(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Consumers are done with these; how many were pending."""
     found = stream(ctx, args[1])
     if found is None or args[2] not in found[1].groups:
         return ZERO
     places = [id_of(text) for text in args[3:]]
     value = ctx.change(args[1], STREAM)
-    waiting = Waiting(value, found[1].groups[args[2]])
+    waiting = PendingEntries(value, found[1].groups[args[2]])
     done = sum([waiting.acknowledge(place) for place in places])
     if done:
         ctx.keep(args[1], value)
     return number(done)
 
 
-def _of_group(ctx: Context, key: bytes, name: bytes) -> tuple[Value, Facts, Group]:
+def _of_group(ctx: CommandContext, key: bytes, name: bytes) -> tuple[Value, Facts, Group]:
     """The stream and the group that a command is about, to be read."""
     value = ctx.value(key, STREAM)
     group = None if value is None else facts_of(value).groups.get(name)
@@ -60,7 +60,7 @@ def _of_group(ctx: Context, key: bytes, name: bytes) -> tuple[Value, Facts, Grou
     return value, facts_of(value), group
 
 
-def xpending(ctx: Context, args: list[bytes]) -> bytes:
+def xpending(ctx: CommandContext, args: list[bytes]) -> bytes:
     """What is pending for a group: in short, or one by one."""
     if len(args) == 3:
         return _in_short(ctx, args)
@@ -72,7 +72,7 @@ def xpending(ctx: Context, args: list[bytes]) -> bytes:
     count = max(0, integer(args[at + 2]))
     first, last = ends(args[at], args[at + 1])
     value, _, group = _of_group(ctx, args[1], args[2])
-    waiting = Waiting(value, group)
+    waiting = PendingEntries(value, group)
     consumer = group.consumers.get(args[at + 3]) if len(args) == at + 4 else None
     if len(args) == at + 4 and consumer is None:
         return array([])
@@ -96,9 +96,9 @@ def xpending(ctx: Context, args: list[bytes]) -> bytes:
     return array(replies)
 
 
-def _in_short(ctx: Context, args: list[bytes]) -> bytes:
+def _in_short(ctx: CommandContext, args: list[bytes]) -> bytes:
     value, _, group = _of_group(ctx, args[1], args[2])
-    waiting = Waiting(value, group)
+    waiting = PendingEntries(value, group)
     if not len(waiting):
         return array([ZERO, ctx.null, ctx.null, ctx.null_array])
     if ctx.format < WITH_ENTRY_FORMATS:
@@ -109,7 +109,7 @@ def _in_short(ctx: Context, args: list[bytes]) -> bytes:
     return array([number(len(waiting)), bulk(text_of(first)), bulk(text_of(last)), array(each)])
 
 
-def xclaim(ctx: Context, args: list[bytes]) -> bytes:
+def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Give a consumer what others have had for too long."""
     _of_group(ctx, args[1], args[2])
     least_ms = positive(args[4], b"ERR Invalid min-idle-time argument for XCLAIM")
@@ -150,7 +150,7 @@ def xclaim(ctx: Context, args: list[bytes]) -> bytes:
     if last > group.last:
         group = group._replace(last=last)
         facts = facts._replace(groups={**facts.groups, args[2]: group})
-    waiting, tree = Waiting(value, group), value.trees[0]
+    waiting, tree = PendingEntries(value, group), value.trees[0]
     value.facts, consumer = with_consumer(facts, args[2], args[3], ctx.now_ms, active=False)
     replies: list[bytes] = []
     for place in places:
@@ -169,7 +169,7 @@ def xclaim(ctx: Context, args: list[bytes]) -> bytes:
     return array(replies)
 
 
-def xautoclaim(ctx: Context, args: list[bytes]) -> bytes:
+def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Give a consumer what others have had for too long, from an id on."""
     least_ms = positive(args[4], b"ERR Invalid min-idle-time argument for XAUTOCLAIM")
     first, _ = ends(args[5], b"+")
@@ -192,7 +192,7 @@ def xautoclaim(ctx: Context, args: list[bytes]) -> bytes:
     hand_out(ctx, [b"" if just_id else read.trees[0].get(place) or b"" for place in places])
     value = ctx.change(args[1], STREAM)
     facts = facts_of(value)
-    waiting, tree = Waiting(value, facts.groups[args[2]]), value.trees[0]
+    waiting, tree = PendingEntries(value, facts.groups[args[2]]), value.trees[0]
     value.facts, consumer = with_consumer(facts, args[2], args[3], ctx.now_ms, active=False)
     claimed: list[bytes] = []
     gone: list[bytes] = []
@@ -210,10 +210,10 @@ def xautoclaim(ctx: Context, args: list[bytes]) -> bytes:
 
 
 def _due(
-    ctx: Context, value: Value, group: Group, first: bytes, count: int, least_ms: int
+    ctx: CommandContext, value: Value, group: Group, first: bytes, count: int, least_ms: int
 ) -> tuple[list[bytes], bytes]:
     """(so many ids that others have had for too long, or whose entries are deleted; where to go on)."""
-    waiting, tree = Waiting(value, group), value.trees[0]
+    waiting, tree = PendingEntries(value, group), value.trees[0]
     found: list[bytes] = []
     looked_at = waiting.all(first, LAST_ID, LOOKED_AT * count + 1)
     ctx.visit(len(looked_at))

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from comity.formats.resp import array
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.keyspace import Context
 from comity.store.replies import bulk
 from comity.store.types.elements import few, gathered
 from comity.store.values.tree import Tree
@@ -78,7 +78,7 @@ def _group(held: list[Any]) -> Group:
     return Group(number, last, read, {name: Consumer(*consumer) for name, consumer in consumers.items()})
 
 
-def stream(ctx: Context, key: bytes) -> tuple[Tree, Facts] | None:
+def stream(ctx: CommandContext, key: bytes) -> tuple[Tree, Facts] | None:
     """(entries, facts) of a stream, to be read; None where there is none."""
     value = ctx.value(key, STREAM)
     return None if value is None else (value.trees[0], facts_of(value))
@@ -164,13 +164,13 @@ def between(tree: Tree, first: bytes, last: bytes, count: int, reverse: bool = F
     return found[::-1] if reverse else found
 
 
-def entry(place: bytes, fields: bytes | None, ctx: Context) -> bytes:
+def entry(place: bytes, fields: bytes | None, ctx: CommandContext) -> bytes:
     """An entry, encoded for a client; None for the fields of one that is deleted."""
     shown = ctx.null_array if fields is None else array([bulk(each) for each in unpack(fields)])
     return array([bulk(text_of(place)), shown])
 
 
-def entries(found: list[Entry], ctx: Context) -> bytes:
+def entries(found: list[Entry], ctx: CommandContext) -> bytes:
     """Several of them."""
     return gathered(ctx, len(found), (entry(place, fields, ctx) for place, fields in found))
 

@@ -1,0 +1,92 @@
+"""Which commands are possible in a keyspace, and why others are not."""
+
+from __future__ import annotations
+
+import msgspec
+
+from comity.replica import LINEARIZABLE, KeyedProtocol, Protocol
+from comity.store.command import Command
+from comity.store.command_table import TABLE
+from comity.store.semantics import Semantics
+
+KEY_BY_KEY = frozenset({"DEL", "UNLINK", "EXISTS", "TOUCH", "MGET", "MSET"})
+"""Commands on several keys that mean something key by key."""
+
+_ONE_KEY = "only one key at a time, because a multi-key command would not be atomic"
+_EACH_KEY = "with several keys, the command runs separately for each key and is not atomic"
+_SEVERAL = "the command needs several keys, and this mode replicates each key independently"
+_SCRIPTS = "scripts need a log-replicated keyspace (raft, chain or primary-backup)"
+_TRANSACTIONS = "transactions need a log-replicated keyspace (raft, chain or primary-backup)"
+_SET_LOOKS = "SET with NX, XX, GET or KEEPTTL"
+_CONDITIONS = "SET with NX or XX"
+
+
+class CommandSupport(msgspec.Struct, frozen=True, kw_only=True):
+    """The commands on data, by what becomes of them. possible: names. limited, refused: (why, names)."""
+
+    possible: tuple[str, ...]
+    limited: tuple[tuple[str, tuple[str, ...]], ...]
+    refused: tuple[tuple[str, tuple[str, ...]], ...]
+
+
+def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> CommandSupport:
+    """What becomes of every command that concerns keys, at that level."""
+    names = [entry for entry in TABLE.values() if entry.first_key and "connection" not in entry.flags]
+    if not isinstance(protocol, KeyedProtocol):
+        return CommandSupport(
+            possible=(*(entry.title for entry in names), "MULTI", "EXEC", "WATCH"), limited=(), refused=()
+        )
+    semantics = Semantics(protocol.semantics)
+    possible: list[str] = []
+    limited: dict[str, list[str]] = {}
+    refused: dict[str, list[str]] = {}
+    for entry in names:
+        reason = _reason(semantics, protocol, entry)
+        if reason is not None:
+            refused.setdefault(reason, []).append(entry.title)
+        elif entry.title in KEY_BY_KEY and level != LINEARIZABLE:
+            limited.setdefault(_EACH_KEY, []).append(entry.title)
+        elif entry.last_key != entry.first_key:
+            limited.setdefault(_ONE_KEY, []).append(entry.title)
+        else:
+            possible.append(entry.title)
+    conditions = _conditions(semantics, protocol)
+    if conditions is not None:
+        name, reason = conditions
+        refused.setdefault(reason, []).append(name)
+    refused.setdefault(_TRANSACTIONS, []).extend(["MULTI", "EXEC", "WATCH"])
+    return CommandSupport(
+        possible=tuple(possible),
+        limited=tuple((reason, tuple(titles)) for reason, titles in limited.items()),
+        refused=tuple((reason, tuple(titles)) for reason, titles in refused.items()),
+    )
+
+
+def _reason(semantics: Semantics, protocol: KeyedProtocol, entry: Command) -> str | None:
+    """Why a command is refused in its plainest form; None where it is not."""
+    reason = semantics.refusal(protocol.atomic, [entry.name, b"key", b"value", b"value"])
+    if reason is None and "script" in entry.flags:
+        return _SCRIPTS
+    if reason is None and _fewest_keys(entry) > 1:
+        return _SEVERAL
+    if reason is not None:
+        return reason
+    return None
+
+
+def _fewest_keys(entry: Command) -> int:
+    """How many keys a command has at least."""
+    if entry.counted:
+        return 1 + (entry.first_key < entry.counted)
+    if "streams" in entry.flags or entry.last_key == entry.first_key:
+        return 1
+    last = entry.last_key if entry.last_key > 0 else abs(entry.arity) + entry.last_key
+    return len(range(entry.first_key, last + 1, entry.step))
+
+
+def _conditions(semantics: Semantics, protocol: KeyedProtocol) -> tuple[str, str] | None:
+    """SET decides by what is there when it is told to: (which options, why not); None where it may."""
+    if protocol.semantics == "lattice":
+        return _CONDITIONS, (_reason(semantics, protocol, TABLE[b"SETNX"]) or "")
+    reason = semantics.refusal(protocol.atomic, [b"SET", b"key", b"value", b"NX"])
+    return None if reason is None else (_SET_LOOKS, reason)

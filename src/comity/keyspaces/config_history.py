@@ -1,0 +1,74 @@
+"""Changes of settings, as functions on the catalogue: for all nodes or for one, remembered, and undone."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
+
+from comity.formats.versions import WITH_REVISIONS
+from comity.keyspaces.catalogue import Catalogue, KeyspaceError, Revision, encode
+
+ALL_NODES = 0
+MOST_SETTINGS = 1000
+MOST_REVISIONS, REVISION_BYTES = 100, 16 << 10
+"""The catalogue is written as a whole, so its history is short. The newest revision is always kept."""
+
+
+def in_force(catalogue: Catalogue, node: int) -> dict[str, str]:
+    """The settings that a node goes by, but for defaults."""
+    return catalogue.settings | catalogue.exceptions.get(node, {})
+
+
+def _given(catalogue: Catalogue, node: int) -> dict[str, str]:
+    return catalogue.settings if node == ALL_NODES else catalogue.exceptions.get(node, {})
+
+
+def differing(catalogue: Catalogue, node: int, values: Mapping[str, str | None]) -> list[str]:
+    """The settings, of a node or of all, that do not have these values."""
+    given = _given(catalogue, node)
+    return [name for name, value in values.items() if given.get(name) != value]
+
+
+def revised(catalogue: Catalogue, wanted: Revision, unrecorded: Collection[str]) -> Catalogue:
+    """The catalogue with a change, which gets its number and its `before` here. unrecorded: settings that the
+    history leaves out. Raises `KeyspaceError`."""
+    node, before = wanted.node, _given(catalogue, wanted.node)
+    changed = differing(catalogue, node, wanted.after)
+    if not changed:
+        return catalogue
+    if wanted.undoes and (since := differing(catalogue, node, numbered(catalogue, wanted.undoes).after)):
+        raise KeyspaceError(
+            f"{since[0]} was changed again after change {wanted.undoes}, so nothing was undone; undo the "
+            "later change first, or set the value directly"
+        )
+    given = {name: value for name, value in {**before, **wanted.after}.items() if value is not None}
+    if node == ALL_NODES:
+        after = replace(catalogue, settings=given)
+    else:
+        others = {other: own for other, own in catalogue.exceptions.items() if other != node}
+        after = replace(catalogue, exceptions={**others, node: given} if given else others)
+    if len(after.settings) + sum(map(len, after.exceptions.values())) > MOST_SETTINGS:
+        raise KeyspaceError(f"the limit of {MOST_SETTINGS} changed settings is reached; reset some first")
+    recorded = [name for name in changed if name not in unrecorded]
+    if not recorded or catalogue.format < WITH_REVISIONS:
+        return after
+    newest = replace(
+        wanted,
+        number=catalogue.revisions[-1].number + 1 if catalogue.revisions else 1,
+        before={name: before.get(name) for name in recorded},
+        after={name: given.get(name) for name in recorded},
+    )
+    kept = (*catalogue.revisions, newest)[-MOST_REVISIONS:]
+    while len(kept) > 1 and len(encode(kept)) > REVISION_BYTES:
+        kept = kept[1:]
+    return replace(after, revisions=kept)
+
+
+def numbered(catalogue: Catalogue, number: int) -> Revision:
+    """The revision with that number. Raises `KeyspaceError` where it is not remembered."""
+    kept = catalogue.revisions
+    if not kept or not kept[0].number <= number <= kept[-1].number:
+        known = f"changes {kept[0].number} to {kept[-1].number}" if kept else "none"
+        raise KeyspaceError(f"there is no change {number}; the history has {known}")
+    return kept[number - kept[0].number]

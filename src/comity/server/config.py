@@ -1,0 +1,420 @@
+"""Settings of a node: from flags, environment and a TOML file, in that order of precedence."""
+
+from __future__ import annotations
+
+import difflib
+import ipaddress
+import os
+import re
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from comity.node import ConfigError, HostConfig, KeyspaceConfig, NodeLimits
+from comity.placement import Machine
+from comity.protocols.raft import RaftOptions
+from comity.replica import Member
+from comity.security.users import RuleError, User, changed, written
+from comity.server.ballast import RESERVE_BYTES
+from comity.server.charters import charters_in
+from comity.server.datadir import Bootstrap
+from comity.server.errors import SettingsError
+from comity.server.keyspace_config import wish, wishes_from
+from comity.server.listener import split_address
+from comity.server.replacement import successor_in
+from comity.server.tls import CLUSTER_KEY, USERS
+
+ENGINES = ("rocksdb", "memory")
+PREFIX = "COMITY_"
+NO_SETTINGS = frozenset({"COMITY_CONFIG", "COMITY_URL", "COMITY_CA", "COMITY_AUTHORITY"})
+"""Which file to read; where the command line finds a cluster, and its certificates."""
+ALIASES = {"join_token": "invitation", "cluster_key_file": "key_file"}
+"""The documented name of a setting -> its field in `ServerConfig`. Both names are accepted."""
+SERVED_RAFT: dict[str, Any] = {"eager_commit": False}
+"""Where a served node differs from the protocol's defaults: a busy leader's next Append carries the
+commit index soon enough to followers whose clients wait for nothing."""
+_HOST_NAME = re.compile(r"[\w-]+(\.[\w-]+)*\.?", re.ASCII)
+_UNITS_NS = {"ms": 1_000_000, "s": 1_000_000_000, "us": 1_000, "ns": 1}
+_UNITS_BYTES = {"kb": 1 << 10, "mb": 1 << 20, "gb": 1 << 30, "b": 1}
+
+
+class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """What `comity serve` is told.
+
+    node: this node's number. cluster: its name; nodes of other names are refused. data: the data directory.
+    engine: rocksdb or memory. redis, peer, admin: host:port to listen on; admin "" for none. members:
+    N=peer/redis addresses of the first membership, comma separated; empty for a cluster of one. key_file: the
+    cluster's key; empty for the one it makes itself. joining: wait to be added instead. keyspaces: beside
+    default, served from the start and replicated by raft. keyspace: tables, by name, of those to be created
+    where they are missing, as KEYSPACE CREATE would. log_level, log_format: what goes to stderr.
+    stop_timeout_s: how long a graceful stop may take. reserve_bytes: room on the disk to go on with when it
+    is full. secrets: a directory that `comity init` has made for this node: then all its ports speak TLS, and
+    a new cluster begins with the users that are there. tls: "optional" where who does without it is heard
+    too, as long as a cluster changes over. insecure: ports may be open to other machines without any of that.
+    invitation: with which it joins a cluster that has users, see `comity member add`. encryption_key: where
+    the key is that seals what is on the disk, see `server.atrest`. audit: the directory of the audit log;
+    with secrets it is DATA/audit, unless this is "none". labels: where this node runs, as zone=a,machine=b:
+    replicas keep apart. cluster_port: where it speaks to cluster clients, on the host of `redis`; 0 for
+    nowhere. charters: a directory with the charters of Byzantine keyspaces, and this node's key for them.
+    charters_only: serve these and nothing else. protocol: files, folders or entry points of protocols that
+    are no part of comity. They are run, so no command changes this. admin_hosts: further host names that the
+    admin port accepts in the Host header, such as the name of a reverse proxy.
+    """
+
+    node: int = 1
+    cluster: str = "comity"
+    data: str = "comity-data"
+    engine: str = "rocksdb"
+    redis: str = "127.0.0.1:6379"
+    peer: str = "127.0.0.1:6479"
+    admin: str = "127.0.0.1:6579"
+    admin_hosts: tuple[str, ...] = ()
+    members: str = ""
+    key_file: str = ""
+    secrets: str = ""
+    tls: str = "on"
+    insecure: bool = False
+    invitation: str = ""
+    encryption_key: str = ""
+    audit: str = ""
+    labels: str = ""
+    cluster_port: int = 0
+    charters: str = ""
+    charters_only: bool = False
+    joining: bool = False
+    keyspaces: str = ""
+    keyspace: dict[str, dict[str, Any]] = {}
+    protocol: tuple[str, ...] = ()
+    log_level: str = "info"
+    log_format: str = "auto"
+    stop_timeout_s: float = 10.0
+    cache_bytes: int = 64 << 20
+    block_cache_bytes: int = 128 << 20
+    reserve_bytes: int = RESERVE_BYTES
+    bounds: dict[str, Any] = {}
+    raft: dict[str, Any] = {}
+
+    def host_config(self, version: str) -> HostConfig:
+        """The part of it that the host wants. Raises `SettingsError`."""
+        members = self.membership()
+        if self.joining and all(member.node != self.node for member in members):
+            members = (*members, self._own())  # So that it can say where it listens.
+        charters, signing_key = charters_in(Path(self.charters), self.node) if self.charters else ((), b"")
+        try:
+            return HostConfig(
+                node=self.node,
+                cluster=self.cluster,
+                members=members,
+                joining=self.joining,
+                keyspaces=self._keyspaces(),
+                wanted=tuple(wish(name, table, self.protocol) for name, table in self.keyspace.items()),
+                bounds=msgspec.convert(self.bounds, NodeLimits),
+                version=version,
+                admin=self.admin,
+                users=self._users(),
+                insecure=self.insecure,
+                invitation=self.invitation,
+                alerts=True,
+                charters=charters,
+                signing_key=signing_key,
+                charters_only=self.charters_only,
+                machine=Machine(_labels(self.labels), self.cluster_address),
+            )
+        except (ConfigError, msgspec.ValidationError) as error:
+            raise SettingsError(str(error)) from error
+
+    def membership(self) -> tuple[Member, ...]:
+        """The members as given, or this node alone."""
+        if not self.members:
+            return () if self.joining else (self._own(),)
+        return tuple(_member(part.strip()) for part in self.members.split(","))
+
+    @property
+    def cluster_address(self) -> str:
+        """host:port for cluster clients, "" for none."""
+        return f"{self.redis.rpartition(':')[0]}:{self.cluster_port}" if self.cluster_port else ""
+
+    def _users(self) -> dict[bytes, bytes]:
+        """With which a new cluster begins."""
+        return users_in(os.path.join(self.secrets, USERS)) if self.secrets else {}
+
+    def audit_path(self) -> str:
+        """Where the audit log is, "" for nowhere."""
+        if self.audit:
+            return "" if self.audit == "none" else self.audit
+        return os.path.join(self.data, "audit") if self.secrets and self.engine != "memory" else ""
+
+    def key_path(self) -> str:
+        """The file with the cluster's key, "" where the cluster makes its own, or has done so before it had
+        secrets."""
+        there = os.path.join(self.secrets, CLUSTER_KEY) if self.secrets else ""
+        made = os.path.exists(os.path.join(self.data, CLUSTER_KEY))
+        return self.key_file or (there if there and os.path.exists(there) and not made else "")
+
+    def _own(self) -> Member:
+        return Member(self.node, self.peer, self.redis)
+
+    def numbers(self) -> list[int]:
+        """The members as given; none for a node that waits to be added, which takes them from the others."""
+        return [] if self.joining or not self.members else sorted(each.node for each in self.membership())
+
+    def beginning(self) -> Bootstrap:
+        """What the data directory of a new node remembers of these settings."""
+        members = (f"{member.node}={member.peer}/{member.redis}" for member in self.membership())
+        return Bootstrap(",".join(members), self.joining)
+
+    def rebuilt(self) -> ServerConfig:
+        """These settings for the successor that `comity rebuild` has put in their node's place, if any."""
+        successor = successor_in(self.data) if self.engine != "memory" else None
+        if successor is None or self.node not in (successor.place, successor.node):
+            return self
+        members = {member.node: member for member in map(_member, successor.members.split(","))}
+        now = {member.node: member for member in self.membership() if self.members}
+        if successor.place in now:
+            now[successor.node] = now.pop(successor.place)
+        text = ",".join(f"{node}={member.peer}/{member.redis}" for node, member in (members | now).items())
+        return msgspec.structs.replace(
+            self, node=successor.node, members=text, joining=True, invitation=successor.invitation
+        )
+
+    def since(self, began: Bootstrap | None) -> ServerConfig:
+        """These settings for a node that has begun already, None for a new one. Who the first members were is
+        settled then; where they are now is for these settings to say."""
+        if began is None:
+            return self
+        first = msgspec.structs.replace(self, members=began.members, joining=began.joining)
+        now = {member.node: member for member in self.membership()}
+        members = {member.node: now.get(member.node, member) for member in first.membership()}
+        if began.joining:
+            members = {**members, **now}  # Nobody votes by this list: it says where the cluster may be found.
+        text = ",".join(f"{member.node}={member.peer}/{member.redis}" for member in members.values())
+        return msgspec.structs.replace(first, members=text)
+
+    def _keyspaces(self) -> tuple[KeyspaceConfig, ...]:
+        names = ["default", *(name.strip() for name in self.keyspaces.split(",") if name.strip())]
+        options = {**SERVED_RAFT, **self.raft}
+        return tuple(KeyspaceConfig(name=name, options=options) for name in dict.fromkeys(names))
+
+
+def _labels(text: str) -> dict[str, str]:
+    labels: dict[str, str] = {}
+    for part in filter(None, text.split(",")):
+        name, equals, value = part.partition("=")
+        if not name.strip() or not equals or not value.strip() or len(part) > 128:
+            raise SettingsError(f"labels: {part!r} is not NAME=VALUE, such as zone=a")
+        labels[name.strip()] = value.strip()
+    if len(labels) > 8:
+        raise SettingsError(f"labels: got {len(labels)}, but the maximum is 8")
+    return labels
+
+
+def _member(text: str) -> Member:
+    number, equals, addresses = text.partition("=")
+    peer, _, redis = addresses.partition("/")
+    if not equals or not number.strip().isdigit():
+        raise SettingsError(f"members: {text!r} is not NODE=PEER_HOST:PORT/REDIS_HOST:PORT")
+    for address in filter(None, (peer, redis)):
+        _address("members", address)
+    return Member(int(number), peer, redis)
+
+
+def users_in(path: str) -> dict[bytes, bytes]:
+    """The users in a file, a line each as ACL LIST has them. Raises `SettingsError`."""
+    found: dict[bytes, bytes] = {}
+    try:
+        with open(path, "rb") as file:
+            lines = file.read().splitlines()
+    except OSError as error:
+        raise SettingsError(
+            f"secrets: the users in {path} cannot be read: {error.strerror}",
+            "create the file with `comity init`",
+        ) from error
+    for number, line in enumerate(lines, 1):
+        word, _, rest = line.strip().partition(b" ")
+        name, _, rules = rest.partition(b" ")
+        if not word or word.startswith(b"#"):
+            continue
+        try:
+            if word != b"user" or not name:
+                raise RuleError("it must be 'user NAME RULES'")
+            if name in found:
+                raise RuleError(f"user {name.decode('utf-8', 'replace')!r} is defined twice")
+            found[name] = written(changed(User(), rules.split()))
+        except RuleError as error:
+            raise SettingsError(f"secrets: {path}, line {number}: {error}") from None
+    return found
+
+
+def is_open(address: str) -> bool:
+    """Whether other machines reach an address."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        return not ipaddress.ip_address(host.partition("%")[0]).is_loopback
+    except ValueError:
+        return host != "localhost"
+
+
+def _address(name: str, text: str) -> None:
+    try:
+        split_address(text)
+    except ValueError as error:
+        raise SettingsError(f"{name}: {error}") from error
+
+
+def load(
+    file: str | None, flags: Mapping[str, Any], environment: Mapping[str, str] | None = None
+) -> ServerConfig:
+    """Put the sources together; a flag of None was not given. Raises `SettingsError`."""
+    environment = os.environ if environment is None else environment
+    file = file or environment.get(PREFIX + "CONFIG")
+    values: dict[str, Any] = {}
+    sources: dict[str, str] = {}
+    for source, found in (
+        (f"the file {file}", _from_file(file) if file else {}),
+        ("the environment", _from_environment(environment)),
+        ("the command line", {name: value for name, value in flags.items() if value is not None}),
+    ):
+        for name, value in _by_field(found).items():
+            if name == "keyspace" or (name == "keyspaces" and not isinstance(value, str)):
+                # [keyspaces.NAME] in a file, --keyspace on the command line: by name, the latter wins.
+                values["keyspace"] = {**values.get("keyspace", {}), **wishes_from(value, source)}
+                sources["keyspace"] = source
+                continue
+            if isinstance(value, dict) and isinstance(values.get(name), dict):
+                values[name] = {**values[name], **value}
+            else:
+                values[name] = value
+            sources[name] = source
+    for name in values:
+        if name not in ServerConfig.__struct_fields__:
+            raise SettingsError(f"unknown setting {name!r} in {sources[name]}{_nearest(name)}")
+    for name in ("protocol", "admin_hosts"):
+        if isinstance(values.get(name), str):
+            values[name] = [part.strip() for part in values[name].split(",") if part.strip()]
+    for table, options in (("bounds", NodeLimits), ("raft", RaftOptions)):
+        values[table] = _table(table, values.get(table, {}), options, sources.get(table, ""))
+    for name in ("cache_bytes", "block_cache_bytes", "reserve_bytes"):
+        if name in values:
+            values[name] = _number(name, values[name])
+    try:
+        settings = msgspec.convert(values, ServerConfig, strict=False)
+    except msgspec.ValidationError as error:
+        name = str(error).rpartition("$.")[2].strip("`").partition("[")[0]
+        raise SettingsError(f"{name} from {sources.get(name, 'the settings')} is invalid: {error}") from error
+    _validate(settings, sources)
+    return settings
+
+
+def _by_field(found: Mapping[str, Any]) -> dict[str, Any]:
+    """Resolve `ALIASES`. If one source has both names of a setting, the documented name wins."""
+    plain = {name: value for name, value in found.items() if name not in ALIASES}
+    return plain | {field: found[name] for name, field in ALIASES.items() if name in found}
+
+
+def _nearest(name: str) -> str:
+    close = difflib.get_close_matches(name, [*ServerConfig.__struct_fields__, *ALIASES], 1)
+    return f"; did you mean {close[0]!r}?" if close else ""
+
+
+def _from_file(path: str) -> dict[str, Any]:
+    try:
+        with open(path, "rb") as file:
+            return tomllib.load(file)
+    except OSError as error:
+        raise SettingsError(f"the file {path} cannot be read: {error.strerror}") from error
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise SettingsError(f"the file {path} is not valid TOML: {error}") from error
+
+
+def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
+    values: dict[str, Any] = {}
+    for variable, text in environment.items():
+        if not variable.startswith(PREFIX) or variable in NO_SETTINGS:
+            continue
+        name = variable.removeprefix(PREFIX).lower()
+        for table in ("bounds", "raft"):
+            if name.startswith(table + "_"):
+                values.setdefault(table, {})[name.removeprefix(table + "_")] = text
+                break
+        else:
+            values[name] = text
+    return values
+
+
+def _table(table: str, values: object, options: type[msgspec.Struct], source: str) -> dict[str, Any]:
+    """Numbers with units: "250ms" for a name that ends in _ns, "64mb" for one that ends in _bytes."""
+    if not isinstance(values, dict):
+        raise SettingsError(f"{table} from {source} must be a table")
+    known = {field.name: field.type for field in msgspec.structs.fields(options)}
+    result: dict[str, Any] = {}
+    for name, value in values.items():
+        if name not in known:
+            close = difflib.get_close_matches(name, known, 1)
+            hint = f"; did you mean {close[0]!r}?" if close else ""
+            raise SettingsError(f"unknown setting {table}.{name} in {source}{hint}")
+        result[name] = _number(f"{table}.{name}", value) if known[name] is int else value
+    try:
+        return msgspec.structs.asdict(msgspec.convert(result, options, strict=False)) if result else {}
+    except (ValueError, msgspec.ValidationError) as error:
+        raise SettingsError(f"{table} from {source} is invalid: {error}") from error
+
+
+def _number(name: str, value: object) -> int:
+    text = str(value).strip().lower()
+    units = _UNITS_NS if name.endswith("_ns") else _UNITS_BYTES if name.endswith("_bytes") else {}
+    for unit, factor in units.items():
+        if text.endswith(unit) and text.removesuffix(unit).strip().replace(".", "", 1).isdigit():
+            return int(float(text.removesuffix(unit)) * factor)
+    try:
+        return int(text)
+    except ValueError:
+        example = {"_ns": " or a duration such as 250ms", "_bytes": " or a size such as 64mb"}
+        hint = next((text for ending, text in example.items() if name.endswith(ending)), "")
+        raise SettingsError(f"{name} is {value!r}; it must be a whole number{hint}") from None
+
+
+def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
+    if settings.engine not in ENGINES:
+        where = sources.get("engine", "")
+        raise SettingsError(f"engine is {settings.engine!r} ({where}); use one of {', '.join(ENGINES)}")
+    if settings.log_level not in ("debug", "info", "warning", "error"):
+        raise SettingsError(f"log_level is {settings.log_level!r}; use debug, info, warning or error")
+    if settings.log_format not in ("auto", "json", "console"):
+        raise SettingsError(f"log_format is {settings.log_format!r}; use auto, json or console")
+    for name, table in settings.keyspace.items():
+        wish(name, table, settings.protocol)
+    for name in ("redis", "peer", "admin"):
+        text = getattr(settings, name)
+        if text or name != "admin":
+            _address(name, text)
+        if (
+            text
+            and not (settings.secrets and settings.tls == "on")
+            and not settings.insecure
+            and is_open(text)
+        ):
+            raise SettingsError(
+                f"--{name} {text} is reachable from other machines, but TLS is not required; run "
+                "`comity init` and start with --secrets, or pass --insecure on a trusted network"
+            )
+    for host in settings.admin_hosts:
+        if not _HOST_NAME.fullmatch(host):
+            raise SettingsError(
+                f"admin_hosts: {host!r} is not a host name; write a name such as comity.example.org, "
+                "without a scheme, a port or a wildcard"
+            )
+    if not 0 <= settings.cluster_port < 1 << 16:
+        raise SettingsError(f"cluster_port is {settings.cluster_port}; it must be 0 to 65535")
+    _labels(settings.labels)
+    if settings.charters_only and not settings.charters:
+        raise SettingsError("charters_only requires charters", "pass their directory with --charters")
+    if settings.tls not in ("on", "optional"):
+        raise SettingsError(f"tls is {settings.tls!r}; use on, or optional while migrating a cluster to TLS")
+    if settings.reserve_bytes < 0:
+        raise SettingsError(f"reserve_bytes is {settings.reserve_bytes}; it must be 0 or more")
+    for name in ("cache_bytes", "block_cache_bytes"):
+        if getattr(settings, name) < 1 << 20:
+            raise SettingsError(f"{name} is {getattr(settings, name)}; it must be 1048576 or more")

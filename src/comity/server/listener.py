@@ -1,0 +1,265 @@
+"""Ports that are listened on, and how many connections are taken there.
+
+The system's own loops accept whatever comes: a burst takes every file descriptor there is, and then the state
+engine cannot open its files. Here a connection is accepted only while its port has room. Others wait in the
+system's queue, where they cost nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import resource
+import socket
+import ssl
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from comity.server.errors import AddressError, StartError
+
+BACKLOG = 1024
+ACCEPTED_AT_ONCE = 64
+"""The loop has other things to do, too."""
+HANDSHAKES = 256
+"""So many begin TLS at a time, each within"""
+HANDSHAKE_S = 5.0
+TLS_HELLO = b"\x16"
+FULL_PAUSE_S = 0.05
+TROUBLE_PAUSE_S = 0.5
+
+OWN_DESCRIPTORS = 128
+"""For what is not a client: links, the admin port, the log, and all of the engine but its tables."""
+LEAST_TABLES = 32
+MOST_TABLES = 512
+LEAST_CLIENTS = 16
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """host:port -> (host, port); IPv6 hosts in brackets. Raises `ValueError`."""
+    host, colon, port = address.rpartition(":")
+    if not colon or not port.isdigit() or not 0 < int(port) < 65536:
+        raise ValueError(f"{address!r} is not host:port")
+    return host.strip("[]"), int(port)
+
+
+class FdBudget(NamedTuple):
+    """How the file descriptors of this process are shared out."""
+
+    limit: int
+    clients: int
+    """Client connections at one time."""
+    tables: int = MOST_TABLES
+    """Tables that the state engine keeps open."""
+
+
+def descriptors_for(clients: int) -> int:
+    """How many a node needs to take so many clients."""
+    return OWN_DESCRIPTORS + MOST_TABLES + clients + ACCEPTED_AT_ONCE
+
+
+def share_descriptors(clients: int) -> FdBudget:
+    """Take as many descriptors as `clients` connections need, if this process may, and keep enough of them
+    for what is not a client. Raises `StartError` where that leaves next to none."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = descriptors_for(clients)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    if soft == resource.RLIM_INFINITY or soft >= wanted:
+        return FdBudget(wanted, clients)
+    free = soft - OWN_DESCRIPTORS
+    tables = min(MOST_TABLES, max(LEAST_TABLES, free // 4))
+    room = free - tables - min(ACCEPTED_AT_ONCE, free // 8)
+    if room < LEAST_CLIENTS:
+        raise StartError(
+            f"the open file limit of {soft} is too low",
+            f"raise it (ulimit -n, or LimitNOFILE= in systemd); {wanted} is enough for the "
+            "maximum number of clients",
+        )
+    return FdBudget(soft, min(clients, room), tables)
+
+
+def bind(address: str, what: str, option: str) -> list[socket.socket]:
+    """Sockets that listen on host:port, one for each address the host has; port 0 asks for any. Raises
+    `AddressError`."""
+    host, _, port = address.rpartition(":")
+    sockets: list[socket.socket] = []
+    trouble: OSError | None = None
+    try:
+        found = socket.getaddrinfo(
+            host.strip("[]") or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
+    except OSError as error:
+        found, trouble = [], error
+    for family, kind, protocol, _, place in dict.fromkeys(found):
+        listener = None
+        try:
+            listener = socket.socket(family, kind, protocol)
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if family == socket.AF_INET6:
+                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            listener.bind(place)
+            listener.listen(BACKLOG)
+            listener.setblocking(False)
+            sockets.append(listener)
+        except OSError as error:
+            if listener is not None:
+                listener.close()
+            trouble = error
+            if error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}:
+                # A name may stand for an address of a kind that this machine has not; a taken port is another
+                # matter.
+                break
+    else:
+        if sockets:
+            return sockets
+    for listener in sockets:
+        listener.close()
+    assert trouble is not None
+    reason = trouble.strerror or os.strerror(trouble.errno or 0)
+    raise AddressError(
+        f"cannot listen on the {what} port {address}: {reason}",
+        f"stop the process that uses it, or choose another address with {option}",
+    ) from trouble
+
+
+class Listener:
+    """Accepts connections on one port while there is `room` for one more.
+
+    With TLS a protocol hears of its connection once both ends have shown what they have to. Whoever begins
+    that and says no more is one of few: the oldest of them makes room.
+    """
+
+    def __init__(
+        self,
+        sockets: list[socket.socket],
+        connection: Callable[[], asyncio.Protocol],
+        room: Callable[[], int],
+        note: Callable[..., None],
+        tls: Callable[[], ssl.SSLContext] | None = None,
+        optional: bool = False,
+    ) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.sockets = sockets
+        self.opening: dict[asyncio.Task[Any], None] = {}
+        """Connections accepted whose protocols have not been told yet, the oldest first."""
+        self._tls = tls
+        self._optional = optional
+        self._connection = connection
+        self._room = room
+        self._note = note
+        self._pause: asyncio.TimerHandle | None = None
+        self._listen()
+
+    @property
+    def port(self) -> int:
+        """The port in use."""
+        return int(self.sockets[0].getsockname()[1])
+
+    def _listen(self) -> None:
+        self._pause = None
+        for listener in self.sockets:
+            self.loop.add_reader(listener, self._accept, listener)
+
+    def _rest(self, pause_s: float) -> None:
+        """Accept nothing for a while: asking again at once would only keep the loop busy."""
+        for listener in self.sockets:
+            self.loop.remove_reader(listener)
+        self._pause = self.loop.call_later(pause_s, self._listen)
+
+    def _accept(self, listener: socket.socket) -> None:
+        for _ in range(ACCEPTED_AT_ONCE):
+            if self._room() <= len(self.opening):
+                self._rest(FULL_PAUSE_S)
+                return
+            try:
+                accepted, _ = listener.accept()
+            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                self._note("connections are not accepted for now", port=self.port, error=error.strerror)
+                self._rest(TROUBLE_PAUSE_S)
+                return
+            accepted.setblocking(False)
+            if self._tls is not None and len(self.opening) >= HANDSHAKES:
+                next(iter(self.opening)).cancel()
+            opening = self.loop.create_task(self._open(accepted))
+            self.opening[opening] = None
+            opening.add_done_callback(self.opening.pop)
+
+    async def _open(self, accepted: socket.socket) -> None:
+        loop, tls = self.loop, self._tls
+        try:
+            if tls is None or (self._optional and not await _speaks_tls(accepted)):
+                await loop.connect_accepted_socket(self._connection, accepted)
+            else:
+                await loop.connect_accepted_socket(
+                    self._connection, accepted, ssl=tls(), ssl_handshake_timeout=HANDSHAKE_S
+                )
+        except (OSError, TimeoutError):
+            accepted.close()  # It has left already, or cannot show what it has to.
+        except asyncio.CancelledError:
+            accepted.close()
+            raise
+
+    def close(self) -> None:
+        """Listen no more."""
+        if self._pause is not None:
+            self._pause.cancel()
+        for opening in list(self.opening):
+            opening.cancel()
+        while self.sockets:
+            listener = self.sockets.pop()
+            self.loop.remove_reader(listener)
+            listener.close()
+
+
+async def _speaks_tls(accepted: socket.socket) -> bool:
+    """Whether the first thing that somebody says is the hello of TLS. Nothing is taken from what he says."""
+    loop = asyncio.get_running_loop()
+    async with asyncio.timeout(HANDSHAKE_S):
+        said: asyncio.Future[None] = loop.create_future()
+        loop.add_reader(accepted, _told, said)
+        try:
+            await said
+        finally:
+            loop.remove_reader(accepted)
+    return accepted.recv(1, socket.MSG_PEEK) == TLS_HELLO
+
+
+def _told(said: asyncio.Future[None]) -> None:
+    if not said.done():
+        said.set_result(None)
+
+
+class PendingConnections:
+    """Connections that have not shown yet what they want, each for a short time, and only so many.
+
+    One more than that closes the oldest: whoever opens many and is silent keeps nobody else out.
+    """
+
+    def __init__(self, most: int, patience_s: float) -> None:
+        self.most = most
+        self.patience_s = patience_s
+        self._timers: dict[asyncio.Transport, asyncio.TimerHandle] = {}
+
+    def __len__(self) -> int:
+        return len(self._timers)
+
+    def add(self, transport: asyncio.Transport) -> None:
+        """Somebody connected."""
+        if len(self._timers) >= self.most:
+            self._expire(next(iter(self._timers)))
+        loop = asyncio.get_running_loop()
+        self._timers[transport] = loop.call_later(self.patience_s, self._expire, transport)
+
+    def remove(self, transport: asyncio.Transport) -> None:
+        """It has shown what it wants, or is gone."""
+        timer = self._timers.pop(transport, None)
+        if timer is not None:
+            timer.cancel()
+
+    def _expire(self, transport: asyncio.Transport) -> None:
+        self.remove(transport)
+        transport.abort()

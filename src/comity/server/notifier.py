@@ -1,0 +1,78 @@
+"""Telling somebody of an alert: a web address, or a mail."""
+
+from __future__ import annotations
+
+import json
+import smtplib
+import ssl
+import time
+from collections.abc import Callable
+from email.message import EmailMessage
+from http.client import HTTPException
+from urllib.parse import unquote, urlsplit
+
+from comity.server.host_loop import HostLoop
+from comity.server.http_client import post_json
+from comity.server.threads import Worker
+
+TIMEOUT_S = 5.0
+ATTEMPTS = 3
+SMTP_PORT = 25
+FAILURES = (OSError, HTTPException, smtplib.SMTPException, ValueError)
+
+
+class AlertNotifier:
+    """In a thread of its own: nobody waits for an address that does not answer."""
+
+    def __init__(self, cluster: str, shell: HostLoop) -> None:
+        self.cluster = cluster
+        self.shell = shell
+        self._worker = Worker(shell.loop, "comity-alerts")
+
+    def tell(self, addresses: str, message: bytes, done: Callable[[bool], None]) -> None:
+        """Tell all addresses; done: called with whether any of them was told."""
+        failures: dict[str, str] = {}
+        wanted = addresses.split()
+
+        def work() -> None:
+            for address in wanted:
+                if failure := self._try(address, message):
+                    failures[urlsplit(address).hostname or ""] = failure
+
+        def worked(error: BaseException | None) -> None:
+            for host, failure in failures.items():
+                self.shell.note("alert failed to be told", to=host, error=failure)
+            self.shell.tell(done, error is None and len(failures) < len(wanted))
+
+        self._worker.submit(work, worked)
+
+    def _try(self, address: str, message: bytes) -> str:
+        """Why an address could not be told, "" where it was."""
+        failure = ""
+        for attempt in range(ATTEMPTS):
+            time.sleep(attempt)
+            try:
+                _send(address, self.cluster, message)
+            except FAILURES as error:
+                failure = f"{type(error).__name__}: {error}"
+            else:
+                return ""
+        return failure
+
+
+def _send(address: str, cluster: str, message: bytes) -> None:
+    content = {"cluster": cluster, **json.loads(message)}
+    parts = urlsplit(address)
+    if parts.scheme != "smtp":
+        post_json(address, json.dumps(content).encode(), TIMEOUT_S)
+        return
+    mail = EmailMessage()
+    state = "" if content["firing"] else "resolved: "
+    mail["Subject"] = f"comity {cluster}: {state}{content['alert']}, {content['subject']}"
+    mail["From"] = mail["To"] = unquote(parts.path.strip("/"))
+    mail.set_content(f"{content['subject']}: {content['text']}\n\nSent by node {content['node']}.\n")
+    with smtplib.SMTP(parts.hostname or "", parts.port or SMTP_PORT, timeout=TIMEOUT_S) as server:
+        if parts.username:
+            server.starttls(context=ssl.create_default_context())  # The default verifies nothing.
+            server.login(unquote(parts.username), unquote(parts.password or ""))
+        server.send_message(mail)

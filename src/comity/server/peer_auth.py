@@ -1,0 +1,114 @@
+"""What this node shows its peers, whom of them it believes, and what the host hears of its links."""
+
+from __future__ import annotations
+
+import msgspec
+
+from comity.formats.errors import FrameError
+from comity.formats.handshake import Hello
+from comity.formats.versions import Formats
+from comity.server.cluster_key import ClusterKeyFile
+from comity.server.host_loop import HostLoop
+from comity.server.tls import Tls
+
+
+class PeerAuthenticator:
+    """Both ends of every link share them."""
+
+    def __init__(self, shell: HostLoop, secret: ClusterKeyFile, advertised: str, tls: Tls | None) -> None:
+        self.shell = shell
+        self.tls = tls
+        self.secret = secret
+        config = shell.host.config
+        own = next((member for member in config.members if member.node == config.node), None)
+        self.node = config.node
+        self.frame_bytes = config.bounds.frame_bytes
+        """A message that is larger goes in parts."""
+        self._hello = Hello(
+            cluster=config.cluster,
+            node=config.node,
+            incarnation=shell.host.incarnation,
+            peer=own.peer if own is not None else advertised,
+            redis=own.redis if own is not None else "",
+            directory=config.directory,
+            invitation=config.invitation,
+        )
+        self.told: dict[int, str] = {}
+        """Where each node listens by the settings of this start: dialled too where the cluster knows another
+        address, at which the node is not."""
+        self.shown: dict[int, str] = {}
+        """The peers that have shown the key, each with its data directory."""
+        self.dropped = 0
+        """Frames for peers that had no link, or one that was full."""
+        self._refusals: dict[int, str] = {}
+        """Why each peer refused this node's link last, until it takes one."""
+
+    def hello(self, nonce: bytes = b"", asks: bytes = b"") -> Hello:
+        """What this node says when it dials."""
+        formats = self.shell.host.peers.own_formats
+        return msgspec.structs.replace(self._hello, nonce=nonce, asks=asks, formats=formats)
+
+    def check(self, hello: Hello) -> None:
+        """Raise `FrameError` for a hello that no peer of this node would say."""
+        if hello.cluster != self._hello.cluster:
+            raise FrameError(f"this is cluster {self._hello.cluster!r}, not {hello.cluster!r}")
+        if hello.node == self.node:
+            raise FrameError(f"this is node {self.node} itself; two nodes must not share a node ID")
+        if hello.node < 1:
+            raise FrameError("node IDs start at 1")
+
+    def needs_key(self, node: int, hello: Hello | None = None) -> str:
+        """Why a node that shows no key is not believed whatever else it can do, "" where that may be."""
+        if self.secret.given:
+            return f"node {node} presented no cluster key; start it with --cluster-key-file or --secrets"
+        if not self.shown.get(node):
+            return ""
+        peers = self.shell.host.peers
+        forgotten = peers.objection(node, hello.incarnation, hello.directory) if hello is not None else ""
+        return forgotten or (
+            f"node {node} no longer presents the cluster key; copy the file cluster.key "
+            "from the data directory of another member into its own"
+        )
+
+    def adopt(self, text: str) -> None:
+        """The cluster has decided on its key: keep it, and show it once it cannot be lost again."""
+        secret = self.secret
+        if secret.given or secret.text == text:
+            return
+
+        def kept(error: BaseException | None) -> None:
+            if error is None:
+                secret.text = text
+                self.shell.note("the cluster's key is known", file=secret.path)
+            else:
+                self.shell.note("the cluster's key cannot be kept", file=secret.path, error=str(error))
+
+        if secret.path:
+            self.shell.work(lambda: secret.write(text), kept)
+        else:
+            kept(None)
+
+    def up(self, peer: int, formats: Formats) -> None:
+        """A link stands."""
+        self._refusals.pop(peer, None)
+        self.shell.tell(self.shell.host.peers.link_up, peer, formats)
+
+    def down(self, peer: int, refused: bool) -> None:
+        """A link broke, or could not be opened."""
+        self.shell.tell(self.shell.host.peers.link_down, peer, refused)
+
+    def refused_by(self, peer: int, reason: str) -> None:
+        """A peer does not want this node's link, or is not who should listen there."""
+        if self._refusals.get(peer) != reason:  # It is dialled again and again, and says the same.
+            self._refusals[peer] = reason
+            planned = {"planned": True} if reason == not_added(self.node, peer) else {}
+            self.shell.note("peer refused the link", peer=peer, reason=reason, **planned)
+        self.shell.tell(self.shell.host.peers.refused, peer, reason)
+
+
+def not_added(node: int, listener: int) -> str:
+    """Why a new node is rejected until `comity member add`. This is a normal step of a join."""
+    return (
+        f"node {node} presented no cluster key, and node {listener} has no address for it; add it "
+        f"to the cluster (comity member add {node} ...), or list it in --members of node {listener}"
+    )

@@ -1,0 +1,314 @@
+"""The peer port: who may speak for a node, and what arrives from it.
+
+Until a link is proved nothing of size is read from it, little of it is kept, and it has seconds. A node that
+has the cluster's key is believed when it shows that; one that has none yet, and one that is asked by such a
+node, is believed when whoever listens at the address listed for its number says that it is its own hello.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import secrets
+from collections.abc import Sequence
+from typing import cast
+
+from comity.formats.errors import FrameError
+from comity.formats.frames import MAX_FRAME_BYTES, PART_BYTES, FrameParser, Joiner, Message, frame_pieces
+from comity.formats.handshake import (
+    DIALLER,
+    HANDSHAKE_BYTES,
+    LISTENER,
+    NONCE_BYTES,
+    Challenge,
+    Hello,
+    decode_challenge,
+    decode_hello,
+    decode_proof,
+    encode_challenge,
+    encode_hello,
+    encode_proof,
+    encode_refusal,
+    prove,
+)
+from comity.node import Envelope
+from comity.server.cluster_key import ClusterKeyFile
+from comity.server.host_loop import HostLoop
+from comity.server.listener import HANDSHAKES, Listener, PendingConnections, bind, split_address
+from comity.server.peer_auth import PeerAuthenticator, not_added
+from comity.server.peer_client import DIAL_TIMEOUT_S, HANDSHAKE_S, PeerLink, tune
+from comity.server.tls import Tls
+from comity.store.limits import MAX_STORED_BYTES
+
+UNPROVED_LINKS = 24
+OPENING_LINKS = 8
+"""So many take the places of older ones at a time: those have some time to prove themselves."""
+MESSAGES_AT_ONCE = 4096
+"""More of them are handled in pieces, between which others have their turn."""
+
+
+class Inbound(asyncio.Protocol):
+    """The receiving side of a peer's link."""
+
+    def __init__(self, port: PeerPort) -> None:
+        self.port = port
+        self.parser = FrameParser(HANDSHAKE_BYTES)
+        self.joiner = Joiner(MAX_STORED_BYTES + port.introductions.frame_bytes)
+        self.peer = 0
+        """Whose link it is, once that is proved."""
+        self.transport: asyncio.Transport | None = None
+        self._hello: Hello | None = None
+        self._challenge: Challenge | None = None
+        self._asking: asyncio.Task[None] | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Somebody dialled."""
+        self.transport = cast("asyncio.Transport", transport)
+        tune(self.transport)
+        self.port.newcomers.add(self.transport)
+        self.port.inbound.add(self)
+
+    def data_received(self, data: bytes) -> None:
+        """A part of the handshake, or frames of a peer."""
+        try:
+            frames = self.parser.feed(data)
+            if self.peer:
+                self._hear([whole for frame in frames if (whole := self.joiner.join(frame))])
+            else:
+                for frame in frames:
+                    self._introduce(frame)
+        except FrameError as error:
+            self._refuse(str(error))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """The peer's link is gone; its own end will dial again."""
+        assert self.transport is not None
+        self.port.newcomers.remove(self.transport)
+        self.port.inbound.discard(self)
+        if self._asking is not None:
+            self._asking.cancel()
+
+    # -- before it is proved
+
+    def _introduce(self, frame: list[Message]) -> None:
+        assert self.transport is not None
+        port, own = self.port, self.port.introductions
+        if self._hello is None:
+            hello = self._hello = decode_hello(frame)
+            own.check(hello)
+            if own.tls is not None and (objection := own.tls.objection(self.transport, hello.node)):
+                raise FrameError(objection)
+            self._challenge = Challenge(
+                node=own.node,
+                nonce=secrets.token_bytes(NONCE_BYTES),
+                keyed=bool(own.secret.text),
+                sent=port.has_sent(hello.asks, hello.node),
+                formats=port.shell.host.config.formats,
+            )
+            self.transport.write(encode_challenge(self._challenge))
+            return
+        if self._challenge is None:
+            raise FrameError("unexpected handshake message")
+        hello, challenge, self._challenge = self._hello, self._challenge, None
+        proof = decode_proof(frame)
+        if not challenge.keyed or not proof:
+            self._asking = port.shell.loop.create_task(self._ask(hello))
+            return
+        if not hmac.compare_digest(proof, prove(own.secret.key, DIALLER, hello, challenge)):
+            raise FrameError(
+                f"node {hello.node} has a different cluster key than node {own.node}; copy "
+                "cluster.key from a member's data directory, or start both with the same "
+                "--cluster-key-file"
+            )
+        own.shown[hello.node] = hello.directory
+        self._welcome(hello, encode_proof(prove(own.secret.key, LISTENER, hello, challenge)))
+
+    async def _ask(self, hello: Hello) -> None:
+        """No key on one side or the other: ask at the address listed for the number."""
+        try:
+            reason = self.port.introductions.needs_key(hello.node, hello) or await self.port.asked(hello)
+            if reason:
+                raise FrameError(reason)
+            self._welcome(hello, encode_proof(b""))
+        except FrameError as error:
+            self._refuse(str(error))
+
+    def _welcome(self, hello: Hello, proof: bytes) -> None:
+        assert self.transport is not None
+        shell = self.port.shell
+        refusal = shell.tell(
+            shell.host.peers.introduced,
+            hello.node,
+            hello.peer,
+            hello.incarnation,
+            hello.directory,
+            hello.formats,
+            hello.invitation,
+        )
+        if refusal is None:
+            return  # This node is broken.
+        if refusal:
+            raise FrameError(refusal)
+        self.port.newcomers.remove(self.transport)
+        self.peer = hello.node
+        self.parser = FrameParser(max(MAX_FRAME_BYTES, self.port.introductions.frame_bytes + PART_BYTES))
+        self.transport.write(proof)
+        if (link := self.port.links.get(self.peer)) is not None:
+            link.peer_is_there()
+
+    def _refuse(self, reason: str) -> None:
+        assert self.transport is not None
+        if self._asking is not None:
+            self._asking.cancel()
+        self.port.refused += 1
+        node = self._hello.node if self._hello is not None else 0
+        planned = {"planned": True} if reason == not_added(node, self.port.introductions.node) else {}
+        self.port.shell.note("peer link refused", peer=node, reason=reason, **planned)
+        self.transport.write(encode_refusal(reason))
+        self.transport.close()
+
+    # -- afterwards
+
+    def _hear(self, frames: list[list[Message]]) -> None:
+        if not frames:
+            return
+        shell = self.port.shell
+        if sum(map(len, frames)) <= MESSAGES_AT_ONCE:
+            shell.tell(self._pass_on, frames)
+            return
+        messages = [message for frame in frames for message in frame]
+        pieces = [
+            messages[start : start + MESSAGES_AT_ONCE] for start in range(0, len(messages), MESSAGES_AT_ONCE)
+        ]
+        assert self.transport is not None
+        self.transport.pause_reading()
+        self._hear_piece(pieces[::-1])
+
+    def _hear_piece(self, pieces: list[list[Message]]) -> None:
+        assert self.transport is not None
+        if pieces:
+            self.port.shell.tell(self._pass_on, [pieces.pop()])
+            self.port.shell.loop.call_soon(self._hear_piece, pieces)
+        elif not self.transport.is_closing():
+            self.transport.resume_reading()
+
+    def _pass_on(self, frames: list[list[Message]]) -> None:
+        peers = self.port.shell.host.peers
+        for frame in frames:
+            peers.frame(self.peer, frame)
+        if self.peer in peers.rejected and self.transport is not None and not self.transport.is_closing():
+            self._refuse(peers.rejected[self.peer])
+
+
+class PeerPort:
+    """All links of a shell."""
+
+    def __init__(
+        self, shell: HostLoop, secret: ClusterKeyFile, advertised: str, tls: Tls | None = None
+    ) -> None:
+        self.shell = shell
+        self.tls = tls
+        self.introductions = PeerAuthenticator(shell, secret, advertised, tls)
+        if tls is not None:
+            tls.changed.append(self._close_revoked)
+        self.links: dict[int, PeerLink] = {}
+        self.inbound: set[Inbound] = set()
+        self.newcomers = PendingConnections(UNPROVED_LINKS, HANDSHAKE_S)
+        self.refused = 0
+        """Links of others that were refused: not comity, another cluster, another version, rubbish."""
+        self._listener: Listener | None = None
+
+    def listen(self, address: str) -> int:
+        """Accept peers on host:port; the port in use. Raises `AddressError`."""
+        sockets = bind(address, "peer", "--peer")
+        tls = self.tls
+        self._listener = Listener(
+            sockets,
+            lambda: Inbound(self),
+            lambda: OPENING_LINKS if tls is None else HANDSHAKES + 1,
+            self.shell.note,
+            (lambda: tls.peers) if tls is not None else None,
+            tls is not None and tls.optional,
+        )
+        return self._listener.port
+
+    def _close_revoked(self) -> None:
+        """Other certificates count now."""
+        assert self.tls is not None
+        for transport in [each.transport for each in self.inbound] + [
+            link.current for link in self.links.values()
+        ]:
+            if transport is not None and self.tls.is_revoked(transport):
+                transport.abort()
+
+    # -- who is who
+
+    def has_sent(self, nonce: bytes, peer: int) -> bool:
+        """Whether a hello with this nonce is this node's last to that peer."""
+        link = self.links.get(peer)
+        return bool(nonce) and link is not None and hmac.compare_digest(link.nonce, nonce)
+
+    async def asked(self, hello: Hello) -> str:
+        """Ask whoever listens at the address listed for a node whether it has sent this hello: "" if so, else
+        why the hello is not believed."""
+        node = hello.node
+        link, own = self.links.get(node), self.introductions.node
+        if link is None:
+            return not_added(node, own)
+        try:
+            challenge = await asyncio.wait_for(self._ask(link.address, hello.nonce), DIAL_TIMEOUT_S)
+        except (OSError, TimeoutError, ValueError, FrameError) as error:
+            return f"node {node} presented no cluster key, and cannot be verified at {link.address}: {error}"
+        if challenge.node == node and challenge.sent:
+            return ""
+        return f"node {node} at {link.address} did not send this handshake"
+
+    async def _ask(self, address: str, nonce: bytes) -> Challenge:
+        context = self.tls.dials if self.tls is not None else None
+        reader, writer = await asyncio.open_connection(
+            *split_address(address), limit=HANDSHAKE_BYTES, ssl=context
+        )
+        try:
+            writer.write(encode_hello(self.introductions.hello(asks=nonce)))
+            parser = FrameParser(HANDSHAKE_BYTES)
+            while data := await reader.read(HANDSHAKE_BYTES):
+                if frames := parser.feed(data):
+                    return decode_challenge(frames[0])
+            raise FrameError("the peer closed the connection during the handshake")
+        finally:
+            writer.close()
+
+    # -- links
+
+    def keep(self, links: dict[int, str]) -> None:
+        """Have exactly these links."""
+        for peer, link in list(self.links.items()):
+            if links.get(peer) != link.address:
+                link.end()
+                del self.links[peer]
+        for peer, address in links.items():
+            if peer not in self.links:
+                self.links[peer] = PeerLink(self.introductions, peer, address)
+
+    def send(self, frames: Sequence[tuple[int, Sequence[Envelope]]]) -> None:
+        """A frame each to peers, if there are links. What is the same for several is encoded once."""
+        before: Sequence[Envelope] = ()
+        pieces: Sequence[bytes | memoryview] = ()
+        for peer, envelopes in frames:
+            link = self.links.get(peer)
+            if link is None:
+                self.introductions.dropped += 1
+            elif link.takes(envelopes):
+                if envelopes != before:
+                    before, pieces = envelopes, frame_pieces(envelopes)
+                link.write(pieces)
+
+    def shut(self) -> None:
+        """Close the port and every link."""
+        if self._listener is not None:
+            self._listener.close()
+        for link in self.links.values():
+            link.end()
+        for inbound in list(self.inbound):
+            if inbound.transport is not None:
+                inbound.transport.close()

@@ -1,0 +1,162 @@
+"""The directory of secrets that `comity init` makes: the authority, and what each node is started with.
+
+DIR/ca.crt ca.key          the authority; keep the key away from the nodes
+DIR/issued.json            every certificate that it has signed: whose, its number, when it ends
+DIR/node-N/                what node N is started with, see `comity.server.tls`
+DIR/user-NAME.crt .key     certificates of people
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from comity.security.passwords import slow_hash
+from comity.server import certificates, tls
+from comity.server.certificates import NODE, USER, USUAL_DAYS, Identity, Signed
+from comity.server.errors import SettingsError
+
+AUTHORITY_KEY = "ca.key"
+ISSUED = "issued.json"
+ADMIN = "admin"
+PASSWORD = "admin.password"  # noqa: S105
+"""Of the first user, for `comity up --secure` alone."""
+RENEW_DAYS = 30
+
+
+class Issued(NamedTuple):
+    """A certificate that was signed."""
+
+    kind: str
+    name: str
+    serial: str
+    ends_s: int
+    revoked: bool = False
+    hosts: tuple[str, ...] = ()
+
+
+class PkiDirectory:
+    """One such directory."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        try:
+            self.authority = Signed((path / tls.AUTHORITY).read_bytes(), (path / AUTHORITY_KEY).read_bytes())
+            found = json.loads((path / ISSUED).read_text(encoding="utf-8"))
+            self.cluster = str(found["cluster"])
+            self.issued = [
+                Issued(kind, name, serial, ends_s, revoked, tuple(hosts))
+                for kind, name, serial, ends_s, revoked, hosts in found["certificates"]
+            ]
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise SettingsError(
+                f"{path} has no certificate authority: {getattr(error, 'strerror', None) or error}",
+                "create one with comity init, or pass its directory as --secrets",
+            ) from error
+
+    def _sign(self, who: Identity, days: int, hosts: Sequence[str]) -> Signed:
+        now = datetime.fromtimestamp(time.time(), UTC)
+        signed = certificates.issue(self.authority, who, now, days, hosts)
+        found = certificates.describe(signed.certificate)
+        entry = Issued(who.kind, who.name, found.serial, int(found.ends.timestamp()), hosts=tuple(hosts))
+        self.issued.append(entry)
+        self._write_issued()
+        return signed
+
+    def _write_issued(self) -> None:
+        text = json.dumps({"cluster": self.cluster, "certificates": self.issued}, indent=1)
+        write(self.path / ISSUED, text.encode())
+
+    def issue_node(self, node: int, hosts: Sequence[str], days: int = USUAL_DAYS) -> Path:
+        """A new certificate for a node, in its directory, with all else that is there for every node."""
+        directory = self.path / f"node-{node}"
+        directory.mkdir(mode=0o700, exist_ok=True)
+        signed = self._sign(Identity(self.cluster, NODE, str(node)), days, hosts)
+        # The certificate last: a node that looks in between finds a pair that does not fit, and waits.
+        write(directory / tls.KEY, signed.key)
+        write(directory / tls.CERTIFICATE, signed.certificate)
+        write(directory / tls.AUTHORITY, self.authority.certificate)
+        for name in (tls.CLUSTER_KEY, tls.USERS, tls.REVOKED):
+            if (self.path / name).exists():
+                write(directory / name, (self.path / name).read_bytes())
+        return directory
+
+    def issue_user(self, name: str, days: int = USUAL_DAYS) -> Path:
+        """A certificate that logs its bearer in as that user."""
+        signed = self._sign(Identity(self.cluster, USER, name), days, ())
+        write(self.path / f"user-{name}.key", signed.key)
+        write(self.path / f"user-{name}.crt", signed.certificate)
+        return self.path / f"user-{name}.crt"
+
+    def renew(self, within_days: int = RENEW_DAYS) -> list[Issued]:
+        """New certificates for whose ends so soon; those that were renewed."""
+        last = {(each.kind, each.name): each for each in self.issued if not each.revoked}
+        due = [each for each in last.values() if each.ends_s - time.time() < within_days * 86_400]
+        for each in due:
+            if each.kind == NODE:
+                self.issue_node(int(each.name), each.hosts)
+            else:
+                self.issue_user(each.name)
+        return due
+
+    def revoke(self, which: str) -> list[Issued]:
+        """Have certificates be worth nothing any more, once nodes see the new list: that of a number, or all
+        of `node 3` or `user ann`. Raises `KeyError`."""
+        revoked = [
+            each._replace(revoked=True)
+            for each in self.issued
+            if not each.revoked and which in (each.serial, f"{each.kind} {each.name}")
+        ]
+        if not revoked:
+            raise KeyError(which)
+        known = {each.serial: each for each in revoked}
+        self.issued = [known.get(each.serial, each) for each in self.issued]
+        self._write_issued()
+        serials = [each.serial for each in self.issued if each.revoked]
+        now = datetime.fromtimestamp(time.time(), UTC)
+        crl = certificates.revoke(self.authority, serials, now)
+        for directory in (self.path, *self.path.glob("node-*")):
+            write(directory / tls.REVOKED, crl)
+        return revoked
+
+
+def begin(path: Path, cluster: str, nodes: Mapping[int, Sequence[str]]) -> tuple[PkiDirectory, str]:
+    """Make such a directory, with a first user; his password. Raises `SettingsError` where there is one."""
+    if (path / tls.AUTHORITY).exists():
+        raise SettingsError(
+            f"{path} already has a certificate authority",
+            "manage it with comity certs, or use another directory",
+        )
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        raise SettingsError(f"cannot create {path}: {error.strerror}") from error
+    authority = certificates.authority(cluster, datetime.fromtimestamp(time.time(), UTC))
+    password = secrets.token_urlsafe(18)
+    users = f"user default off resetpass -@all\nuser {ADMIN} on {slow_hash(password)} ~* &* +@all\n"
+    write(path / AUTHORITY_KEY, authority.key)
+    write(path / ISSUED, json.dumps({"cluster": cluster, "certificates": []}).encode())
+    write(path / tls.CLUSTER_KEY, secrets.token_hex(32).encode() + b"\n")
+    write(path / tls.USERS, users.encode())
+    write(path / tls.AUTHORITY, authority.certificate)
+    keeping = PkiDirectory(path)
+    for node, hosts in nodes.items():
+        keeping.issue_node(node, hosts)
+    return keeping, password
+
+
+def write(path: Path, data: bytes) -> None:
+    """Replace a file as a whole; nobody else on this machine may read it."""
+    draft = path.with_name(path.name + ".new")
+    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    with open(descriptor, "wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(draft, path)

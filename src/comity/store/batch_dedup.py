@@ -1,0 +1,132 @@
+"""Batches are applied once, and in order: what the state machine remembers of the nodes they come from.
+
+A node numbers its batches from 1 in each of its incarnations and may send one as often as it likes. Only
+that node makes the answers, when it applies the batch itself: nothing of them is part of the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from comity.store.batches import Batch
+from comity.store.limits import ReplicatedLimits
+
+SESSIONS = 1 << 62
+"""From here on origins are sessions of clients that sign their orders. They are forgotten before any node."""
+
+
+class OriginRecord(msgspec.Struct, array_like=True, gc=False):
+    """A row as the engine holds it."""
+
+    incarnation: int
+    last: int
+    used: int
+    refusals: int | dict[int, list[bytes]] = 0
+    """A count from format 5 on. Format 1 stored a map of cached replies here, which is ignored."""
+
+
+class OriginRow:
+    """One node: its newest incarnation, and the highest sequence applied of it.
+
+    used: the log index of its last batch. refusals: see `Batch`.
+    """
+
+    __slots__ = ("incarnation", "last", "refusals", "used")
+
+    def __init__(self, incarnation: int) -> None:
+        self.incarnation = incarnation
+        self.last = 0
+        self.used = 0
+        self.refusals = 0
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(OriginRecord).decode
+
+
+class BatchDedupTable:
+    """The nodes whose batches one group has applied, by node number."""
+
+    __slots__ = ("_limits", "_stored_as_format_1", "changed", "rows")
+
+    def __init__(self, limits: ReplicatedLimits) -> None:
+        self._limits = limits
+        self.rows: dict[int, OriginRow] = {}
+        self.changed: dict[int, None] = {}
+        self._stored_as_format_1: dict[int, None] = {}
+
+    def admit(self, batch: Batch, index: int) -> OriginRow | None:
+        """The row of the batch's origin; None where the batch is of an incarnation that is over."""
+        row = self.rows.get(batch.origin)
+        if row is None or batch.incarnation > row.incarnation:
+            row = self.rows[batch.origin] = OriginRow(batch.incarnation)
+            row.used = index
+            self.changed[batch.origin] = None
+            if len(self.rows) > self._limits.origins:
+                self._forget_one(batch.origin)
+        elif batch.incarnation < row.incarnation:
+            return None
+        return row
+
+    def applied(self, row: OriginRow, batch: Batch, index: int) -> None:
+        """The batch was applied."""
+        row.last = batch.sequence
+        row.used = index
+        self.changed[batch.origin] = None
+
+    def may_have_forgotten(self, session: int, index: int) -> bool:
+        """Whether a batch of that session may have been applied after that index, and nothing tells of it."""
+        if session in self.rows or len(self.rows) < self._limits.origins:
+            return False
+        return all(row.used > index for origin, row in self.rows.items() if origin >= SESSIONS)
+
+    def _forget_one(self, spared: int) -> None:
+        *_, origin = min(
+            (origin < SESSIONS, row.used, origin) for origin, row in self.rows.items() if origin != spared
+        )
+        del self.rows[origin]
+        self.changed[origin] = None
+
+    # -- in the engine
+
+    def begin_flush(self, format_1: bool = False) -> list[tuple[int, bytes | None]]:
+        """The encoded rows that changed since the last time, None for those that are gone.
+
+        format_1: write them as the first release reads them. Such rows are rewritten by the first flush in a
+        later format, because release 0da88543 cannot read them.
+        """
+        changed, self.changed = self.changed, {}
+        if format_1:
+            self._stored_as_format_1 |= changed
+        elif self._stored_as_format_1:
+            changed, self._stored_as_format_1 = changed | self._stored_as_format_1, {}
+        return [(origin, self._encoded(origin, format_1)) for origin in changed]
+
+    def _encoded(self, origin: int, format_1: bool = False) -> bytes | None:
+        row = self.rows.get(origin)
+        if row is None:
+            return None
+        if format_1:
+            return _encode((row.incarnation, row.last, row.used, {}))
+        record = (row.incarnation, row.last, row.used, row.refusals)
+        return _encode(record if row.refusals else record[:3])
+
+    def load(self, records: Iterator[tuple[int, bytes]]) -> None:
+        """Take over what the engine holds."""
+        for origin, data in records:
+            record = _decode(data)
+            row = self.rows[origin] = OriginRow(record.incarnation)
+            row.last, row.used = record.last, record.used
+            if isinstance(record.refusals, int):
+                row.refusals = record.refusals
+            else:
+                self._stored_as_format_1[origin] = None
+
+    def records(self) -> Iterator[tuple[int, bytes]]:
+        """(origin, encoded row) of all, by node number."""
+        for origin in sorted(self.rows):
+            encoded = self._encoded(origin)
+            assert encoded is not None
+            yield origin, encoded

@@ -1,0 +1,309 @@
+"""Exactly once: what the state machine remembers of clients that number their requests.
+
+After RIFL (Lee, Park, Kejriwal, Matsushita, Ousterhout: "Implementing Linearizability at Large Scale and
+Low Latency", 2015): a request carries a client id and a sequence number; the first time it is carried
+out and its answer kept beside the data, afterwards it is answered from there. What is kept is bounded,
+and what falls out of the bounds is answered as unknown, never carried out again: see `forgotten` for how a
+client that is remembered no more is told from a new one.
+
+From format 8 on, requests are recorded as `receipts`, which carry a digest of the command. The answers that a
+row recorded earlier have no digest. They stay beside its receipts and are matched by sequence alone.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from itertools import takewhile
+
+import msgspec
+
+from comity.store.errors import CommandError
+from comity.store.expired_sessions import ExpiredSessions
+from comity.store.limits import ReplicatedLimits
+from comity.store.receipts import BELOW_WINDOW, Receipt, Receipts, StoredReceipts, scope_of
+
+UNKNOWN_CLIENT = (
+    b"INDETERMINATE this client id is not known in this keyspace, or no longer: whether the request was "
+    b"carried out before cannot be told; nothing was done now, begin again with a new client id and "
+    b"sequence 1"
+)
+TOO_MANY_FORGOTTEN = (
+    b"TRYAGAIN too many clients that number their requests have come and gone: nothing was done; "
+    b"use a client id for many requests, or try again in some hours"
+)
+ANSWER_DROPPED = b"INDETERMINATE the request was carried out once, but its answer is no longer kept"
+
+Kept = tuple[int, bytes | None]
+"""The RESP version and bytes of an answer; None where it was too large to keep."""
+
+
+class ClientRecord(msgspec.Struct, array_like=True, gc=False):
+    """A row as the engine holds it."""
+
+    last: int
+    used: int
+    answers: dict[int, Kept]
+    receipts: StoredReceipts | None = None
+
+
+class ClientRow:
+    """One client: its highest sequence so far, when it was last used, and its last answers.
+
+    answers: by sequence, in the order they were given. size: their bytes.
+    receipts: the requests recorded with a digest, which `last`, `answers` and `size` do not cover.
+    checked: the value of `ExpiredSessions.imports` when the client was last found to have no trace. It is a cache.
+    """
+
+    __slots__ = ("answers", "checked", "last", "receipts", "size", "used")
+
+    def __init__(self) -> None:
+        self.last = 0
+        self.used = 0
+        self.answers: dict[int, Kept] = {}
+        self.size = 0
+        self.receipts: Receipts | None = None
+        self.checked = -1
+
+    def record(self) -> ClientRecord:
+        """A copy that later changes do not affect."""
+        receipts = None if self.receipts is None else self.receipts.stored()
+        return ClientRecord(self.last, self.used, self.answers.copy(), receipts)
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(ClientRecord).decode
+
+
+class SessionTable:
+    """The clients of one group, least recently used first. uses: how often any was used."""
+
+    __slots__ = ("changed", "forgotten", "limits", "rows", "size", "uses")
+
+    def __init__(self, limits: ReplicatedLimits, forgotten: ExpiredSessions) -> None:
+        self.limits = limits
+        self.forgotten = forgotten
+        self.rows: OrderedDict[bytes, ClientRow] = OrderedDict()
+        self.uses = 0
+        self.size = 0
+        self.changed: dict[bytes, None] = {}
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def find(self, client: bytes, sequence: int, now_ms: int) -> Kept | None:
+        """The kept answer to a request; None where it is to be carried out now.
+
+        Raises `CommandError` where it must not be, and what happened to it cannot be told.
+        """
+        row = self.rows.get(client)
+        if row is None:
+            if sequence != 1 or (self.limits.refuses_forgotten and self.forgotten.holds(client, now_ms)):
+                raise CommandError(UNKNOWN_CLIENT)
+            if self.forgotten.full:
+                raise CommandError(TOO_MANY_FORGOTTEN)
+            return None
+        if row.receipts is not None:
+            raise CommandError(BELOW_WINDOW)  # Without a digest, a retry looks like a new request.
+        return self._find_answer(row, sequence)
+
+    def _find_answer(self, row: ClientRow, sequence: int) -> Kept | None:
+        kept = row.answers.get(sequence)
+        if kept is not None:
+            if kept[1] is None:
+                raise CommandError(ANSWER_DROPPED)
+            return kept
+        if sequence <= row.last - self.limits.client_answers:
+            raise CommandError(BELOW_WINDOW)
+        return None
+
+    def receipts(self, client: bytes) -> Receipts | None:
+        """The receipts of a client, if it has any."""
+        row = self.rows.get(client)
+        return None if row is None else row.receipts
+
+    def find_request(
+        self, client: bytes, sequence: int, scope: int, digest: bytes, now_ms: int
+    ) -> Kept | None:
+        """Like `find`, under the rules of format 8: any sequence may be the first, and digests must match."""
+        row = self.rows.get(client)
+        if row is None:
+            return self.find(client, 1, now_ms)
+        receipts = row.receipts
+        if receipts is not None:
+            receipt = receipts.find(sequence, scope, digest)
+            if receipt is not None:
+                if receipt.reply is None:
+                    raise CommandError(ANSWER_DROPPED)
+                return receipt.protocol, receipt.reply
+            receipts.check_new(sequence, scope)
+            if sequence in row.answers and receipts.floor(scope):
+                raise CommandError(BELOW_WINDOW)  # That answer may belong to another keyspace.
+        if row.last and (kept := self._find_answer(row, sequence)) is not None:
+            return kept
+        # The row may be incomplete: one source of a migration knew the client, and another had forgotten it.
+        self.forgotten.expire(now_ms)
+        if row.checked != self.forgotten.imports:
+            if self.forgotten.holds(client, now_ms):
+                raise CommandError(UNKNOWN_CLIENT)
+            row.checked = self.forgotten.imports
+        return None
+
+    def record(self, client: bytes, receipt: Receipt, now_ms: int) -> None:
+        """Record a request that was just executed, with its digest."""
+        receipts = self._use_receipts(client)
+        before = receipts.size
+        receipts.add(receipt, self.limits.client_answers, self.limits.client_answer_bytes)
+        self.size += receipts.size - before
+        self._enforce_limits(now_ms)
+
+    def _use_receipts(self, client: bytes) -> Receipts:
+        row = self._use(client)
+        if row.receipts is None:
+            row.receipts = Receipts()
+        return row.receipts
+
+    def _use(self, client: bytes) -> ClientRow:
+        row = self.rows.pop(client, None) or ClientRow()
+        self.rows[client] = row
+        self.uses += 1
+        row.used = self.uses
+        self.changed[client] = None
+        return row
+
+    def keep(self, client: bytes, sequence: int, protocol: int, answer: bytes, now_ms: int) -> None:
+        """A request was carried out with this answer."""
+        row = self.rows.get(client)
+        oldest, kept = sequence - self.limits.client_answers, (protocol, answer)
+        if row is None or sequence != row.last + 1 or row.answers.get(oldest) != kept:
+            self._keep(client, {sequence: kept}, sequence, now_ms)
+            return
+        # As for a steady writer: it takes the place of an equal answer, so nothing grows.
+        self.rows.move_to_end(client)
+        row.used = self.uses = self.uses + 1
+        row.last, row.answers[sequence], self.changed[client] = sequence, row.answers.pop(oldest), None
+
+    def _keep(self, client: bytes, answers: dict[int, Kept], last: int, now_ms: int) -> None:
+        row = self._use(client)
+        before = row.size
+        row.answers.update(answers)
+        for _, answer in answers.values():
+            row.size += len(answer or b"")
+        if last > row.last:
+            self._slide(row, last)
+        if row.size > self.limits.client_answer_bytes:
+            self._forget_answers(row)
+        self.size += row.size - before
+        self._enforce_limits(now_ms)
+
+    def _enforce_limits(self, now_ms: int) -> None:
+        limits = self.limits
+        while len(self.rows) > limits.clients or (
+            self.size > limits.clients_answer_bytes and len(self.rows) > 1
+        ):
+            self._forget_client(now_ms)
+
+    def take(self, client: bytes, record: ClientRecord, now_ms: int) -> None:
+        """Remember what another group has answered a client, beside what was answered here."""
+        row = self.rows.get(client) or ClientRow()
+        last = max([row.last, *record.answers])
+        passed = last - self.limits.client_answers
+        new = record.answers
+        if row.answers:
+            new = {
+                sequence: kept
+                for sequence, kept in sorted(new.items())
+                if sequence > passed and sequence not in row.answers
+            }
+        if new:
+            self._keep(client, new, last, now_ms)
+        if record.receipts is not None:
+            receipts = self._use_receipts(client)
+            before = receipts.size
+            receipts.inherit(record.receipts, self.limits.client_answers, self.limits.client_answer_bytes)
+            self.size += receipts.size - before
+            self._enforce_limits(now_ms)
+
+    def since(self, used: int) -> list[tuple[bytes, ClientRecord]]:
+        """The clients that were used since this was the number of `uses`."""
+        found = [
+            (client, row.record())
+            for client, row in takewhile(lambda item: item[1].used > used, reversed(self.rows.items()))
+        ]
+        return found[::-1]
+
+    def _slide(self, row: ClientRow, last: int) -> None:
+        window = self.limits.client_answers
+        passed: Iterable[int] = range(row.last - window + 1, last - window + 1)
+        if last - row.last > 1:
+            passed = [sequence for sequence in row.answers if sequence <= last - window]
+        for sequence in passed:
+            _, answer = row.answers.pop(sequence, (0, None))
+            row.size -= len(answer or b"")
+        row.last = last
+
+    def _forget_answers(self, row: ClientRow) -> None:
+        for sequence, (protocol, answer) in row.answers.items():
+            if answer is not None:
+                row.answers[sequence] = (protocol, None)
+                row.size -= len(answer)
+                if row.size <= self.limits.client_answer_bytes:
+                    return
+
+    def _forget_client(self, now_ms: int) -> None:
+        client, row = self.rows.popitem(last=False)
+        self.size -= row.size + (0 if row.receipts is None else row.receipts.size)
+        self.changed[client] = None
+        self.forgotten.add(client, now_ms)
+
+    # -- in the engine
+
+    def begin_flush(self) -> list[tuple[bytes, ClientRecord | None]]:
+        """Copies of the rows that changed since the last time, None for those that are gone."""
+        changed, self.changed = self.changed, {}
+        return [(client, self._record(client)) for client in changed]
+
+    def _record(self, client: bytes) -> ClientRecord | None:
+        row = self.rows.get(client)
+        return None if row is None else row.record()
+
+    def load(self, records: Iterator[tuple[bytes, bytes]], uses: int) -> None:
+        """Take over what the engine holds: (client id, encoded record) in any order."""
+        self.uses = uses
+        rows = [(client, _decode(data)) for client, data in records]
+        for client, record in sorted(rows, key=lambda row: row[1].used):
+            row = self.rows[client] = ClientRow()
+            row.last, row.used, row.answers = record.last, record.used, record.answers
+            row.size = sum(len(answer or b"") for _, answer in record.answers.values())
+            self.size += row.size
+            if record.receipts is not None:
+                row.receipts = Receipts(record.receipts)
+                self.size += row.receipts.size
+
+    def records(self) -> Iterator[tuple[bytes, bytes]]:
+        """(client id, encoded record) of all, least recently used first."""
+        for client, row in self.rows.items():
+            yield client, encode_record(row.record())
+
+
+def encode_record(record: ClientRecord) -> bytes:
+    """The bytes of a row in the engine."""
+    return _encode(compact(record))
+
+
+def compact(record: ClientRecord) -> object:
+    """A record ready for encoding. One without receipts has the three fields of the formats before 8."""
+    return record if record.receipts is not None else (record.last, record.used, record.answers)
+
+
+def for_keyspace(record: ClientRecord, prefix: bytes) -> ClientRecord:
+    """A record as it passes between the keyspace with this key prefix and a group of another keyspace.
+
+    An answer without a digest may belong to either keyspace, so it must not be replayed there. It becomes a
+    floor, which makes the outcome of its sequence unknown.
+    """
+    if not record.last:
+        return record
+    stored, scope = record.receipts or StoredReceipts([], [], {}), scope_of([prefix])
+    floors = {**stored.floors, scope: max(record.last, stored.floors.get(scope, 0))}
+    return ClientRecord(0, record.used, {}, StoredReceipts(stored.own, stored.inherited, floors))

@@ -1,0 +1,211 @@
+"""The table of commands. A command is a function in `commands/` and its entry below it.
+
+Whatever else needs to know a command asks this table: the state machine, the node that routes it, the
+COMMAND replies, the reference in the documentation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+
+from comity.store.command import Command
+from comity.store.commands import (
+    access,
+    catalogue,
+    dumps,
+    eviction,
+    excerpts,
+    expiry,
+    keys,
+    lcs,
+    migration,
+    node_specs,
+    objects,
+    patches,
+    ranges,
+    sorting,
+    transactions,
+    two_phase,
+)
+from comity.store.scripts import effects
+from comity.store.types import (
+    bitmaps,
+    blocking,
+    field_expiry,
+    geo,
+    hashes,
+    hyperloglogs,
+    lists,
+    sets,
+    sorted_sets,
+    streams,
+    strings,
+)
+
+__all__ = [
+    "INTERNAL",
+    "TABLE",
+    "Command",
+    "arity_fits",
+    "find",
+    "find_subcommand",
+    "keys_of",
+    "unknown_command",
+    "unknown_subcommand",
+    "wrong_arity",
+]
+
+MOST_DIGITS = 10
+"""Of a number of keys."""
+
+TABLE: Mapping[bytes, Command] = MappingProxyType(
+    {
+        entry.name: entry
+        for entry in (
+            *strings.COMMANDS,
+            *keys.COMMANDS,
+            *expiry.COMMANDS,
+            *bitmaps.COMMANDS,
+            *hashes.COMMANDS,
+            *field_expiry.COMMANDS,
+            *hyperloglogs.COMMANDS,
+            *lists.COMMANDS,
+            *geo.COMMANDS,
+            *sets.COMMANDS,
+            *sorted_sets.COMMANDS,
+            *streams.COMMANDS,
+            *blocking.COMMANDS,
+            *dumps.COMMANDS,
+            *objects.COMMANDS,
+            *ranges.COMMANDS,
+            *lcs.COMMANDS,
+            *sorting.COMMANDS,
+            *transactions.COMMANDS,
+            *node_specs.COMMANDS,
+            *access.COMMANDS,
+        )
+    }
+)
+"""All commands, by upper-case name."""
+
+INTERNAL: Mapping[bytes, Command] = MappingProxyType(
+    {
+        entry.name: entry
+        for entry in (
+            *catalogue.COMMANDS,
+            *effects.COMMANDS,
+            *eviction.COMMANDS,
+            *excerpts.COMMANDS,
+            *migration.COMMANDS,
+            *patches.COMMANDS,
+            *two_phase.COMMANDS,
+        )
+    }
+)
+"""Commands that only nodes put into the log, never clients."""
+
+_AS_WRITTEN: dict[bytes, Command] = {
+    spelling: entry for name, entry in TABLE.items() for spelling in (name, name.lower(), name.capitalize())
+}
+
+
+def find(name: bytes) -> Command | None:
+    """The command of that name in any letter case, None if there is none."""
+    return _AS_WRITTEN.get(name) or TABLE.get(name.upper())
+
+
+def find_subcommand(container: Command, name: bytes) -> Command | None:
+    """The sub-command of that name in any letter case, None if there is none."""
+    full = container.name + b"|" + name.upper()
+    for entry in container.subcommands:
+        if entry.name == full:
+            return entry
+    return None
+
+
+def arity_fits(entry: Command, count: int) -> bool:
+    """Whether a command takes that many arguments, its name (and its container's) counted."""
+    return count == entry.arity if entry.arity > 0 else count >= -entry.arity
+
+
+_ONE_KEY = frozenset(
+    name
+    for name, entry in TABLE.items()
+    if (entry.first_key, entry.last_key, entry.counted) == (1, 1, 0)
+    and entry.flags.isdisjoint({"streams", "stores"})
+)
+
+
+def carried(args: list[bytes]) -> list[bytes]:
+    """The command that CLIENT ONCE or COMITY.AT has among its arguments; nothing where there is none."""
+    name = args[0].upper()
+    if name == b"CLIENT":
+        return args[4:] if len(args) > 4 and args[1].upper() == b"ONCE" else []
+    if name == b"COMITY.AT":
+        return args[5:] if len(args) > 5 and args[2].upper() == b"QUORUM" else args[2:]
+    return []
+
+
+def keys_of(entry: Command, args: list[bytes]) -> list[bytes]:
+    """The keys among the arguments."""
+    if entry.name in _ONE_KEY:
+        return args[1:2]
+    if not entry.first_key:
+        return []
+    if counted := entry.counted:
+        told = args[counted]
+        count = int(told) if told.isdigit() and len(told) < MOST_DIGITS else 0
+        return [*args[entry.first_key : counted], *args[counted + 1 : counted + 1 + count]]
+    if "streams" in entry.flags:
+        at = next((at for at, word in enumerate(args) if word.upper() == b"STREAMS"), len(args)) + 1
+        return args[at : at + (len(args) - at) // 2]
+    if "stores" in entry.flags:
+        return [args[entry.first_key], *_stored(args)]
+    last = entry.last_key if entry.last_key >= 0 else len(args) + entry.last_key
+    return args[entry.first_key : last + 1 : entry.step]
+
+
+_VALUES = {b"BY": 1, b"GET": 1, b"LIMIT": 2, b"COUNT": 1, b"STORE": 1, b"STOREDIST": 1}
+"""Options of SORT and of GEORADIUS, each with how many words follow it."""
+
+
+def _stored(args: list[bytes]) -> list[bytes]:
+    """Where SORT or GEORADIUS writes: the last counts."""
+    found: list[bytes] = []
+    at = 2
+    while at < len(args):
+        word = args[at].upper()
+        if word in (b"STORE", b"STOREDIST"):
+            found = args[at + 1 : at + 2]
+        at += 1 + _VALUES.get(word, 0)
+    return found
+
+
+def unknown_command(args: list[bytes]) -> bytes:
+    """The error reply for a command that is not in the table, in Redis's words."""
+    shown = b""
+    for argument in args[1:]:
+        if len(shown) >= 128:
+            break
+        shown += b"'%b' " % _c_string(argument[: 128 - len(shown)])
+    text = b"unknown command '%b', with args beginning with: %b" % (_c_string(args[0])[:128], shown)
+    return b"-ERR %b\r\n" % text.translate(_ONE_LINE)
+
+
+def wrong_arity(entry: Command) -> bytes:
+    """The error reply for a command with too few or too many arguments."""
+    return b"-ERR wrong number of arguments for '%b' command\r\n" % entry.name.lower()
+
+
+def unknown_subcommand(container: Command, name: bytes) -> bytes:
+    """The error reply for a sub-command that its container does not have."""
+    text = b"unknown subcommand '%b'. Try %b HELP." % (_c_string(name)[:128], container.name)
+    return b"-ERR %b\r\n" % text.translate(_ONE_LINE)
+
+
+def _c_string(text: bytes) -> bytes:
+    return text.partition(b"\0")[0]
+
+
+_ONE_LINE = bytes(32 if byte in b"\r\n" else byte for byte in range(256))

@@ -1,0 +1,108 @@
+"""LCS: the longest common subsequence of two strings."""
+
+from __future__ import annotations
+
+from comity.formats.resp import array, mapping
+from comity.formats.resp import integer as number
+from comity.store.command import READ, TWO_KEYS, command
+from comity.store.commands.arguments import integer, syntax_error
+from comity.store.context import CommandContext
+from comity.store.errors import CommandError
+from comity.store.replies import bulk
+
+MOST_PAIRS = 4 << 20
+"""Every byte of one string is compared with every byte of the other."""
+
+PAIRS = 8
+"""So many take as long as to look at a key."""
+
+Match = tuple[int, int, int]
+"""(where it ends in the first string, where in the second, how long it is)."""
+
+
+def _lengths(left: bytes, right: bytes) -> list[list[int]]:
+    """How long the subsequence of each two beginnings is."""
+    rows = [[0] * (len(right) + 1)]
+    for byte in left:
+        above, row, last = rows[-1], [0], 0
+        for place, other in enumerate(right):
+            last = above[place] + 1 if byte == other else max(above[place + 1], last)
+            row.append(last)
+        rows.append(row)
+    return rows
+
+
+def _matches(left: bytes, right: bytes, rows: list[list[int]]) -> list[Match]:
+    """The parts that both have, from the end to the beginning."""
+    at, other = len(left), len(right)
+    found: list[Match] = []
+    size = 0
+    while at and other:
+        if left[at - 1] == right[other - 1]:
+            size += 1
+            at, other = at - 1, other - 1
+            continue
+        if size:
+            found.append((at + size - 1, other + size - 1, size))
+            size = 0
+        if rows[at - 1][other] > rows[at][other - 1]:
+            at -= 1
+        else:
+            other -= 1
+    return [*found, (at + size - 1, other + size - 1, size)] if size else found
+
+
+def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """The longest common subsequence, its length, or where its parts are."""
+    wants_length = wants_places = with_length = False
+    least = 0
+    words = iter(args[3:])
+    for word in words:
+        option = word.upper()
+        if option == b"LEN":
+            wants_length = True
+        elif option == b"IDX":
+            wants_places = True
+        elif option == b"WITHMATCHLEN":
+            with_length = True
+        elif option == b"MINMATCHLEN" and (given := next(words, None)) is not None:
+            least = max(0, integer(given))
+        else:
+            raise syntax_error()
+    left, right = (ctx.get(key) or b"" for key in args[1:3])
+    if wants_length and wants_places:
+        raise CommandError(b"ERR If you want both the length and indexes, please just use IDX.")
+    pairs = (len(left) + 1) * (len(right) + 1)
+    if pairs > MOST_PAIRS:
+        raise CommandError(b"ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
+    ctx.visit(pairs // PAIRS)
+    rows = _lengths(left, right)
+    if wants_length:
+        return number(rows[-1][-1])
+    matches = _matches(left, right, rows)
+    if not wants_places:
+        return bulk(b"".join(left[end - size + 1 : end + 1] for end, _, size in reversed(matches)))
+    shown = []
+    for end, other, size in matches:
+        if size >= least:
+            places = [array([number(last - size + 1), number(last)]) for last in (end, other)]
+            shown.append(array([*places, number(size)] if with_length else places))
+    fields = [(bulk(b"matches"), array(shown)), (bulk(b"len"), number(rows[-1][-1]))]
+    return mapping(fields, ctx.protocol)
+
+
+COMMANDS = (
+    command(
+        "LCS key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]",
+        -3,
+        "readonly elements",
+        lcs,
+        "string",
+        "7.0.0",
+        "Find the longest common subsequence of two strings",
+        key=TWO_KEYS,
+        access=(*READ, *READ),
+        complexity="O(N*M), N and M the lengths",
+        slow_on="both strings are long",
+    ),
+)

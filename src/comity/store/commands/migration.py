@@ -1,0 +1,228 @@
+"""The commands by which keys go from one group to another; no client can send them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from comity.formats.resp import OK
+from comity.store.client_sessions import ClientRecord
+from comity.store.command import command
+from comity.store.commands.arguments import integer
+from comity.store.context import CommandContext
+from comity.store.errors import CommandError
+from comity.store.layout import Cell
+from comity.store.replies import bulk
+from comity.store.types.elements import HASH_BYTES
+from comity.store.values.node import ENTRY_BYTES
+from comity.store.values.value import HASH, KINDS, SET, SORTED_SET, Value, new_value
+from comity.store.write_back_cache import weight_of
+
+SEAL = b"COMITY.SEAL"
+TAKE = b"COMITY.TAKE"
+REMEMBER = b"COMITY.REMEMBER"
+GONE = b"COMITY.GONE"
+GIVE = b"COMITY.GIVE"
+SEE = b"COMITY.SEE"
+
+PART_BYTES = 256 << 10
+"""A larger value is brought in parts of about this size."""
+
+TOO_LARGE = (
+    b"ERR '%b' makes it more than the %d bytes that a command brings from several keyspaces or shards: "
+    b"nothing was done; have its keys in one"
+)
+MALFORMED = b"ERR malformed part of a value"
+MOVED = b"-MOVED\r\n"
+"""The keys are elsewhere now, and what is still here is not what they are."""
+
+
+class Part(msgspec.Struct, array_like=True):
+    """Some of the elements of a value. kind: its type. facts: of the whole. first: whether it begins. trees:
+    the keys and values of each that has any here."""
+
+    kind: int
+    facts: Any
+    first: bool
+    trees: list[tuple[int, list[bytes], list[Any]]]
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Part).decode
+_decode_clients = msgspec.msgpack.Decoder(list[tuple[bytes, ClientRecord]]).decode
+_decode_commands = msgspec.msgpack.Decoder(list[list[bytes]]).decode
+_decode_traces = msgspec.msgpack.Decoder(list[bytes]).decode
+
+
+def brought(key: bytes, cell: Cell | None) -> list[list[bytes]]:
+    """The commands that have another group hold what a key holds here."""
+    if cell is None:
+        return [[b"DEL", key]]
+    data, _, expires_ms = cell
+    if data.__class__ is bytes:
+        return [[b"SET", key, data, b"PXAT", b"%d" % expires_ms] if expires_ms else [b"SET", key, data]]
+    expires = b"%d" % expires_ms
+    return [[TAKE, key, expires, _encode(part)] for part in parts(data)]
+
+
+def element_by_element(args: list[bytes]) -> list[list[bytes]]:
+    """The same as a `TAKE`, in commands that mean something to lattices too. Raises `CommandError` where
+    there are none."""
+    if args[0] != TAKE:
+        return [args]
+    part, key = _decode(args[3]), args[1]
+    kind = KINDS[part.kind]
+    if kind not in (HASH, SET, SORTED_SET) or any(
+        number for number, keys, _ in part.trees if kind is HASH and keys
+    ):
+        raise CommandError(
+            b"ERR '%b' is a %b, or has fields that expire, which the new replication mode does not support"
+            % (key, kind.name)
+        )
+    commands = [[b"DEL", key]] if part.first else []
+    # All in one command: each takes a lattice as long as its whole value.
+    names = [place[HASH_BYTES:] for number, places, _ in part.trees if not number for place in places]
+    values = [value for number, _, some in part.trees if not number for value in some]
+    if names:
+        if kind is HASH:
+            commands.append(
+                [b"HSET", key, *(word for pair in zip(names, values, strict=True) for word in pair)]
+            )
+        elif kind is SET:
+            commands.append([b"SADD", key, *names])
+        else:
+            pairs = zip(values, names, strict=True)
+            commands.append(
+                [b"ZADD", key, *(word for score, name in pairs for word in (repr(score).encode(), name))]
+            )
+    return [*commands, [b"PEXPIREAT", key, args[2]]] if args[2] != b"0" else commands
+
+
+def parts(value: Value) -> Iterator[Part]:
+    """A value, some elements at a time."""
+    part = Part(value.kind.number, value.facts, True, [])
+    size = 0
+    for number, tree in enumerate(value.trees):
+        for keys, values in tree.spans():
+            if size > PART_BYTES:
+                yield part
+                part, size = Part(value.kind.number, value.facts, False, []), 0
+            part.trees.append((number, keys, values))
+            size += sum(map(len, keys)) + ENTRY_BYTES * (len(keys) or len(values))
+            size += sum([len(held) for held in values if held.__class__ is bytes])
+    yield part
+
+
+def take(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.TAKE key expires part: hold a value that another group has held, or more of it."""
+    try:
+        part = _decode(args[3])
+        kind = KINDS[part.kind]
+    except (msgspec.MsgspecError, KeyError):
+        raise CommandError(MALFORMED) from None
+    expires_ms = integer(args[2])
+    if 0 < expires_ms <= ctx.now_ms:
+        ctx.delete(args[1])
+        return OK
+    value = new_value(kind, ctx.rows) if part.first else ctx.change(args[1], kind)
+    if any(number >= len(value.trees) for number, _, _ in part.trees):
+        value.complete()
+    for number, keys, values in part.trees:
+        tree = value.trees[number]
+        if not len(tree):
+            tree.fill(keys, values)
+        elif keys:
+            for at, key in enumerate(keys):
+                tree.put(key, values[at] if values else None)
+        else:
+            for held in values:
+                tree.insert(len(tree), held)
+    if kind is not HASH:  # Of those the keyspace keeps it, see there.
+        value.facts = part.facts
+    if part.first:
+        value.size, value.counted = value.weigh(), value.weight
+        ctx.put(args[1], value, expires_ms)
+    ctx.keep(args[1], value)
+    return OK
+
+
+def give(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.GIVE key: the commands that have another group hold what the key holds."""
+    return bulk(_encode(brought(args[1], ctx.cell(args[1]))))
+
+
+def given(reply: bytes) -> list[list[bytes]]:
+    """The commands in its answer."""
+    return _decode_commands(reply.partition(b"\r\n")[2][:-2])
+
+
+def see(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.SEE bytes version key...: what these keys are, and how to have them elsewhere; of no more than
+    that. version: of the map by which this group has them."""
+    if integer(args[2]) < ctx.sealed:
+        return MOVED
+    seen, left = [], integer(args[1])
+    for key in args[3:]:
+        cell = ctx.cell(key)
+        left -= len(key) + (weight_of(key, cell[0]) if cell is not None else 0)
+        if left < 0:
+            raise CommandError(TOO_LARGE % (key, integer(args[1])))
+        seen.append((*ctx.version(key), [] if cell is None else brought(key, cell)))
+    return bulk(_encode(seen))
+
+
+def seal(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.SEAL version: take nothing any more that came by an older map."""
+    ctx.sealed = max(ctx.sealed, integer(args[1]))
+    return OK
+
+
+def remember(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.REMEMBER clients traces: answer what these clients repeat as the group did where they were."""
+    try:
+        clients, traces = _decode_clients(args[1]), _decode_traces(args[2])
+    except msgspec.MsgspecError:
+        raise CommandError(b"ERR malformed clients") from None
+    for client, record in clients:
+        ctx.clients.take(client, record, ctx.now_ms)
+    ctx.clients.forgotten.take(traces, ctx.now_ms)
+    return OK
+
+
+def gone(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.GONE key...: delete keys that another group has now."""
+    for key in args[1:]:
+        ctx.delete(key)
+    return OK
+
+
+# fmt: off
+COMMANDS = (
+    command(
+        "COMITY.SEAL version", 2, "write internal", seal, "comity", "7.0.0",
+        "Take nothing any more that came by an older map",
+    ),
+    command(
+        "COMITY.TAKE key expires part", 4, "write internal", take, "comity", "7.0.0",
+        "Hold a value that another group has held", key=(1, 1, 1),
+    ),
+    command(
+        "COMITY.GIVE key", 2, "readonly internal", give, "comity", "7.0.0",
+        "Say how another group comes to hold what a key holds", key=(1, 1, 1),
+    ),
+    command(
+        "COMITY.SEE bytes version key...", -4, "readonly internal", see, "comity", "7.0.0",
+        "Say what keys are, to somebody who tries commands on them", key=(3, -1, 1),
+    ),
+    command(
+        "COMITY.REMEMBER clients traces", 3, "write internal", remember, "comity", "7.0.0",
+        "Know which requests were carried out elsewhere",
+    ),
+    command(
+        "COMITY.GONE key...", -2, "write internal", gone, "comity", "7.0.0",
+        "Delete keys that another group has now",
+    ),
+)
+# fmt: on

@@ -1,0 +1,518 @@
+"""Commands of a connection that a transaction may contain; outside of one the node answers them itself."""
+
+from __future__ import annotations
+
+from comity.formats.resp import OK
+from comity.store.command import (
+    ALL_SUCCEED,
+    CHANGE,
+    EACH_SHARD,
+    LOOK,
+    MANY_KEYS,
+    ONE_KEY,
+    READ,
+    command,
+    elsewhere,
+    subcommand,
+)
+from comity.store.commands.arguments import WRONG_DATABASE, arity_error, integer
+from comity.store.commands.transactions import client
+from comity.store.context import CommandContext
+from comity.store.errors import CommandError
+from comity.store.replies import bulk
+
+
+def ping(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Whether anybody is there."""
+    if len(args) > 2:
+        raise arity_error(args[0])
+    return bulk(args[1]) if len(args) == 2 else b"+PONG\r\n"
+
+
+def echo(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """The argument."""
+    return bulk(args[1])
+
+
+def select(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Choose a database, of which there is one."""
+    if integer(args[1]) != 0:
+        raise CommandError(WRONG_DATABASE)
+    return OK
+
+
+# fmt: off
+_SESSION = "connection noscript loading stale"
+_ENTRY = f"{_SESSION} fast no_auth allow_busy"
+
+
+_QUIET = "loading stale"
+_UNSTABLE = "nondeterministic_output"
+
+_CLIENT_SUBCOMMANDS = (
+    subcommand("CLIENT ID", 2, _SESSION, "5.0.0", "Return the ID of this connection"),
+    subcommand("CLIENT GETNAME", 2, _SESSION, "2.6.9", "Return the name of this connection"),
+    subcommand("CLIENT SETNAME connection-name", 3, _SESSION, "2.6.9", "Name this connection"),
+    subcommand("CLIENT SETINFO attribute value", 4, _SESSION, "7.2.0",
+         "Set the LIB-NAME or LIB-VER of this connection"),
+    subcommand("CLIENT INFO", 2, _SESSION, "6.2.0", "Describe this connection", _UNSTABLE),
+    subcommand("CLIENT LIST [TYPE NORMAL|MASTER|REPLICA|PUBSUB] [ID client-id...]", -2,
+         f"admin {_SESSION} dangerous", "2.4.0", "List the connections to this node", _UNSTABLE),
+    subcommand("CLIENT NO-EVICT ON|OFF", 3, f"admin {_SESSION} dangerous", "7.0.0",
+         "No effect: comity does not evict clients"),
+    subcommand("CLIENT PAUSE timeout [WRITE|ALL]", -3, f"admin {_SESSION} dangerous", "3.0.0",
+         "Suspend commands on keys at this node for a number of milliseconds"),
+    subcommand("CLIENT UNPAUSE", 2, f"admin {_SESSION} dangerous", "6.2.0", "Resume paused clients"),
+    subcommand("CLIENT REPLY ON|OFF|SKIP", 3, _SESSION, "3.2.0", "Turn replies to this connection on or off"),
+    subcommand("CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] "
+         "[NOLOOP]", -3, _SESSION, "6.0.0", "Turn invalidation messages for client-side caching on or off"),
+    subcommand("CLIENT TRACKINGINFO", 2, _SESSION, "6.2.0",
+               "Return the client-side caching settings of this connection"),
+    subcommand("CLIENT CACHING YES|NO", 3, _SESSION, "6.0.0",
+         "Choose whether to track the keys that the next command reads"),
+    subcommand("CLIENT GETREDIR", 2, _SESSION, "6.0.0",
+               "Return the ID of the client that receives the invalidations"),
+    subcommand("CLIENT NO-TOUCH ON|OFF", 3, _SESSION, "7.2.0", "No effect: reads always count for eviction"),
+    subcommand("CLIENT ONCE client-id sequence command [argument]...", -5, _SESSION, "7.0.0",
+         "Execute a command exactly once, even if it is retried within a day"),
+    subcommand("CLIENT KILL {ip:port|{{ID client-id|TYPE type|USER username|ADDR addr|LADDR addr|"
+         "MAXAGE maxage|SKIPME yes/no}...}}", -3,
+         f"admin {_SESSION} dangerous", "2.4.0", "Close connections"),
+    subcommand("CLIENT UNBLOCK client-id [TIMEOUT|ERROR]", -3, f"admin {_SESSION} dangerous", "5.0.0",
+         "Unblock a client that is waiting in a blocking command"),
+    subcommand("CLIENT HELP", 2, _QUIET, "5.0.0", "List the subcommands"),
+)
+
+_CONFIG_SUBCOMMANDS = (
+    subcommand("CONFIG GET parameter...", -3, f"admin {_SESSION} dangerous", "2.0.0",
+         "Return the settings that match the patterns"),
+    subcommand("CONFIG SET {parameter value}...", -4, f"admin {_SESSION} dangerous", "2.0.0",
+         "Change settings on all nodes, and persist them"),
+    subcommand("CONFIG SETON node {parameter value}...", -5, f"admin {_SESSION} dangerous", "7.0.0",
+         "Override settings on one node"),
+    subcommand("CONFIG RESET node parameter...", -4, f"admin {_SESSION} dangerous", "7.0.0",
+         "Remove a node's overrides; with node 0, restore the defaults"),
+    subcommand("CONFIG DESCRIBE", 2, f"admin {_SESSION} dangerous", "7.0.0",
+         "Return the runtime settings with their defaults and overrides, as JSON"),
+    subcommand("CONFIG HISTORY", 2, f"admin {_SESSION} dangerous", "7.0.0",
+         "Return the recent configuration changes, as JSON"),
+    subcommand("CONFIG UNDO change", 3, f"admin {_SESSION} dangerous", "7.0.0",
+         "Revert a change listed by CONFIG HISTORY"),
+    subcommand("CONFIG RESETSTAT", 2, f"admin {_SESSION} dangerous", "2.0.0", "Reset the statistics"),
+    subcommand("CONFIG REWRITE", 2, f"admin {_SESSION} dangerous", "2.8.0",
+         "No effect: CONFIG SET already persists settings"),
+    subcommand("CONFIG HELP", 2, _QUIET, "5.0.0", "List the subcommands"),
+)
+
+_CLUSTER_SUBCOMMANDS = (
+    subcommand("CLUSTER SLOTS", 2, "loading stale", "3.0.0", "List the slot ranges and their nodes",
+         _UNSTABLE),
+    subcommand("CLUSTER SHARDS", 2, "loading stale", "7.0.0", "List the owners of slots, and their replicas",
+         _UNSTABLE),
+    subcommand("CLUSTER NODES", 2, "loading stale", "3.0.0", "List the nodes, one per line", _UNSTABLE),
+    subcommand("CLUSTER INFO", 2, "loading stale", "3.0.0", "Describe the cluster", _UNSTABLE),
+    subcommand("CLUSTER MYID", 2, "loading stale", "3.0.0", "Return the Redis Cluster ID of this node"),
+    subcommand("CLUSTER MYSHARDID", 2, "loading stale", "7.2.0",
+               "Return the Redis Cluster shard ID of this node",
+         _UNSTABLE),
+    subcommand("CLUSTER KEYSLOT string", 3, "loading stale", "3.0.0", "Return the hash slot of a key"),
+    subcommand("CLUSTER COUNTKEYSINSLOT slot", 3, "stale", "3.0.0",
+         "Count a slot's keys in this node's log-replicated shards"),
+    subcommand("CLUSTER GETKEYSINSLOT slot count", 4, "stale", "3.0.0",
+               "List a slot's keys in this node's log-replicated shards", _UNSTABLE),
+    subcommand("CLUSTER HELP", 2, _QUIET, "5.0.0", "List the subcommands"),
+)
+
+_FUNCTION_SUBCOMMANDS = (
+    subcommand("FUNCTION LOAD [REPLACE] function-code", -3, "noscript dangerous", "7.0.0",
+         "Load a library on all nodes"),
+    subcommand("FUNCTION DELETE library-name", 3, "noscript dangerous", "7.0.0", "Delete a library"),
+    subcommand("FUNCTION FLUSH [ASYNC|SYNC]", -2, "noscript dangerous", "7.0.0", "Delete all libraries"),
+    subcommand("FUNCTION LIST [LIBRARYNAME library-name-pattern] [WITHCODE]", -2, "noscript", "7.0.0",
+         "List the libraries and their functions"),
+    subcommand("FUNCTION DUMP", 2, "noscript", "7.0.0", "Return all libraries, serialized in Redis's format"),
+    subcommand("FUNCTION RESTORE serialized-value [FLUSH|APPEND|REPLACE]", -3, "noscript dangerous",
+         "7.0.0", "Restore libraries from a FUNCTION DUMP of comity or Redis"),
+    subcommand("FUNCTION STATS", 2, "noscript allow_busy", "7.0.0", "Count the libraries and functions"),
+    subcommand("FUNCTION KILL", 2, "noscript allow_busy", "7.0.0",
+         "Always returns NOTBUSY: functions are aborted at their time limit"),
+    subcommand("FUNCTION HELP", 2, _QUIET, "7.0.0", "List the subcommands"),
+)
+
+_COMMAND_SUBCOMMANDS = (
+    subcommand("COMMAND COUNT", 2, _QUIET, "2.8.13", "Count the commands"),
+    subcommand("COMMAND DOCS [command-name]...", -2, _QUIET, "7.0.0", "Return the documentation of commands",
+         "nondeterministic_output_order"),
+    subcommand("COMMAND GETKEYS command [argument]...", -4, _QUIET, "2.8.13",
+         "Return the keys that a command accesses"),
+    subcommand("COMMAND GETKEYSANDFLAGS command [argument]...", -4, _QUIET, "7.0.0",
+         "Return the keys that a command accesses, with their access flags"),
+    subcommand("COMMAND INFO [command-name]...", -2, _QUIET, "2.8.13",
+               "Return the arity, flags and key positions of commands",
+         "nondeterministic_output_order"),
+    subcommand("COMMAND LIST [FILTERBY {MODULE module-name|ACLCAT category|PATTERN pattern}]", -2, _QUIET,
+         "7.0.0", "List the names of commands", "nondeterministic_output_order"),
+    subcommand("COMMAND HELP", 2, _QUIET, "5.0.0", "List the subcommands"),
+)
+
+_SENTINEL_SUBCOMMANDS = (
+    subcommand("SENTINEL GET-MASTER-ADDR-BY-NAME name", 3, _QUIET, "2.8.4",
+         "Return the host and port of a keyspace's leader"),
+    subcommand("SENTINEL MASTER name", 3, _QUIET, "2.8.4", "Describe a keyspace's leader", _UNSTABLE),
+    subcommand("SENTINEL MASTERS", 2, _QUIET, "2.8.4", "Describe the leaders of all keyspaces", _UNSTABLE),
+    subcommand("SENTINEL REPLICAS name", 3, _QUIET, "5.0.0", "Describe a keyspace's other replicas",
+         _UNSTABLE),
+    subcommand("SENTINEL SLAVES name", 3, _QUIET, "2.8.0", "Alias of SENTINEL REPLICAS", _UNSTABLE),
+    subcommand("SENTINEL SENTINELS name", 3, _QUIET, "2.8.4", "Describe the other nodes", _UNSTABLE),
+    subcommand("SENTINEL CKQUORUM name", 3, _QUIET, "2.8.4",
+               "Check whether a majority of the nodes is reachable"),
+    subcommand("SENTINEL MYID", 2, _QUIET, "6.2.0", "Return the Sentinel ID of this node"),
+    subcommand("SENTINEL HELP", 2, _QUIET, "6.2.0", "List the subcommands"),
+)
+
+_KEYSPACE_WORDS = (
+    "name [REPLICATION protocol] [CONSISTENCY level] [REPLICAS count] [PARTITION hash|range] [SHARDS count] "
+    "[NODES node,...|any] [OPTION name value]..."
+)
+_KEYSPACE_SUBCOMMANDS = (
+    subcommand(f"KEYSPACE CREATE {_KEYSPACE_WORDS}", -3, f"admin {_SESSION}", "7.0.0",
+         "Create a keyspace: a key prefix with its own replication. Existing keys migrate into it"),
+    subcommand("KEYSPACE LIST", 2, _SESSION, "7.0.0", "List the keyspaces"),
+    subcommand("KEYSPACE INFO name", 3, _SESSION, "7.0.0", "Describe a keyspace, as JSON"),
+    subcommand("KEYSPACE EXPLAIN name [TEXT|JSON]", -3, _SESSION, "7.0.0",
+         "Explain the guarantees of a keyspace, as text or JSON"),
+    subcommand(f"KEYSPACE ALTER {_KEYSPACE_WORDS}", -3, f"admin {_SESSION}", "7.0.0",
+         "Change the replication mode, consistency level, replicas or shards of a keyspace online"),
+    subcommand("KEYSPACE LEAD name node", 4, f"admin {_SESSION}", "7.0.0",
+         "Make a node the leader of the keyspace's shards that it replicates"),
+    subcommand("KEYSPACE DROP name DELETE|KEEP", -3, f"admin {_SESSION} dangerous", "7.0.0",
+         "Drop a keyspace. DELETE removes its keys; KEEP moves them to the default keyspace"),
+    subcommand("KEYSPACE HELP", 2, _SESSION, "7.0.0", "List the subcommands"),
+)
+
+_SLOWLOG_SUBCOMMANDS = (
+    subcommand("SLOWLOG GET [count]", -2, "admin loading stale", "2.2.12",
+         "Return this node's recent slow commands, timed from arrival to reply"),
+    subcommand("SLOWLOG LEN", 2, "admin loading stale", "2.2.12", "Count the entries in the slow log"),
+    subcommand("SLOWLOG RESET", 2, "admin loading stale", "2.2.12", "Clear the slow log"),
+    subcommand("SLOWLOG HELP", 2, _QUIET, "6.2.0", "List the subcommands"),
+)
+
+_LATENCY_SUBCOMMANDS = (
+    subcommand("LATENCY LATEST", 2, f"admin {_SESSION} dangerous", "2.8.13",
+         "Return the latest and worst spike of each event above `latency-monitor-threshold`"),
+    subcommand("LATENCY HISTORY event", 3, f"admin {_SESSION} dangerous", "2.8.13",
+               "Return the latency spikes of one event"),
+    subcommand("LATENCY HISTOGRAM [command...]", -2, f"admin {_SESSION} dangerous", "7.0.0",
+         "Return the latency distribution of commands"),
+    subcommand("LATENCY DOCTOR", 2, f"admin {_SESSION} dangerous", "2.8.13",
+               "Return a readable latency report"),
+    subcommand("LATENCY RESET [event...]", -2, f"admin {_SESSION} dangerous", "2.8.13",
+               "Clear the recorded latency spikes"),
+    subcommand("LATENCY HELP", 2, _QUIET, "2.8.13", "List the subcommands"),
+)
+
+_MODULE_SUBCOMMANDS = (
+    subcommand("MODULE LIST", 2, "admin noscript dangerous", "4.0.0",
+               "Return an empty list: modules are not supported"),
+    subcommand("MODULE HELP", 2, _QUIET, "5.0.0", "List the subcommands"),
+)
+_SCRIPT = "script noscript stale skip_monitor no_mandatory_keys movablekeys"
+_READER = f"readonly {_SCRIPT}"
+_SCRIPT_SUBCOMMANDS = (
+    subcommand("SCRIPT LOAD script", 3, "noscript stale", "2.6.0",
+               "Add a script to the script cache of every node"),
+    subcommand("SCRIPT EXISTS sha1...", -3, "noscript", "2.6.0",
+               "Check whether scripts are in the script cache"),
+    subcommand("SCRIPT FLUSH [ASYNC|SYNC]", -2, "noscript", "2.6.0", "Clear the script cache of this node"),
+    subcommand("SCRIPT KILL", 2, "noscript allow_busy", "2.6.0",
+         "Always returns NOTBUSY: scripts are aborted at their time limit"),
+    subcommand("SCRIPT HELP", 2, "loading stale", "5.0.0", "List the subcommands"),
+)
+_LISTENING = "connection pubsub noscript loading stale"
+_PUBSUB_SUBCOMMANDS = (
+    subcommand("PUBSUB CHANNELS [pattern]", -2, "pubsub loading stale", "2.8.0",
+         "List the channels that have subscribers on this node"),
+    subcommand("PUBSUB NUMSUB [channel...]", -2, "pubsub loading stale", "2.8.0",
+         "Count the subscribers of channels on this node"),
+    subcommand("PUBSUB NUMPAT", 2, "pubsub loading stale", "2.8.0",
+         "Count the patterns that have subscribers on this node"),
+    subcommand("PUBSUB SHARDCHANNELS [pattern]", -2, "pubsub loading stale", "7.0.0",
+         "List the shard channels that have subscribers on this node"),
+    subcommand("PUBSUB SHARDNUMSUB [channel...]", -2, "pubsub loading stale", "7.0.0",
+         "Count the subscribers of shard channels on this node"),
+    subcommand("PUBSUB HELP", 2, "loading stale", "6.2.0", "List the subcommands"),
+)
+
+COMMANDS = (
+    command(
+        "PING [message]", -1, "connection fast", ping, "connection", "1.0.0",
+        "Return PONG, or the message", tips=f"{EACH_SHARD} {ALL_SUCCEED}",
+    ),
+    command(
+        "ECHO message", 2, "connection loading stale fast", echo, "connection", "1.0.0",
+        "Return the message",
+    ),
+    command(
+        "TIME", 1, "connection loading stale fast", elsewhere, "server", "2.6.0",
+        "Return this node's time, in seconds and microseconds", tips=_UNSTABLE,
+    ),
+    command(
+        "HELLO [protover [AUTH username password] [SETNAME clientname]]", -1, _ENTRY,
+        elsewhere, "connection", "6.0.0", "Choose the protocol version",
+    ),
+    command(
+        "SELECT index", 2, "connection loading stale fast", select, "connection", "1.0.0",
+        "Select a database; only database 0 exists",
+    ),
+    command(
+        "QUIT", -1, _ENTRY, elsewhere, "connection", "1.0.0", "Close the connection",
+    ),
+    command(
+        "RESET", 1, _ENTRY, elsewhere, "connection", "6.2.0",
+        "Reset the connection to its initial state",
+    ),
+    command(
+        "COMMAND", -1, f"connection {_QUIET}", elsewhere, "server", "2.8.13",
+        "Describe all commands", complexity="O(N) in the number of commands",
+        tips="nondeterministic_output_order", subcommands=_COMMAND_SUBCOMMANDS,
+    ),
+    command(
+        "CLIENT", -2, "connection", client, "connection", "2.4.0",
+        "Manage client connections", complexity="depends on the subcommand",
+        subcommands=_CLIENT_SUBCOMMANDS,
+    ),
+    command(
+        "CONFIG", -2, "connection", elsewhere, "server", "2.0.0",
+        "Read and change settings", complexity="depends on the subcommand", subcommands=_CONFIG_SUBCOMMANDS,
+    ),
+    command(
+        "SLOWLOG", -2, "connection", elsewhere, "server", "2.2.12", "Inspect the slow log",
+        complexity="depends on the subcommand", subcommands=_SLOWLOG_SUBCOMMANDS,
+    ),
+    command(
+        "LATENCY", -2, "connection", elsewhere, "server", "2.8.13", "Inspect latency statistics",
+        complexity="depends on the subcommand", subcommands=_LATENCY_SUBCOMMANDS,
+    ),
+    command(
+        "MONITOR", 1, f"connection admin {_SESSION} dangerous", elsewhere, "server", "1.0.0",
+        "Stream the commands that this node receives",
+    ),
+    command(
+        "ROLE", 1, "connection noscript loading stale fast dangerous", elsewhere, "server", "2.8.12",
+        "Return the role, which is always master: every node accepts writes",
+    ),
+    command(
+        "SAVE", 1, "connection admin noscript dangerous", elsewhere, "server", "1.0.0",
+        "No effect: acknowledged writes are already persisted. For backups, use `comity backup`",
+    ),
+    command(
+        "BGSAVE [SCHEDULE]", -1, "connection admin noscript dangerous", elsewhere, "server", "1.0.0",
+        "No effect: returns Redis's reply but writes no file. For backups, use `comity backup`",
+    ),
+    command(
+        "BGREWRITEAOF", 1, "connection admin noscript dangerous", elsewhere, "server", "1.0.0",
+        "No effect: the log is compacted automatically",
+    ),
+    command(
+        "LASTSAVE", 1, "connection loading stale fast dangerous", elsewhere, "server", "1.0.0",
+        "Return the current time, because writes are persisted continuously", tips=_UNSTABLE,
+    ),
+    command(
+        "CLUSTER", -2, "connection", elsewhere, "server", "3.0.0",
+        "Inspect the Redis Cluster topology; available only on the cluster port",
+        complexity="depends on the subcommand", subcommands=_CLUSTER_SUBCOMMANDS,
+    ),
+    command(
+        "SENTINEL", -2, "connection", elsewhere, "server", "2.8.4",
+        "Discover keyspace leaders through the Redis Sentinel protocol, on any node",
+        complexity="depends on the subcommand", subcommands=_SENTINEL_SUBCOMMANDS,
+    ),
+    command(
+        "READONLY", 1, "connection loading stale fast", elsewhere, "connection", "3.0.0",
+        "On the cluster port, allow reads from this node's replicas",
+    ),
+    command(
+        "READWRITE", 1, "connection loading stale fast", elsewhere, "connection", "3.0.0",
+        "On the cluster port, allow reads only from the slots that this node owns",
+    ),
+    command(
+        "ASKING", 1, "connection fast", elsewhere, "connection", "3.0.0",
+        "No effect: the cluster port never sends ASK redirections",
+    ),
+    command(
+        "WAIT numreplicas timeout", 3, "connection noscript", elsewhere, "connection", "3.0.0",
+        "Return immediately with the number of other nodes that have all acknowledged writes",
+        tips="request_policy:all_shards response_policy:agg_min",
+    ),
+    command(
+        "WAITAOF numlocal numreplicas timeout", 4, "connection noscript", elsewhere, "connection", "7.2.0",
+        "Like WAIT, and also report that the writes are on this node's disk",
+    ),
+    command(
+        "MODULE", -2, "connection", elsewhere, "server", "4.0.0", "List modules; comity supports none",
+        complexity="depends on the subcommand", subcommands=_MODULE_SUBCOMMANDS,
+    ),
+    command(
+        "EVAL script numkeys [key...] [arg...]", -3, _SCRIPT, elsewhere, "scripting", "2.6.0",
+        "Run a Lua script", counted=2, access=CHANGE, complexity="depends on the script",
+    ),
+    command(
+        "EVALSHA sha1 numkeys [key...] [arg...]", -3, _SCRIPT, elsewhere, "scripting", "2.6.0",
+        "Run a cached script by its SHA-1 digest", counted=2, access=CHANGE,
+        complexity="depends on the script",
+    ),
+    command(
+        "EVAL_RO script numkeys [key...] [arg...]", -3, _READER, elsewhere, "scripting", "7.0.0",
+        "Run a read-only Lua script", counted=2, access=READ, complexity="depends on the script",
+    ),
+    command(
+        "EVALSHA_RO sha1 numkeys [key...] [arg...]", -3, _READER, elsewhere, "scripting", "7.0.0",
+        "Run a cached read-only script by its SHA-1 digest", counted=2, access=READ,
+        complexity="depends on the script",
+    ),
+    command(
+        "FCALL function numkeys [key...] [arg...]", -3, _SCRIPT, elsewhere, "scripting", "7.0.0",
+        "Call a function", counted=2, access=CHANGE, complexity="depends on the function",
+    ),
+    command(
+        "FCALL_RO function numkeys [key...] [arg...]", -3, _READER, elsewhere, "scripting", "7.0.0",
+        "Call a read-only function", counted=2, access=READ, complexity="depends on the function",
+    ),
+    command(
+        "SCRIPT", -2, "connection", elsewhere, "scripting", "2.6.0", "Manage the script cache",
+        complexity="depends on the subcommand", subcommands=_SCRIPT_SUBCOMMANDS,
+    ),
+    command(
+        "SUBSCRIBE channel...", -2, _LISTENING, elsewhere, "pubsub", "2.0.0", "Subscribe to channels",
+        complexity="O(N) in the channels",
+    ),
+    command(
+        "UNSUBSCRIBE [channel...]", -1, _LISTENING, elsewhere, "pubsub", "2.0.0",
+        "Unsubscribe from the given channels, or from all", complexity="O(N) in the channels",
+    ),
+    command(
+        "PSUBSCRIBE pattern...", -2, _LISTENING, elsewhere, "pubsub", "2.0.0",
+        "Subscribe to the channels that match patterns", complexity="O(N) in the patterns",
+    ),
+    command(
+        "PUNSUBSCRIBE [pattern...]", -1, _LISTENING, elsewhere, "pubsub", "2.0.0",
+        "Unsubscribe from the given patterns, or from all", complexity="O(N) in the patterns",
+    ),
+    command(
+        "SSUBSCRIBE channel...", -2, _LISTENING, elsewhere, "pubsub", "7.0.0", "Subscribe to shard channels",
+        complexity="O(N) in the channels",
+    ),
+    command(
+        "SUNSUBSCRIBE [channel...]", -1, _LISTENING, elsewhere, "pubsub", "7.0.0",
+        "Unsubscribe from the given shard channels, or from all", complexity="O(N) in the channels",
+    ),
+    command(
+        "PUBLISH channel message", 3, "connection pubsub loading stale fast", elsewhere, "pubsub", "2.0.0",
+        "Publish a message on all nodes, and return the number of receivers on this node",
+        complexity="O(N+M), N subscribers and M patterns",
+    ),
+    command(
+        "SPUBLISH channel message", 3, "connection pubsub loading stale fast", elsewhere, "pubsub", "7.0.0",
+        "Publish a message to a shard channel, and return the number of receivers on this node",
+        complexity="O(N) in the subscribers",
+    ),
+    command(
+        "PUBSUB", -2, "connection", elsewhere, "pubsub", "2.8.0", "Inspect Pub/Sub subscriptions",
+        complexity="depends on the subcommand", subcommands=_PUBSUB_SUBCOMMANDS,
+    ),
+    command(
+        "FUNCTION", -2, "connection", elsewhere, "scripting", "7.0.0", "Manage function libraries",
+        complexity="depends on the subcommand",
+        subcommands=_FUNCTION_SUBCOMMANDS,
+    ),
+    command(
+        "INFO [section]...", -1, f"connection {_QUIET} dangerous", elsewhere, "server",
+        "1.0.0", "Return information and statistics about this node",
+        tips=f"{_UNSTABLE} {EACH_SHARD} response_policy:special",
+    ),
+    command(
+        "COMITY.CONSISTENCY [linearizable|sequential|causal|session|eventual|default]", -1,
+        f"{_SESSION} fast", elsewhere, "comity", "7.0.0",
+        "Get or set the consistency level of this connection",
+    ),
+    command(
+        "COMITY.AT level [QUORUM read write] command [argument]...", -3, _SESSION, elsewhere,
+        "comity", "7.0.0", "Execute one command with its own consistency level or quorum sizes",
+        complexity="depends on the command",
+    ),
+    command(
+        "COMITY.QUORUM [read write]", -1, f"{_SESSION} fast", elsewhere, "comity", "7.0.0",
+        "Get or set this connection's quorum sizes in quorum keyspaces; 0 uses the keyspace's",
+    ),
+    command(
+        "COMITY.SIBLINGS key", 2, f"{_SESSION} fast", elsewhere, "comity", "7.0.0",
+        "Return the concurrent values of a key that this replica knows",
+        key=ONE_KEY, access=LOOK,
+    ),
+    command(
+        "COMITY.SESSION [token]", -1, f"{_SESSION} fast", elsewhere, "comity", "7.0.0",
+        "Return this connection's session token, or resume a session from a token",
+    ),
+    command(
+        "KEYSPACE", -2, f"{_SESSION} admin", elsewhere, "comity", "7.0.0",
+        "Manage keyspaces", complexity="depends on the subcommand",
+        subcommands=_KEYSPACE_SUBCOMMANDS,
+    ),
+    command(
+        "COMITY.DIGEST [keyspace]", -1, f"{_SESSION} dangerous", elsewhere, "comity", "7.0.0",
+        "Return the applied index and a digest of all data of this replica",
+        complexity="O(N) in the size of all data", slow_on=MANY_KEYS,
+    ),
+    command(
+        "COMITY.STATUS [TEXT|JSON]", -1, f"{_SESSION} dangerous", elsewhere, "comity", "7.0.0",
+        "Return the status of this node and its keyspaces, as JSON or text",
+    ),
+    command(
+        "COMITY.CLUSTER [since]", -1, f"{_SESSION} dangerous", elsewhere, "comity", "7.0.0",
+        "Return the last known status of all nodes, as JSON, and request fresh reports",
+    ),
+    command(
+        "COMITY.FINALIZE", 1, f"{_SESSION} admin dangerous", elsewhere, "comity", "7.0.0",
+        "Finalize a rolling upgrade, and return the new cluster format version",
+    ),
+    command(
+        "COMITY.RESETCLOCK [seconds]", -1, f"{_SESSION} admin dangerous", elsewhere, "comity", "7.0.0",
+        "Propose to reset the time of this node's led logs that are ahead; return their count",
+        complexity="O(N) in the number of keys that expire within the given seconds",
+    ),
+    command(
+        "COMITY.ROUTES", 1, f"{_SESSION} fast", elsewhere, "comity", "7.0.0",
+        "Return the routing table for clients: nodes, leaders and this node's latency",
+        complexity="O(N) in the number of keyspaces",
+    ),
+    command(
+        "COMITY.SIGNED keyspace order", 3, f"{_SESSION} no_auth", elsewhere, "comity", "7.0.0",
+        "Execute a signed request in a Byzantine keyspace, and return a signed reply",
+    ),
+    command(
+        "COMITY.CHARTER keyspace [amendment]", -2, f"{_SESSION} no_auth", elsewhere, "comity", "7.0.0",
+        "Return a Byzantine replica's status as JSON, or submit a signed charter amendment",
+    ),
+    command(
+        "COMITY.EVENTS [since]", -1, f"{_SESSION} dangerous", elsewhere, "comity", "7.0.0",
+        "Return this node's recent events as JSON, optionally only those after a timestamp",
+    ),
+    command(
+        "COMITY.TRACE traceparent", 2, f"{_SESSION} fast", elsewhere, "comity", "7.0.0",
+        "Trace the next command as a child of a W3C traceparent",
+    ),
+    command(
+        "COMITY.SPANS trace", 2, f"{_SESSION} dangerous", elsewhere, "comity", "7.0.0",
+        "Return the known spans of a trace as JSON, and request the rest from other nodes",
+    ),
+    command(
+        "COMITY.BACKUP [request]", -1, f"{_SESSION} admin dangerous", elsewhere, "comity", "7.0.0",
+        "Return the backup status as JSON; `comity backup` uses the form with an argument",
+    ),
+    command(
+        "COMITY.VERDICT json", 2, f"{_SESSION} admin", elsewhere, "comity", "7.0.0",
+        "Record a result of the consistency probe, `comity probe`",
+    ),
+)
+# fmt: on

@@ -1,0 +1,265 @@
+"""The part of a group in a transaction over several: commands that only nodes put into the log.
+
+See `comity.protocols.two_phase` for the protocol, and `comity.store.txn_table` for what is kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from comity.formats.resp import OK, bulk
+from comity.store.command import command
+from comity.store.commands.arguments import integer
+from comity.store.commands.migration import MOVED
+from comity.store.commands.once_parts import earlier_replies, record_replies
+from comity.store.context import CommandContext
+from comity.store.errors import CommandError
+from comity.store.replies import translated
+from comity.store.scripts.effects import Read, carry_out_as_of
+from comity.store.txn_table import Name, PreparedTxn
+
+PREPARE = b"COMITY.PREPARE"
+DECIDE = b"COMITY.DECIDE"
+VERSIONS = b"COMITY.VERSIONS"
+ONCE = b"COMITY.ONCE"
+"""Before the commands of a part, with a name: they are done once, however often a transaction of that name is
+sent. From format 8 on, a `OncePart` follows the name."""
+KEEP = b"COMITY.KEEP"
+MALFORMED = b"ERR malformed transaction"
+
+CHANGED = b"-CHANGED\r\n"
+"""A vote against it: a key is not what it was."""
+LOCKED = b"-LOCKED\r\n"
+"""The same: another transaction has locked a key."""
+REFUSED = b"-REFUSED\r\n"
+"""The same: somebody has asked for the vote before, or it is too old."""
+FORGOTTEN = b"-FORGOTTEN\r\n"
+"""There will be no vote. There may have been one: all participants know what has come of it, and it is kept
+no more."""
+FOR_CLIENTS = b"-TOLD "
+"""The same, before the error that clients are to see: it was sent before, and what had come of it is not
+known any more; or there is no room for what it makes."""
+NO_ROOM = b"-TRYAGAIN"
+"""So begins what a command is answered that is not carried out, for others have made too much at once."""
+COMMITTED = b"+COMMITTED\r\n"
+"""There is nothing to vote on any more: all have voted yes."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_versions = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
+_decode_watches = msgspec.msgpack.Decoder(list[Read]).decode
+_decode_commands = msgspec.msgpack.Decoder(list[list[bytes] | bytes]).decode
+_decode_replies = msgspec.msgpack.Decoder(list[bytes]).decode
+
+
+_decode_name = msgspec.msgpack.Decoder(tuple[Name, list[int]]).decode
+
+
+def encode_prepare(
+    name: Name,
+    participants: Sequence[int],
+    version: int,
+    watches: Sequence[Read],
+    commands: Sequence[Sequence[bytes] | bytes],
+) -> list[bytes]:
+    """Have a group vote. version: of the map by which it has the keys."""
+    told = _encode((name, participants))
+    return [PREPARE, told, b"%d" % version, _encode(watches), _encode(commands)]
+
+
+def decode_prepare(args: list[bytes]) -> tuple[Name, list[int], list[list[bytes]]] | None:
+    """Return the transaction, participants and commands of a prepare request, or None if it is malformed."""
+    try:
+        (name, participants), commands = _decode_name(args[1]), _decode_commands(args[4])
+    except msgspec.MsgspecError:
+        return None
+    return name, participants, [each for each in commands if isinstance(each, list) and each]
+
+
+def encode_ask(name: Name, participants: Sequence[int]) -> list[bytes]:
+    """Have a group say how it has voted."""
+    return [b"COMITY.ASK", _encode((name, participants))]
+
+
+def encode_decide(name: Name, participants: Sequence[int], committed: bool, floor: int) -> list[bytes]:
+    """Tell a group the outcome."""
+    return [DECIDE, _encode((name, participants)), b"%d" % committed, b"%d" % floor]
+
+
+def encode_forget(name: Name, *, exactly: bool) -> list[bytes]:
+    """Have a group forget outcomes."""
+    return [b"COMITY.FORGET", _encode((name, [])), b"%d" % exactly]
+
+
+def _named(args: list[bytes]) -> tuple[Name, list[int]]:
+    """The transaction that a command is about, and its participants."""
+    try:
+        return _decode_name(args[1])
+    except msgspec.MsgspecError:
+        raise CommandError(MALFORMED) from None
+
+
+def versions(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.VERSIONS version key...: what WATCH remembers of them. version: of the map by which this group
+    has them."""
+    if integer(args[1]) < ctx.sealed:
+        return MOVED
+    return reply_of([ctx.version(key) for key in args[2:]])
+
+
+def encode_versions(version: int, keys: Sequence[bytes]) -> list[bytes]:
+    """Have a group say in which versions keys are."""
+    return [VERSIONS, b"%d" % version, *keys]
+
+
+def reply_of(versions: Sequence[tuple[int, int]]) -> bytes:
+    """What a group answers that has keys in these versions."""
+    return bulk(_encode(versions))
+
+
+def versions_in(reply: bytes) -> list[tuple[int, int]]:
+    """The inverse."""
+    return _decode_versions(reply.partition(b"\r\n")[2][:-2])
+
+
+def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.PREPARE name version watches commands: vote on commands that are done if all others agree."""
+    try:
+        watches, commands = _decode_watches(args[3]), _decode_commands(args[4])
+    except msgspec.MsgspecError:
+        raise CommandError(MALFORMED) from None
+    name, participants = _named(args)
+    ledger = ctx.ledger
+    once: list[bytes] = []
+    if commands and isinstance(commands[0], list) and commands[0][0] == ONCE:
+        once, commands = commands[0][1:], commands[1:]
+    vote = ledger.votes.get(name)
+    if vote is not None:  # It was asked for twice. Nothing has changed since: the keys are locked.
+        if once and (known := _answered_before(ctx, once)):
+            return known
+        again = ctx.try_out(ctx, commands, vote.tried_ms, vote.tried_index)
+        crowded = next((reply for reply in again.replies if reply[:9] == NO_ROOM), b"")
+        return crowded or bulk(_encode(again.replies))  # It is asked again where others made too much.
+    outcome = ledger.outcomes.get(name)
+    if outcome is not None:
+        return COMMITTED if outcome.committed else REFUSED
+    if ledger.refuses(name):
+        return FORGOTTEN
+    objection = b""
+    if integer(args[2]) < ctx.sealed:
+        objection = MOVED
+    elif once and (known := _answered_before(ctx, once)):
+        if known[:1] == b"-":
+            objection = known
+        else:
+            ledger.keep(name, PreparedTxn(participants, [], [], [], ctx.now_ms, ctx.index))
+            return known
+    elif not all(ctx.unchanged(*watch) for watch in watches):
+        objection = CHANGED
+    else:
+        tried = ctx.try_out(ctx, commands, ctx.now_ms, ctx.index)
+        reads = tried.reads.union(watch[0] for watch in watches) - tried.writes
+        objection = next((FOR_CLIENTS + reply[1:] for reply in tried.replies if reply[:9] == NO_ROOM), b"")
+        if ledger.blocks(tried.writes, writes=True) or ledger.blocks(reads, writes=False):
+            objection = LOCKED
+            ledger.hindered.add(name[0])
+    if objection:
+        ledger.end(name, False, participants, ctx.now_ms)
+        return objection
+    reads, writes, effects = sorted(reads), sorted(tried.writes), tried.effects
+    if once:
+        effects = [*effects, [KEEP, once[0], b"%d" % ctx.protocol, _encode(tried.replies), *once[1:]]]
+    ledger.keep(name, PreparedTxn(participants, reads, writes, effects, ctx.now_ms, ctx.index))
+    if ctx.changes.wanted:
+        ctx.changes.locked += writes
+    return bulk(_encode(tried.replies))
+
+
+def _answered_before(ctx: CommandContext, once: list[bytes]) -> bytes:
+    """What commands of that name were answered when they were done; why that is not known; b"" if they were
+    not."""
+    try:
+        if len(once) > 1:
+            replies = earlier_replies(ctx, once[0], once[1])
+            return b"" if replies is None else bulk(_encode(replies))
+        kept = ctx.clients.find(once[0], 1, ctx.now_ms)
+    except CommandError as error:
+        return FOR_CLIENTS + error.text + b"\r\n"
+    if kept is None or kept[1] is None:
+        return b""
+    protocol, answers = kept[0], _decode_replies(kept[1])
+    if protocol != ctx.protocol:
+        answers = [translated(answer, ctx.protocol) for answer in answers]
+    return bulk(_encode(answers))
+
+
+def keep(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.KEEP name protocol answers [part]: remember what commands were answered that are done once."""
+    if len(args) > 4:
+        record_replies(ctx, args[1], integer(args[2]), args[3], args[4])
+    else:
+        ctx.clients.keep(args[1], 1, integer(args[2]), args[3], ctx.now_ms)
+    return OK
+
+
+def ask(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.ASK name: how this group has voted; if it has not, it refuses, for ever."""
+    name, participants = _named(args)
+    if name in ctx.ledger.votes:
+        return OK
+    outcome = ctx.ledger.outcomes.get(name)
+    if outcome is not None:
+        return COMMITTED if outcome.committed else REFUSED
+    if ctx.ledger.refuses(name):
+        return FORGOTTEN  # It may have been committed: who asks so late must not be told that it was not.
+    ctx.ledger.end(name, False, participants, ctx.now_ms)
+    return REFUSED
+
+
+def decide(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.DECIDE name committed floor: do what was voted on, or leave it, and unlock the keys."""
+    name, participants = _named(args)
+    committed, floor = args[2] == b"1", integer(args[3])
+    vote = ctx.ledger.end(name, committed, participants, ctx.now_ms)
+    if vote is not None and committed:
+        carry_out_as_of(ctx, vote.effects, vote.tried_ms)
+    if floor:
+        ctx.ledger.forget((name[0], name[1], floor), exactly=False)
+    return OK
+
+
+def forget(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.FORGET name exactly: nobody will ask for the outcome any more."""
+    ctx.ledger.forget(_named(args)[0], exactly=args[2] == b"1")
+    return OK
+
+
+# fmt: off
+COMMANDS = (
+    command(
+        "COMITY.VERSIONS version key...", -3, "readonly internal", versions, "transactions", "7.0.0",
+        "Say in which versions keys are", key=(2, -1, 1),
+    ),
+    command(
+        "COMITY.PREPARE name version watches commands", 5, "write internal", prepare,
+        "transactions", "7.0.0", "Vote on a transaction over several groups",
+    ),
+    command(
+        "COMITY.KEEP name protocol answers [part]", -4, "write internal", keep, "transactions", "7.0.0",
+        "Remember what a transaction was answered that is carried out once",
+    ),
+    command(
+        "COMITY.ASK name", 2, "write internal", ask, "transactions", "7.0.0",
+        "Say how this group has voted, or refuse",
+    ),
+    command(
+        "COMITY.DECIDE name committed floor", 4, "write internal", decide, "transactions", "7.0.0",
+        "Carry out what was voted on, or not",
+    ),
+    command(
+        "COMITY.FORGET name exactly", 3, "write internal", forget, "transactions", "7.0.0",
+        "Forget what has become of a transaction",
+    ),
+)
+# fmt: on

@@ -1,0 +1,160 @@
+"""A key as a map of cells (`cell`): one for the key itself, and one for every element of its value.
+
+The key's own has the string or the number, and when all of it expires. Each other is named by the type of the
+value and the element: a member of a set, a field of a hash with its value or number, a member of a sorted set
+with its score. So what holds for a cell holds for an element: a removal undoes what it had seen and nothing
+else, increments add up, and of two writes at the same time the later shows.
+
+Clients who make different types of one key at the same time make both. The string is seen, or else the hash,
+the set, the sorted set; the others show when that is deleted, if the deletion had not seen them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from comity.store.crdt import cell
+from comity.store.crdt.cell import Entries, Entry
+from comity.store.engines.memory import MemoryEngine
+from comity.store.types.elements import HASH_BYTES, place_of
+from comity.store.types.sorted_sets.order import SCORE_BYTES, score_of
+from comity.store.values.node import Node
+from comity.store.values.rows import Rows, ValueRows
+from comity.store.values.tree import Tree
+from comity.store.values.value import HASH, KINDS, SET, SORTED_SET, Kind, Value
+
+KEY = b""
+"""The name of the key's own cell."""
+
+Cells = Mapping[bytes, Entries]
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(dict[bytes, list[Entry]]).decode
+
+_MAPS = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
+"""First bytes of maps in MessagePack; a key without elements is written as its own cell, an array."""
+
+_MAP_HEADERS = {0xDE: 3, 0xDF: 5}
+_ENCODED_KEY = _encode(KEY)
+
+_NO_ROWS = Rows(MemoryEngine(), b"", 0)
+_NO_ROWS.allow(0)
+
+
+def name_of(kind: Kind, element: bytes) -> bytes:
+    """The name of an element's cell."""
+    return bytes((kind.number,)) + element
+
+
+def encode(cells: Cells) -> bytes:
+    """The one encoding of a state."""
+    if len(cells) == 1 and KEY in cells:
+        return cell.encode(cells[KEY])
+    return _encode({name: [cells[name][node] for node in sorted(cells[name])] for name in sorted(cells)})
+
+
+def decode(state: bytes | None) -> Cells:
+    """The cells of a state, {} for None. Raises `ValueError` where it is none."""
+    if state is None or state[:1] == b"" or state[0] not in _MAPS:
+        entries = cell.decode(state)
+        return {KEY: entries} if entries else {}
+    try:
+        found = _decode(state)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ValueError(f"not a lattice value: {error}") from None
+    return {name: _checked(name, entries) for name, entries in found.items()}
+
+
+def has_own_cell(state: bytes) -> bool:
+    """Whether a state has the cell that holds the deadline, without decoding it: `KEY` sorts first."""
+    if not state or state[0] not in _MAPS:
+        return True
+    return state.startswith(_ENCODED_KEY, _MAP_HEADERS.get(state[0], 1))
+
+
+def _checked(name: bytes, entries: list[Entry]) -> Entries:
+    kind = name[0] if name else HASH.number
+    if kind not in (HASH.number, SET.number, SORTED_SET.number):
+        raise ValueError(f"not a lattice value: elements of type {kind}")
+    for entry in entries:
+        if kind != HASH.number and entry.counted:
+            raise ValueError(f"not a lattice value: an element of type {kind} that counts")
+        if kind == SORTED_SET.number and entry.register is not None:
+            score = entry.register.value
+            if len(score) != SCORE_BYTES or score_of(score) != score_of(score):
+                raise ValueError("not a lattice value: a score that is no number")
+    return cell.checked(entries)
+
+
+def join(left: Cells, right: Cells) -> Cells:
+    """The least upper bound of two states."""
+    joined = dict(left)
+    for name, entries in right.items():
+        mine = joined.get(name)
+        joined[name] = entries if mine is None else cell.join(mine, entries)
+    return joined
+
+
+def without_removals(cells: Cells) -> Cells:
+    """Without what only remembers removals, see there."""
+    kept = {name: cell.without_removals(entries) for name, entries in cells.items()}
+    return {name: entries for name, entries in kept.items() if entries}
+
+
+def removals(cells: Cells) -> tuple[int, int]:
+    """(entries that only remember removals, others)."""
+    dead = everything = 0
+    for entries in cells.values():
+        everything += len(entries)
+        dead += sum([not entry.alive for entry in entries.values()])
+    return dead, everything - dead
+
+
+def kind_of(cells: Cells) -> Kind | None:
+    """The type of value that its elements make, None where there are none."""
+    least = 0
+    for name, entries in cells.items():
+        if name and (not least or name[0] < least) and cell.content(entries) is not None:
+            least = name[0]
+    return KINDS[least] if least else None
+
+
+def elements(cells: Cells, kind: Kind) -> Iterator[tuple[bytes, bytes]]:
+    """Every element of a value of that type, with its value, or its score as `sortable` has it."""
+    for name, entries in cells.items():
+        if name and name[0] == kind.number:
+            data = cell.content(entries)
+            if data is not None:
+                yield name[1:], data
+
+
+def visible(cells: Cells, now_ms: int) -> tuple[Any, int] | None:
+    """(string or `Value`, deadline) as a client sees it at that time; None where there is no key."""
+    own = cells.get(KEY, {})
+    data: Any = cell.content(own)
+    expires_ms = cell.expiry_ms(own)
+    if 0 < expires_ms <= now_ms:
+        return None
+    if data is None and len(cells) > (KEY in cells):
+        kind = kind_of(cells)
+        data = None if kind is None else value_of(kind, dict(elements(cells, kind)))
+    return None if data is None else (data, expires_ms)
+
+
+def value_of(kind: Kind, found: Mapping[bytes, bytes]) -> Value:
+    """A value with these elements, as the commands read it."""
+    places = sorted([(place_of(element), data) for element, data in found.items()])
+    keys = [place for place, _ in places]
+    values: list[Any] = [data for _, data in places]
+    nodes = [(keys, [] if kind is SET else values)]
+    if kind is SORTED_SET:
+        order = sorted([data + place[HASH_BYTES:] for place, data in places])
+        nodes = [(keys, [score_of(data) for data in values]), (order, [])]
+    rows = ValueRows(_NO_ROWS)
+    trees = [
+        Tree(rows, Node(*node, None, 0), valued) for node, valued in zip(nodes, kind.valued, strict=False)
+    ]
+    return Value(kind, rows, tuple(trees), None, 0)

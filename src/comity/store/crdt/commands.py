@@ -1,0 +1,314 @@
+"""Redis's commands on a lattice: the command functions of the store, above a key that is one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+from typing import Any, cast
+
+from xxhash import xxh3_64_intdigest
+
+from comity.formats.versions import FIRST
+from comity.store import replies
+from comity.store.command_table import INTERNAL, TABLE, arity_fits, unknown_command, wrong_arity
+from comity.store.commands.migration import GIVE
+from comity.store.context import WRONG_TYPE, CommandContext, checked_length
+from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
+from comity.store.crdt.cells import KEY, elements, name_of, value_of, visible
+from comity.store.crdt.changes import Change, Changes
+from comity.store.crdt.elements import ADDS, REMOVES
+from comity.store.errors import CommandError
+from comity.store.execution import ENVIRONMENT, FAULT
+from comity.store.layout import Cell
+from comity.store.limits import ReplicatedLimits
+from comity.store.types.elements import HASH_BYTES
+from comity.store.values.value import Kind, Value
+
+Write = Callable[[Change, bytes | None, bytes, int], None]
+"""(change, string now, string to be, deadline to be): what `put` of a command means for a lattice."""
+
+_ONE_KEY = b"ERR a gossip keyspace executes multi-key commands one key at a time"
+_NO_WRITE = b"ERR '%b' is not a read"
+
+
+def _overwrite(change: Change, before: bytes | None, data: bytes, expires_ms: int) -> None:
+    """Replaces or removes the writes that this replica has seen. Of concurrent SETs, the last by timestamp
+    and node ID wins, with its TTL. A SET or INCR survives a concurrent removal."""
+    checked_length(len(data))
+    change.overwrite(data, expires_ms)
+
+
+def _expire(change: Change, before: bytes | None, data: bytes, expires_ms: int) -> None:
+    """The expiration time that was set last wins. Each replica checks it against its own clock. NX, XX, GT
+    and LT compare with the expiration time on this replica."""
+    change.expire(expires_ms)
+
+
+def _count(change: Change, before: bytes | None, data: bytes, expires_ms: int) -> None:
+    """Concurrent increments add up. A SET or DEL cancels only the increments that it has seen."""
+    change.count(int(data) - int(before or b"0"))
+
+
+_WRITES: dict[bytes, Write] = {
+    **dict.fromkeys(
+        (b"SET", b"GETSET", b"MSET", b"SETEX", b"PSETEX", b"GETDEL", b"DEL", b"UNLINK"), _overwrite
+    ),
+    **dict.fromkeys((b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT", b"PERSIST", b"GETEX"), _expire),
+    **dict.fromkeys((b"INCR", b"DECR", b"INCRBY", b"DECRBY"), _count),
+}
+"""Commands that write, and how."""
+
+_CONDITION = "replicas could evaluate its condition differently at the same time"
+_WHOLE = "it rewrites the whole value, so one of two concurrent updates would be lost"
+_PAIR = "it changes two keys, which cannot be done atomically"
+_STRONG = "use a raft or paxos keyspace"
+
+_SUMS = "floating-point sums depend on the order of the additions"
+_TAKES = "two replicas could pop the same element"
+_SEVERAL = "it needs a consistent snapshot of several keys"
+_FIELD = "only whole keys can expire"
+
+_REMOVES = frozenset({*REMOVES, b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE", b"ZREMRANGEBYLEX"})
+"""Commands that remove elements. What a range means is decided by what this replica sees."""
+
+_NO_ORDER = {
+    "list": (
+        "concurrent pushes to a list have no defined order",
+        "ZADD with timestamps as scores",
+    ),
+    "stream": (
+        "stream IDs must increase, and no replica knows the latest ID",
+        "ZADD with timestamps as scores",
+    ),
+}
+"""Groups of which nothing is possible."""
+
+_REFUSED: Mapping[bytes, tuple[str, str]] = MappingProxyType(
+    {
+        b"SETNX": (_CONDITION, f"use SET, or {_STRONG}"),
+        b"MSETNX": (_CONDITION, f"use MSET, or {_STRONG}"),
+        b"APPEND": (_WHOLE, f"write to separate keys and combine them when you read, or {_STRONG}"),
+        b"SETRANGE": (_WHOLE, _STRONG),
+        b"INCRBYFLOAT": (_SUMS, f"count in a smaller unit with INCRBY, or {_STRONG}"),
+        b"HINCRBYFLOAT": (_SUMS, f"count in a smaller unit with HINCRBY, or {_STRONG}"),
+        b"ZINCRBY": (_SUMS, f"count with HINCRBY, or {_STRONG}"),
+        b"HSETNX": (_CONDITION, f"use HSET, or {_STRONG}"),
+        **dict.fromkeys((b"SPOP", b"ZPOPMIN", b"ZPOPMAX", b"ZMPOP"), (_TAKES, _STRONG)),
+        **dict.fromkeys((b"SETBIT", b"BITFIELD"), (_WHOLE, f"keep the numbers in a set, or {_STRONG}")),
+        **dict.fromkeys((b"PFADD", b"PFMERGE", b"PFCOUNT"), (_WHOLE, f"use SADD and SCARD, or {_STRONG}")),
+        **dict.fromkeys(
+            (b"HEXPIRE", b"HPEXPIRE", b"HEXPIREAT", b"HPEXPIREAT", b"HPERSIST"),
+            (_FIELD, f"use a separate key for each value that expires, or {_STRONG}"),
+        ),
+        b"RENAME": (_PAIR, f"use GET, SET and DEL, or {_STRONG}"),
+        b"RENAMENX": (_PAIR, _STRONG),
+        b"COPY": (_PAIR, f"use GET and SET, or {_STRONG}"),
+        b"FLUSHALL": (
+            "it could remove only the keys that one replica has seen",
+            "use KEYSPACE DROP, or delete the keys with DEL",
+        ),
+        b"FLUSHDB": (
+            "it could remove only the keys that one replica has seen",
+            "use KEYSPACE DROP, or delete the keys with DEL",
+        ),
+        b"WATCH": (_CONDITION, _STRONG),
+        b"COMITY.RANGE": ("the keys are not stored in order", "use a raft or chain keyspace"),
+    }
+)
+
+CONDITIONS_REFUSED = b"ERR SET with NX or XX is not supported in a gossip keyspace: %b; %b" % (
+    _CONDITION.encode(),
+    _STRONG.encode(),
+)
+
+
+def refusal(name: bytes) -> str | None:
+    """Why a command is refused on a gossip keyspace and what to use instead; None where it is not."""
+    name = name.upper()
+    if name in _WRITES or name in ADDS or name in _REMOVES or name == GIVE:
+        return None
+    entry = TABLE.get(name)
+    found = _REFUSED.get(name)
+    if found is None and entry is not None and entry.group in _NO_ORDER:
+        reason, instead = _NO_ORDER[entry.group]
+        found = reason, f"use {instead}, or {_STRONG}"
+    if found is None and entry is not None and entry.first_key and "readonly" in entry.flags:
+        if entry.format == FIRST or (len(entry.key_access) == 1 and entry.last_key == entry.first_key):
+            return None
+        found = _SEVERAL, f"read each key separately, or {_STRONG}"
+    reason, instead = found or ("it needs a total order of writes", _STRONG)
+    return f"{name.decode('utf-8', 'replace')} is not supported in a gossip keyspace: {reason}; {instead}"
+
+
+def meaning(name: bytes) -> str:
+    """What a command that writes does where replicas are merged, or why it is refused."""
+    write = _WRITES.get(name) or ADDS.get(name) or (REMOVES[b"ZREM"] if name in _REMOVES else None)
+    if write is not None:
+        return " ".join((write.__doc__ or "").split())
+    return f"Not supported: {(refusal(name) or '').partition(': ')[2]}."
+
+
+_READS = frozenset(name for name, entry in TABLE.items() if "readonly" in entry.flags)
+
+LIMITS = ReplicatedLimits()
+
+
+ENTRY_BYTES = 32
+"""What an element needs at least, beside its own bytes."""
+
+
+class OneKey:
+    """One key of a gossip keyspace as command functions see a keyspace: the part of `CommandContext` they use."""
+
+    made_deadline = False
+    """Whether a command has given the key a TTL."""
+
+    def __init__(self, changes: Changes, protocol: int, held_bytes: int, *, writable: bool) -> None:
+        self.changes = changes
+        self.held_bytes = held_bytes
+        """About how long its state is."""
+        self.own = changes.of(KEY)
+        self.protocol = protocol
+        self.now_ms = changes.now_ms
+        self.limits = LIMITS
+        self.null = b"_\r\n" if protocol == 3 else b"$-1\r\n"
+        self.null_array = b"_\r\n" if protocol == 3 else b"*-1\r\n"
+        self._writable = writable
+        self._name = b""
+        self._key: bytes | None = None
+        self._drawn = 0
+        self._seen: tuple[tuple[Any, int] | None] | None = None
+        """What `cell` found, until something is written."""
+
+    def run(self, args: list[bytes]) -> bytes:
+        """Carry out a command; the reply may be an error."""
+        if not args:
+            return b"-ERR empty command\r\n"
+        name = args[0].upper()
+        entry = TABLE.get(name) or INTERNAL.get(name)
+        if entry is None:
+            return unknown_command(args)
+        reason = refusal(name)
+        if reason is not None:
+            return replies.error(b"ERR " + reason.encode())
+        if not arity_fits(entry, len(args)):
+            return wrong_arity(entry)
+        if "write" in entry.flags and not self._writable:
+            return replies.error(_NO_WRITE % name)
+        if name == b"SET" and _has_condition(args):
+            return replies.error(CONDITIONS_REFUSED)
+        self._name = name
+        write = ADDS.get(name) or REMOVES.get(name)
+        try:
+            if write is None:
+                return entry.apply(cast(CommandContext, self), args)
+            if name in ADDS:
+                self.held_bytes += sum([len(each) + ENTRY_BYTES for each in args])
+                if self.held_bytes > MAX_LATTICE_BYTES:
+                    return TOO_LARGE_FOR_LATTICES
+            return write(self.changes, args)
+        except CommandError as error:
+            return replies.error(error.text)
+        except ENVIRONMENT:
+            raise
+        except Exception:  # noqa: BLE001 - one command is no reason to stop
+            return FAULT
+        finally:
+            if name not in _READS:
+                self._seen = None
+
+    # -- the part of `Context`
+
+    def make(self, size: int) -> None:
+        """One key is bounded as a whole."""
+
+    def visit(self, count: int) -> None:
+        """Likewise."""
+
+    def survey(self, count: int) -> None:
+        """Likewise."""
+
+    def prefetch(self, wanted: list[bytes]) -> None:
+        """There is one key, and it is here."""
+
+    def random_word(self) -> int:
+        """A number below 2**64 that the time and the key determine."""
+        self._drawn += 1
+        return xxh3_64_intdigest(b"%d %d %b" % (self.own.stamp, self._drawn, self._key or b""), self.now_ms)
+
+    def cell(self, key: bytes) -> Cell | None:
+        """The key as a client sees it now."""
+        if self._key is None:
+            self._key = key
+        elif key != self._key:
+            raise CommandError(_ONE_KEY)
+        if self._seen is None:
+            self._seen = (visible(self.changes.now(), self.now_ms),)
+        seen = self._seen[0]
+        return None if seen is None else (seen[0], 0, seen[1])
+
+    def string(self, key: bytes) -> Cell | None:
+        """The same of a key that may hold no other value than a string."""
+        cell = self.cell(key)
+        if cell is not None and cell[0].__class__ is not bytes:
+            raise CommandError(WRONG_TYPE)
+        return cell
+
+    def get(self, key: bytes) -> bytes | None:
+        """The string, None where there is none."""
+        cell = self.string(key)
+        return None if cell is None else cell[0]
+
+    def value(self, key: bytes, kind: Kind) -> Value | None:
+        """The value with elements, None where there is none."""
+        cell = self.cell(key)
+        if cell is None:
+            return None
+        if cell[0].__class__ is not Value or cell[0].kind is not kind:
+            raise CommandError(WRONG_TYPE)
+        value: Value = cell[0]
+        return value
+
+    def change(self, key: bytes, kind: Kind) -> Value:
+        """The same, for a command to remove elements and `keep` the others."""
+        return self.value(key, kind) or value_of(kind, {})
+
+    def keep(self, key: bytes, value: Value) -> None:
+        """Remove the elements that are no more."""
+        kept = {place[HASH_BYTES:] for place in value.trees[0].span_keys()}
+        if not kept:
+            self.changes.remove()
+            return
+        for element, _ in [*elements(self.changes.now(), value.kind)]:
+            if element not in kept:
+                self.changes.of(name_of(value.kind, element)).remove()
+
+    def put(self, key: bytes, data: Any, expires_ms: int = 0) -> None:
+        """What the command being carried out means by a new string and deadline."""
+        write = _WRITES[self._name]
+        self._key = self._key or key
+        before = self.get(key) if write is _count or key != self._key else None
+        if 0 < expires_ms <= self.now_ms:
+            self.changes.remove()
+            return
+        if write is _overwrite and len(self.changes.cells) > 1:
+            self.changes.remove()
+        if expires_ms:
+            self.made_deadline = True
+        write(self.own, before, data, expires_ms)
+
+    def delete(self, key: bytes) -> bool:
+        """Remove what is seen; whether there was a key."""
+        existed = self.cell(key) is not None
+        self.changes.remove()
+        return existed
+
+
+def _has_condition(args: list[bytes]) -> bool:
+    position = 3
+    while position < len(args):
+        option = args[position].upper()
+        if option in (b"NX", b"XX"):
+            return True
+        position += 2 if option in (b"EX", b"PX", b"EXAT", b"PXAT") else 1
+    return False

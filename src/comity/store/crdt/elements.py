@@ -1,0 +1,125 @@
+"""What adding elements means where each is a cell of its own.
+
+An element is written also where it is seen already. So it stays, though somebody who has not seen this
+removes it at the same time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from comity.formats.resp import OK
+from comity.formats.resp import integer as number
+from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, arity_error, integer
+from comity.store.context import WRONG_TYPE
+from comity.store.crdt.cell import content, expiry_ms
+from comity.store.crdt.cells import KEY, kind_of, name_of
+from comity.store.crdt.changes import Changes
+from comity.store.errors import CommandError
+from comity.store.types.elements import decimal
+from comity.store.types.geo import as_scores
+from comity.store.types.sorted_sets.changes import options_of
+from comity.store.types.sorted_sets.order import sortable
+from comity.store.types.strings import OVERFLOW
+from comity.store.values.value import HASH, SET, SORTED_SET, Kind
+
+Add = Callable[[Changes, list[bytes]], bytes]
+
+CONDITIONS_REFUSED = (
+    b"ERR ZADD with conditions or INCR is not supported in a gossip keyspace: replicas could "
+    b"evaluate them differently at the same time; use plain ZADD, or a raft or paxos keyspace"
+)
+
+
+def _begin(changes: Changes, kind: Kind) -> None:
+    """Raise where the key holds something else. What has expired goes, also for those who have seen it."""
+    own = changes.of(KEY).entries
+    if 0 < expiry_ms(own) <= changes.now_ms:
+        changes.remove()
+    elif content(own) is not None or kind_of(changes.now()) not in (None, kind):
+        raise CommandError(WRONG_TYPE)
+
+
+def _put(changes: Changes, kind: Kind, element: bytes, data: bytes = b"") -> bytes | None:
+    """Write an element; what it held."""
+    change = changes.of(name_of(kind, element))
+    before = content(change.entries)
+    change.overwrite(data, 0)
+    return before
+
+
+def sadd(changes: Changes, args: list[bytes]) -> bytes:
+    """An add wins over a concurrent removal of the same member."""
+    _begin(changes, SET)
+    return number(sum([_put(changes, SET, member) is None for member in args[2:]]))
+
+
+def hset(changes: Changes, args: list[bytes]) -> bytes:
+    """Each field is a last-writer-wins register, ordered by timestamp and then node ID."""
+    if len(args) % 2:
+        raise arity_error(args[0])
+    _begin(changes, HASH)
+    pairs = zip(args[2::2], args[3::2], strict=True)
+    added = sum([_put(changes, HASH, field, data) is None for field, data in pairs])
+    return OK if args[0].upper() == b"HMSET" else number(added)
+
+
+def hincrby(changes: Changes, args: list[bytes]) -> bytes:
+    """Each field is a counter: concurrent increments add up."""
+    amount = integer(args[3])
+    _begin(changes, HASH)
+    change = changes.of(name_of(HASH, args[2]))
+    try:
+        total = integer(content(change.entries) or b"0") + amount
+    except CommandError:
+        raise CommandError(b"ERR hash value is not an integer") from None
+    if not INTEGER_MIN <= total <= INTEGER_MAX:
+        raise CommandError(OVERFLOW)
+    change.count(amount)
+    return number(total)
+
+
+def zadd(changes: Changes, args: list[bytes]) -> bytes:
+    """Each score is a last-writer-wins register, ordered by timestamp and then node ID."""
+    options, pairs = options_of(args)
+    if options - {b"CH"}:
+        raise CommandError(CONDITIONS_REFUSED)
+    scores = [sortable(decimal(text)) for text in pairs[::2]]
+    _begin(changes, SORTED_SET)
+    before = [
+        (_put(changes, SORTED_SET, member, score), score)
+        for member, score in zip(pairs[1::2], scores, strict=True)
+    ]
+    return number(sum([old != score if options else old is None for old, score in before]))
+
+
+def geoadd(changes: Changes, args: list[bytes]) -> bytes:
+    """Coordinates are stored as scores, and merge as for ZADD."""
+    return zadd(changes, as_scores(args))
+
+
+def _taken_from(kind: Kind) -> Add:
+    def take(changes: Changes, args: list[bytes]) -> bytes:
+        """Removes the elements that this replica has seen. A concurrent add wins."""
+        _begin(changes, kind)
+        found = [changes.of(name_of(kind, element)) for element in dict.fromkeys(args[2:])]
+        gone = [change for change in found if content(change.entries) is not None]
+        for change in gone:
+            change.remove()
+        if gone and kind_of(changes.now()) is None:
+            changes.remove()
+        return number(len(gone))
+
+    return take
+
+
+REMOVES = {b"SREM": _taken_from(SET), b"HDEL": _taken_from(HASH), b"ZREM": _taken_from(SORTED_SET)}
+
+ADDS: dict[bytes, Add] = {
+    b"SADD": sadd,
+    b"HSET": hset,
+    b"HMSET": hset,
+    b"HINCRBY": hincrby,
+    b"ZADD": zadd,
+    b"GEOADD": geoadd,
+}

@@ -1,0 +1,62 @@
+"""Which keys a command concerns, where some are locked: see `ledger`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from comity.store.batches import Batch
+from comity.store.command_table import INTERNAL, TABLE, arity_fits, find, keys_of
+from comity.store.commands.eviction import NAME as EVICT
+from comity.store.commands.excerpts import FETCH
+from comity.store.commands.migration import SEE
+from comity.store.commands.transactions import contained
+from comity.store.commands.two_phase import VERSIONS
+from comity.store.scripts.effects import contained as effects_of
+from comity.store.scripts.overlay import ANY_KEYS
+from comity.store.txn_table import TxnTable
+
+LOOKS = frozenset({SEE, FETCH, VERSIONS})
+"""What nodes ask on behalf of clients."""
+
+Concern = tuple[Sequence[bytes] | None, bool]
+"""(keys, None for all there are; whether it may change them)."""
+
+
+def touches_locked(ledger: TxnTable, batch: Batch) -> bool:
+    """Whether any command of a batch has to wait for a transaction."""
+    if batch.keys and ledger.blocks(batch.keys, writes=True):
+        return True
+    return any(is_blocked(ledger, args) for args in batch.commands)
+
+
+def is_blocked(ledger: TxnTable, args: list[bytes]) -> bool:
+    """Whether a command has to wait for a transaction that has locked a key of it."""
+    return any(ledger.blocks(keys, writes) for keys, writes in concerns(args))
+
+
+def concerns(args: list[bytes]) -> Iterator[Concern]:
+    """What a command is about, and those that it contains."""
+    name = args[0].upper() if args else b""
+    if name == b"EXEC":
+        watches, commands = contained(args)
+        yield watches, False
+        for command in commands:
+            yield from concerns(command)
+    elif name == b"COMITY.EFFECTS":
+        reads, commands = effects_of(args)
+        yield reads, False
+        for command in commands:
+            yield from concerns(command)
+    elif name == b"CLIENT":
+        yield from concerns(args[4:])
+    elif name == b"WATCH":
+        yield args[1:], False
+    elif name in LOOKS:
+        yield keys_of(INTERNAL[name], args), False
+    elif name == EVICT:
+        yield args[1::2], True
+    elif name in TABLE:
+        found = find(name)
+        if found is not None and arity_fits(found, len(args)) and "connection" not in found.flags:
+            named = found.first_key and name not in ANY_KEYS
+            yield keys_of(found, args) if named else None, "write" in found.flags

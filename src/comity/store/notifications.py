@@ -1,0 +1,117 @@
+"""What happens to keys, by the names that Redis has for it: for keyspace notifications.
+
+https://valkey.io/topics/notifications/ has the list. An event has the name of its command, unless it is
+below.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from comity.store.change_feed import EXPIRED, Touched
+from comity.store.command_table import find
+from comity.store.commands.migration import GONE
+from comity.store.layout import Cell
+
+Event = tuple[str, str, bytes]
+"""(its class, as `notify-keyspace-events` has it, its name, the key)."""
+
+CLASSES = {
+    "string": "$",
+    "bitmap": "$",
+    "hyperloglog": "$",
+    "list": "l",
+    "set": "s",
+    "hash": "h",
+    "sorted-set": "z",
+    "geo": "z",
+    "stream": "t",
+}
+"""By the group of a command; all others are `g`."""
+
+_NAMES = {
+    "set": "SET SETNX SETEX PSETEX GETSET MSET MSETNX BITOP",
+    "incrby": "INCR DECR INCRBY DECRBY",
+    "setbit": "SETBIT BITFIELD",
+    "pfadd": "PFADD PFMERGE",
+    "del": "DEL UNLINK GETDEL",
+    "expire": "EXPIRE PEXPIRE EXPIREAT PEXPIREAT GETEX",
+    "copy_to": "COPY",
+    "sortstore": "SORT",
+    "georadiusstore": "GEORADIUS GEORADIUSBYMEMBER",
+    "lpush": "LPUSH LPUSHX",
+    "rpush": "RPUSH RPUSHX",
+    "lpop": "LPOP BLPOP",
+    "rpop": "RPOP BRPOP",
+    "zpopmin": "ZPOPMIN BZPOPMIN",
+    "zpopmax": "ZPOPMAX BZPOPMAX",
+    "hset": "HSET HSETNX HMSET",
+    "hexpire": "HEXPIRE HPEXPIRE HEXPIREAT HPEXPIREAT",
+    "zadd": "ZADD GEOADD",
+    "zincr": "ZINCRBY",
+    # A cross-shard command is logged as the values that it produces, like a migrated key in Redis.
+    "restore": "COMITY.TAKE COMITY.PATCH",
+}
+NAMES = {command.encode(): event for event, commands in _NAMES.items() for command in commands.split()}
+
+PAIRS = {
+    b"RENAME": ("rename_from", "rename_to"),
+    b"RENAMENX": ("rename_from", "rename_to"),
+    b"SMOVE": ("srem", "sadd"),
+    b"RPOPLPUSH": ("rpop", "lpush"),
+    b"BRPOPLPUSH": ("rpop", "lpush"),
+}
+"""Of commands that move something: what happens to the first key, and to the second."""
+
+SIDES = {b"LEFT": "lpop", b"RIGHT": "rpop", b"MIN": "zpopmin", b"MAX": "zpopmax"}
+"""Where the commands take from that are told it."""
+
+SILENT = frozenset({b"XREADGROUP", b"XACK", b"XCLAIM", b"XAUTOCLAIM", GONE})
+"""They change what is known of the consumers of a stream, and not the stream; or where keys are."""
+
+REPLACING = frozenset({"set", "del", "expire"})
+"""Where nothing is left of a key, it was deleted, and nothing else has happened to it."""
+
+
+def events_of(args: list[bytes], touched: Touched) -> Iterator[Event]:
+    """What a command has done to the keys that it touched."""
+    name = args[0].upper()
+    if name in SILENT:
+        return
+    command = find(name)
+    kind = CLASSES.get(command.group, "g") if command is not None else "g"
+    for key, (before, now) in touched.items():
+        if args is EXPIRED:
+            yield ("x", "expired", key) if now[0] is None else ("h", "hexpired", key)
+            continue
+        if name == b"COMITY.EVICT":
+            yield "e", "evicted", key
+            continue
+        if before[0] is None and now[0] is not None:
+            yield "n", "new", key
+        event = _event(name, args, key, now)
+        if event in ("expire", "persist", "copy_to", "del") or name in (b"RENAME", b"RENAMENX"):
+            kind = "g"
+        if now[0] is not None or not (event in REPLACING or event.endswith("store")):
+            yield kind, event, key
+        if now[0] is None and before[0] is not None and event != "rename_from":
+            yield "g", "del", key
+        if event == "set" and now[2]:
+            yield "g", "expire", key
+
+
+def _event(name: bytes, args: list[bytes], key: bytes, now: Cell) -> str:
+    if name in PAIRS:
+        return PAIRS[name][key != args[1]]
+    if name in (b"LMOVE", b"BLMOVE"):
+        side = args[3 if key == args[1] else 4].lower()[:1].decode()
+        return f"{side}{'pop' if key == args[1] else 'push'}"
+    if name in (b"LMPOP", b"BLMPOP", b"ZMPOP", b"BZMPOP"):
+        return next(SIDES[word.upper()] for word in reversed(args) if word.upper() in SIDES)
+    if name == b"XGROUP":
+        return f"xgroup-{args[1].decode('latin-1').lower()}"
+    if name == b"GETEX" and not now[2]:
+        return "persist"
+    if name == b"ZADD" and any(word.upper() == b"INCR" for word in args[2:7]):
+        return "zincr"
+    return NAMES.get(name) or name.decode("latin-1").lower()

@@ -1,0 +1,161 @@
+"""From a dump to a value."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from struct import Struct
+
+from comity.formats.errors import FormatError
+from comity.store.limits import MAX_STRING_BYTES
+from comity.store.rdb.listpack import integers, listpack, ziplist
+
+_double = Struct("<d")
+
+Pairs = list[tuple[bytes, bytes]]
+Content = tuple[str, list[bytes]]
+"""(type, its elements: of hashes fields and values, of sorted sets members and scores by turns)."""
+
+
+class Reader:
+    """What stands in a dump, one thing after the other. Raises `FormatError`."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+        self.at = 0
+
+    def take(self, size: int) -> bytes:
+        """The next bytes."""
+        if self.at + size > len(self.data):
+            raise FormatError("the data is truncated")
+        found = self.data[self.at : self.at + size]
+        self.at += size
+        return found
+
+    def length(self) -> tuple[int, bool]:
+        """(a length, whether it is none but says how a string is written)."""
+        first = self.take(1)[0]
+        kind = first >> 6
+        if kind == 0:
+            return first & 63, False
+        if kind == 1:
+            return (first & 63) << 8 | self.take(1)[0], False
+        if kind == 3:
+            return first & 63, True
+        if first in (0x80, 0x81):
+            return int.from_bytes(self.take(4 if first == 0x80 else 8), "big"), False
+        raise FormatError(f"invalid length encoding {first}")
+
+    def string(self) -> bytes:
+        """A string, which may be a number or compressed."""
+        size, special = self.length()
+        if not special:
+            return self.take(size)
+        if size < 3:
+            return b"%d" % int.from_bytes(self.take(1 << size), "little", signed=True)
+        if size > 3:
+            raise FormatError(f"invalid string encoding {size}")
+        compressed, whole = self.length()[0], self.length()[0]
+        return expanded(self.take(compressed), whole)
+
+    def strings(self, times: int = 1) -> list[bytes]:
+        """So many for each that a length says."""
+        count = self.length()[0] * times
+        if count > len(self.data):
+            raise FormatError("the element count exceeds the size of the data")
+        return [self.string() for _ in range(count)]
+
+
+def expanded(data: bytes, size: int) -> bytes:
+    """What LZF has compressed: bytes as they are, and copies of some before."""
+    if size > MAX_STRING_BYTES:
+        raise FormatError("a string is too long")
+    found = bytearray()
+    at = 0
+    try:
+        while at < len(data):
+            control = data[at]
+            at += 1
+            if control < 32:
+                found += data[at : at + control + 1]
+                at += control + 1
+                continue
+            length = control >> 5
+            if length == 7:
+                length += data[at]
+                at += 1
+            back = (control & 31) << 8 | data[at]
+            at += 1
+            start = len(found) - back - 1
+            if start < 0 or len(found) > size:
+                raise FormatError("invalid back-reference in compressed data")
+            for place in range(start, start + length + 2):  # It may copy what it has just made.
+                found.append(found[place])
+    except IndexError:
+        raise FormatError("truncated compressed data") from None
+    if len(found) != size:
+        raise FormatError(f"expected {size} bytes, found {len(found)}")
+    return bytes(found)
+
+
+def _old_scores(reader: Reader) -> list[bytes]:
+    found = []
+    for _ in range(reader.length()[0]):
+        found.append(reader.string())
+        size = reader.take(1)[0]
+        found.append({253: b"nan", 254: b"inf", 255: b"-inf"}.get(size) or reader.take(size))
+    return found
+
+
+def _scores(reader: Reader) -> list[bytes]:
+    found = []
+    for _ in range(reader.length()[0]):
+        found.append(reader.string())
+        (score,) = _double.unpack(reader.take(8))
+        found.append(repr(score).encode())
+    return found
+
+
+def _packed_lists(reader: Reader) -> list[bytes]:
+    return [element for _ in range(reader.length()[0]) for element in ziplist(reader.string())]
+
+
+def _packed_or_plain(reader: Reader) -> list[bytes]:
+    found = []
+    for _ in range(reader.length()[0]):
+        plain = reader.length()[0] == 1
+        held = reader.string()
+        found += [held] if plain else listpack(held)
+    return found
+
+
+FORMS: dict[int, tuple[str, Callable[[Reader], list[bytes]]]] = {
+    0: ("string", lambda reader: [reader.string()]),
+    1: ("list", lambda reader: reader.strings()),
+    2: ("set", lambda reader: reader.strings()),
+    3: ("zset", _old_scores),
+    4: ("hash", lambda reader: reader.strings(2)),
+    5: ("zset", _scores),
+    10: ("list", lambda reader: ziplist(reader.string())),
+    11: ("set", lambda reader: integers(reader.string())),
+    12: ("zset", lambda reader: ziplist(reader.string())),
+    13: ("hash", lambda reader: ziplist(reader.string())),
+    14: ("list", _packed_lists),
+    16: ("hash", lambda reader: listpack(reader.string())),
+    17: ("zset", lambda reader: listpack(reader.string())),
+    18: ("list", _packed_or_plain),
+    20: ("set", lambda reader: listpack(reader.string())),
+}
+"""By the first byte of a dump: the type, and who reads it."""
+
+
+def read(data: bytes) -> Content:
+    """What a dump without its footer holds."""
+    reader = Reader(data)
+    form = reader.take(1)[0]
+    if form not in FORMS:
+        raise FormatError(f"unsupported RDB value type {form}")
+    kind, elements = FORMS[form]
+    found = elements(reader)
+    if reader.at != len(data) or not found or (kind in ("hash", "zset") and len(found) % 2):
+        raise FormatError("the payload is not exactly one value")
+    return kind, found

@@ -1,0 +1,52 @@
+"""From a value to a dump, in the plainest form of each type."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from struct import Struct
+
+from comity.store.values.field_ttl import visible
+from comity.store.values.value import HASH, LIST, SET, Value
+
+_double = Struct("<d").pack
+HASH_BYTES = 8
+
+
+def length(size: int) -> bytes:
+    """A length, or any number below 2**64."""
+    if size < 64:
+        return bytes((size,))
+    if size < 16384:
+        return bytes((0x40 | size >> 8, size & 255))
+    return b"\x80" + size.to_bytes(4, "big") if size < 1 << 32 else b"\x81" + size.to_bytes(8, "big")
+
+
+def string(data: bytes) -> bytes:
+    """A string behind its length."""
+    return length(len(data)) + data
+
+
+def _strings(found: Iterable[bytes]) -> bytes:
+    return b"".join(map(string, found))
+
+
+def _string_of(place: bytes, held: bytes) -> bytes:
+    return string(place[HASH_BYTES:]) + string(held)
+
+
+def written(data: bytes | Value, now_ms: int) -> bytes:
+    """A dump without its footer, of anything but a stream, as it is at that time."""
+    if isinstance(data, bytes):
+        return b"\0" + string(data)
+    tree = data.trees[0]
+    size = length(len(tree))
+    if data.kind is LIST:
+        return b"\1" + size + _strings(tree.span_values())
+    if data.kind is SET:
+        return b"\2" + size + _strings(key[HASH_BYTES:] for key in tree.span_keys())
+    if data.kind is HASH:
+        fields = visible(data, now_ms)
+        shown = (_string_of(*pair) for span in fields.spans() for pair in zip(*span, strict=True))
+        return b"\4" + length(len(fields)) + b"".join(shown)
+    pairs = ((key[HASH_BYTES:], value) for span in tree.spans() for key, value in zip(*span, strict=True))
+    return b"\5" + size + b"".join(string(member) + _double(score) for member, score in pairs)

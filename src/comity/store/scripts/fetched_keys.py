@@ -1,0 +1,147 @@
+"""Keys of several groups, brought to one node to try commands on them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from comity.store.client_sessions import SessionTable
+from comity.store.commands.excerpts import Fetched
+from comity.store.commands.migration import brought
+from comity.store.commands.patches import PatchSender
+from comity.store.context import CommandContext
+from comity.store.engines.memory import MemoryEngine
+from comity.store.execution import execute
+from comity.store.expired_sessions import ExpiredSessions
+from comity.store.layout import ABSENT, Cell
+from comity.store.limits import ReplicatedLimits
+from comity.store.scripts.effects import Read
+from comity.store.scripts.overlay import Overlay
+from comity.store.scripts.partial_rows import PartialRows
+from comity.store.values.rows import LAST_ROW, ROW_BITS
+
+_decode = msgspec.msgpack.Decoder(list[Fetched]).decode
+
+ROUNDS_BEFORE_WHOLE = 8
+"""After this many excerpts of one value, the whole value is fetched if it is small enough."""
+MOST_EXCERPTS = 64
+"""After this many, all rows are requested, which fails if the value is too large."""
+
+_CACHE_BYTES = 1 << 20
+
+
+class _Held(NamedTuple):
+    """What has been fetched of a large value."""
+
+    number: int
+    weight: int
+    rounds: int
+    rows: list[int]
+
+
+class FetchedKeys(CommandContext):
+    """The keys that were brought, as they were there. missing: others that somebody has looked at."""
+
+    __slots__ = ("excerpts", "missing", "partial", "versions")
+
+    whole = False
+
+    def __init__(self, now_ms: int, draw: int) -> None:
+        limits, engine = ReplicatedLimits(), MemoryEngine()
+        super().__init__(
+            engine, b"", _CACHE_BYTES, SessionTable(limits, ExpiredSessions(engine, b"", limits))
+        )
+        self.now_ms = now_ms
+        self.index = draw
+        """So that random choices are others each time."""
+        self.versions: dict[bytes, tuple[int, int]] = {}
+        self.missing: dict[bytes, None] = {}
+        self.rows = self.partial = PartialRows(_CACHE_BYTES)
+        self.rows.allow(limits.node_entries)
+        self.excerpts: dict[bytes, _Held] = {}
+        """The keys of which only some rows are here."""
+
+    def add(self, keys: Sequence[bytes], answer: bytes) -> None:
+        """Take in the reply to COMITY.SEE or COMITY.FETCH. It replaces earlier excerpts of these keys."""
+        for key, fetched in zip(keys, _decode(answer), strict=True):
+            self.versions[key] = (fetched.version, fetched.deleted)
+            self.missing.pop(key, None)
+            earlier = self.excerpts.pop(key, None)
+            if earlier is not None:
+                self.delete(key)
+                self.partial.drop_value(earlier.number)
+            if fetched.excerpt is not None:
+                value = self.partial.add_excerpt(fetched.excerpt)
+                rounds = 1 if earlier is None else earlier.rounds + 1
+                self.excerpts[key] = _Held(value.rows.number, value.weight, rounds, [*fetched.excerpt.rows])
+                self.put(key, value, fetched.excerpt.expires_ms)
+            for args in fetched.commands:
+                self.left = 1
+                execute(self, args)
+
+    def lacking(self) -> list[bytes]:
+        """Return the keys that were read but have not been fetched, or of which rows were missing."""
+        numbers = {row >> ROW_BITS for row in self.partial.missing}
+        return [*self.missing, *(key for key, held in self.excerpts.items() if held.number in numbers)]
+
+    def wanted_rows(self, key: bytes, most_bytes: int) -> list[int] | None:
+        """Return the rows to fetch of a key, or None for all of them.
+
+        The rows that are here already are fetched again, so that all rows are from one version.
+        """
+        held = self.excerpts.get(key)
+        if held is None:
+            return []
+        if held.rounds >= (ROUNDS_BEFORE_WHOLE if 2 * held.weight < most_bytes else MOST_EXCERPTS):
+            return None
+        missing = sorted([row & LAST_ROW for row in self.partial.missing if row >> ROW_BITS == held.number])
+        return held.rows + missing
+
+    def version(self, key: bytes) -> tuple[int, int]:
+        """What it was where it came from."""
+        return self.versions.get(key, (0, 0))
+
+    def load(self, key: bytes) -> Cell:
+        """A key that has not come does not exist; it is noted."""
+        if key not in self.versions:
+            self.missing[key] = None
+        return ABSENT
+
+    def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
+        """Nobody knows all keys of several groups."""
+        return iter(())
+
+
+Outcome = list[tuple[bytes, Read, list[list[bytes]]]]
+"""For each key that was read: the key, its version, and the commands that give it its new content."""
+
+
+def run_on(
+    found: FetchedKeys, do: Callable[[Overlay], bytes], protocol: int
+) -> tuple[Overlay, bytes, Outcome]:
+    """Run commands on the fetched keys. The result is valid only if `found.lacking()` is empty afterwards."""
+    trial = Overlay(found)
+    trial.speak(protocol)
+    senders = {}
+    for key in found.excerpts:
+        cell = found.cell(key)
+        if cell is not None:
+            senders[key] = PatchSender(trial.own(cell[0]), copied=True)
+    reply = do(trial)
+    outcome: Outcome = []
+    if found.lacking() or trial.spoiled:
+        return trial, reply, outcome
+    for key, read in trial.reads.items():
+        cell = trial.dirty.get(key)
+        if cell is None:
+            commands = []
+        elif cell[0] is None or 0 < cell[2] <= trial.now_ms:
+            commands = brought(key, None)
+        elif key in senders and senders[key].follows(cell[0]):
+            commands = senders[key].commands(key, cell[0], cell[2])
+        else:
+            commands = brought(key, cell)
+        outcome.append((key, read, commands))
+    return trial, reply, outcome

@@ -1,0 +1,593 @@
+"""The state machine of one group: committed entries in, replies out, the same on every replica.
+
+What it holds at an index is decided by the log alone: which commands, in which order, at which stamped
+time. Caches, flushes, restarts and snapshots change where the state lies and never what it is.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Iterable, Iterator, Sequence
+
+import msgspec
+
+from comity.formats.resp import OK
+from comity.formats.versions import FIRST, READ, WITH_ENGINES, WITH_SHARDS, WITH_TRANSACTIONS
+from comity.store import layout
+from comity.store.access_tracker import AccessTracker
+from comity.store.batch_dedup import BatchDedupTable
+from comity.store.batches import LOCKED, SEALED, Answer, Batch, decode_batch, decode_proposal
+from comity.store.change_feed import EXPIRED, UNWATCHED, ChangeFeed
+from comity.store.client_sessions import SessionTable
+from comity.store.commands.two_phase import PREPARE
+from comity.store.context import CommandContext
+from comity.store.digest import digest_of
+from comity.store.engines import Engine
+from comity.store.engines.memory import MemoryEngine
+from comity.store.errors import StateError
+from comity.store.execution import ENVIRONMENT, FAULT, carry_out, execute_within, keys_in, read_all
+from comity.store.expired_sessions import ExpiredSessions
+from comity.store.flush import FlushJob
+from comity.store.limits import KEY_OVERHEAD_BYTES, VISITED_BYTES, StoreLimits
+from comity.store.lock_checks import touches_locked
+from comity.store.meta import EMPTY, Meta, decode_buckets, decode_meta, encode_buckets, encode_meta
+from comity.store.migration_cursor import MigrationCursor
+from comity.store.ordered_index import OrderedIndex
+from comity.store.rewind import rewind
+from comity.store.scripts.overlay import try_out
+from comity.store.snapshots import SnapshotChunkData, SnapshotReceiver, SnapshotSender
+from comity.store.txn_table import TxnTable
+
+MANY_MISSES = 8
+"""So many cells read from the engine one by one in a batch make the next batch read its cells ahead."""
+
+MANY = 1 << 62
+
+VALUE_BITS = 20
+"""Of the number of a value with rows: which one of its entry it is."""
+
+
+class StateMachine:
+    """The data of one group, above an engine it shares with others.
+
+    applied, applied_term, members: position and encoded membership as of the last entry. stamp_ms: the
+    time as stamped into the log so far. flushed: the index the engine's content is as of. durable: the
+    index that survives a crash of this process. malformed: entries and batches that were not readable
+    and therefore did nothing, on any replica. answers_for: the (node, incarnation) whose batches are answered
+    here; None for every node's. Others' reads are not carried out. faults: commands that failed as no command
+    should, the last one's error in `fault`. ordered: whether keys are kept in their own order, too.
+    """
+
+    def __init__(
+        self,
+        group: int,
+        engine: Engine,
+        limits: StoreLimits | None = None,
+        answers_for: tuple[int, int] | None = None,
+        changes: ChangeFeed = UNWATCHED,
+        ordered: bool = False,
+    ) -> None:
+        self.group = group
+        self.changes = changes
+        self.ordered = ordered
+        self.answers_for = answers_for
+        self.faults = 0
+        self.fault = ""
+        self.engine = engine
+        self.limits = limits or StoreLimits()
+        self._replicated = self.limits.replicated
+        self._answer_bytes = self._replicated.answer_bytes
+        self._sender = SnapshotSender(engine, group, self.limits.snapshot_views)
+        self._receiver = SnapshotReceiver(engine, group)
+        self._job: FlushJob | None = None
+        self.carried = 0
+        """How many commands the last entry had carried out."""
+        self._reads = 0
+        self.uses: AccessTracker | None = None
+        """Told of reads, where what is used seldom is to go."""
+        self.awaited: set[bytes] = set()
+        """Keys for whose values clients of this node wait; whoever serves them changes it."""
+        self.departures: list[MigrationCursor] = []
+        """Told of what changes, while keys leave for another group."""
+        self.format_1_until = 0
+        """The last index that was logged in format 1. Entries up to it keep the limits of format 1."""
+        self._load()
+        leftovers = self._leftovers()
+        if leftovers:
+            engine.write((), leftovers)
+
+    def _load(self) -> None:
+        """Take the engine's content as the state, forgetting what was above it."""
+        data = self.engine.get(layout.meta_key(self.group))
+        meta = EMPTY if data is None else decode_meta(data, self.group)
+        prefix = layout.generation_prefix(self.group, meta.generation)
+        forgotten = ExpiredSessions(self.engine, prefix, self._replicated, meta.forgotten)
+        clients = SessionTable(self._replicated, forgotten)
+        clients.load(self._family(prefix, layout.FAMILY_CLIENTS), meta.uses)
+        origins = BatchDedupTable(self._replicated)
+        origins.load(
+            (int.from_bytes(node, "big"), row) for node, row in self._family(prefix, layout.FAMILY_ORIGINS)
+        )
+        context = CommandContext(self.engine, prefix, self.limits.cache_bytes, clients)
+        context.keys = meta.keys
+        context.expiry.count = meta.expires
+        if context.field_expiry.first() is not None:
+            context.field_expiry.count = MANY  # Nobody has counted them.
+        if self.ordered:
+            order = layout.family_prefix(prefix, layout.FAMILY_ORDER)
+            context.order = OrderedIndex(context.rows, self.engine.get(order))
+        context.now_ms = meta.stamp_ms
+        context.index = meta.applied
+        context.format = max(meta.version, WITH_ENGINES)
+        if meta.buckets:
+            context.buckets = decode_buckets(meta.buckets)
+        context.catalogue, context.catalogue_version = meta.catalogue, meta.catalogue_version
+        context.weight = meta.weight if meta.weight >= 0 else context.estimate(meta.keys)
+        context.sealed = meta.sealed
+        context.ledger = TxnTable(meta.ledger)
+        context.try_out = try_out
+        context.execute, context.keys_in = execute_within, keys_in
+        context.flush_all = self._flush_all
+        context.awaited = self.awaited
+        context.changes = self.changes
+        context.arrived = dict.fromkeys(self.awaited)
+        self._generation = meta.generation
+        self._version = meta.version
+        self._in_engine = data is not None
+        self._empties = self._emptied = False
+        self._clears: list[tuple[bytes, bytes]] = []
+        self._misses = 0
+        self.applied = self.flushed = self.durable = meta.applied
+        self.applied_term = meta.term
+        self.members = meta.members
+        self.stamp_ms = meta.stamp_ms
+        self.malformed = meta.malformed
+        self._origins = origins
+        self._context = context
+
+    def _family(self, prefix: bytes, family: int) -> Iterator[tuple[bytes, bytes]]:
+        start = layout.family_prefix(prefix, family)
+        for key, value in self.engine.scan(start, layout.after(start)):
+            yield key[len(start) :], value
+
+    def _leftovers(self) -> list[tuple[bytes, bytes]]:
+        """Ranges of generations that are not in use and not empty: of a snapshot that was not installed."""
+        spans = layout.other_generations(self.group, self._generation)
+        return [span for span in spans if next(iter(self.engine.scan(*span)), None) is not None]
+
+    def watch(self, changes: ChangeFeed) -> None:
+        """Tell of what is done to keys from now on."""
+        self.changes = self._context.changes = changes
+
+    # -- the log
+
+    def apply(self, index: int, term: int, payload: bytes) -> list[Answer]:
+        """Apply a COMMAND entry; the answers to its batches, applied now or before, where they are wanted.
+
+        Content that cannot be read does nothing and is counted, on every replica alike; the error of a
+        command is its reply, whatever the error: an entry that stopped one replica would stop all of them,
+        and again at every start. Only what the machine below does wrong (memory, disk) is raised.
+        """
+        self._follow(index, term)
+        try:
+            proposal = decode_proposal(payload)
+        except msgspec.MsgspecError:
+            self.malformed += 1
+            return []
+        self._context.format = proposal.format
+        if proposal.rewind_ttl_ms is not None:
+            self._rewind(index, proposal.stamp_ms, proposal.rewind_ttl_ms)
+        if index <= self.format_1_until:
+            return self._apply_format_1(index, proposal.stamp_ms, self._decoded(proposal.batches))
+        return self._apply_batches(index, proposal.stamp_ms, self._decoded(proposal.batches))
+
+    def _rewind(self, index: int, to_ms: int, short_ttl_ms: int) -> None:
+        context = self._context
+        context.index = index
+        context.rows.values = index << VALUE_BITS
+        rewind(context, to_ms, short_ttl_ms)
+        self.stamp_ms = context.now_ms
+
+    def _apply_format_1(self, index: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
+        context = self._context
+        context.limits = context.clients.limits = self._replicated.of_format_1()
+        try:
+            return self._apply_batches(index, stamp_ms, batches)
+        finally:
+            context.limits = context.clients.limits = self._replicated
+
+    def _decoded(self, batches: Iterable[memoryview]) -> Iterator[Batch]:
+        for data in batches:
+            try:
+                yield decode_batch(data)
+            except msgspec.MsgspecError:
+                self.malformed += 1
+
+    def _apply_batches(self, index: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
+        context = self._context
+        context.index = index
+        context.begin()
+        self.carried = 0
+        context.rows.values = index << VALUE_BITS
+        if stamp_ms > context.now_ms:
+            self.stamp_ms = context.now_ms = stamp_ms
+        if context.expiry.count:
+            context.reclaim(self._replicated.reclaimed_per_entry)
+        if context.field_expiry.count:
+            context.reclaim_fields(self._replicated.reclaimed_per_entry)
+        if self.changes.wanted:
+            self.changes.did(EXPIRED)
+        answers = []
+        for batch in batches:
+            answer = self._apply_batch(context, batch, index)
+            if answer is not None:
+                answers.append(answer)
+        if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
+            context.rotate()
+        return answers
+
+    def _follow(self, index: int, term: int) -> None:
+        if index != self.applied + 1:
+            raise StateError(f"group {self.group}: entry {index} was to be applied after {self.applied}")
+        self.applied = index
+        self.applied_term = term
+
+    def _apply_batch(self, context: CommandContext, batch: Batch, index: int) -> Answer | None:
+        row = self._origins.admit(batch, index)
+        if row is None:
+            return None
+        sequence = batch.sequence
+        wanted = self.answers_for is None or self.answers_for == (batch.origin, batch.incarnation)
+        if sequence <= row.last:
+            return Answer(batch.origin, batch.incarnation, sequence, None) if wanted else None
+        if row.last < batch.after:
+            return None
+        if batch.version < context.sealed:
+            self._origins.applied(row, batch, index)
+            return Answer(batch.origin, batch.incarnation, sequence, SEALED) if wanted else None
+        behind = batch.refusals < row.refusals
+        if behind or (context.ledger and touches_locked(context.ledger, batch)):
+            row.refusals += not behind
+            self._origins.applied(row, batch, index)
+            return Answer(batch.origin, batch.incarnation, sequence, LOCKED) if wanted else None
+        commands = batch.commands
+        count = len(batch.keys) + len(commands)
+        self.carried += count
+        if self.changes.wanted:
+            self.changes.commands += count
+        many = self._misses > MANY_MISSES
+        # What is prefetched was missed too: otherwise only every second batch would be.
+        self._misses = -context.misses
+        if many:
+            context.prefetch(batch.keys or [args[1] for args in commands if len(args) > 1])
+        if batch.keys:
+            context.put_all(batch.keys, batch.values)
+        answers = [OK] * len(batch.keys)
+        if commands:
+            context.speak(batch.protocol)
+            context.left = self._answer_bytes if wanted else 0
+            votes = [args for args in commands if args and args[0] == PREPARE]
+            if not votes:
+                carry_out(context, commands, answers, self._failed)
+            else:  # What is beside a vote has seen no lock of it.
+                others = [args for args in commands if not args or args[0] != PREPARE]
+                carry_out(context, others, answers, self._failed)
+                voted: list[bytes] = []
+                carry_out(context, votes, voted, self._failed)
+                for at, args in enumerate(commands):
+                    if args and args[0] == PREPARE:
+                        answers.insert(at, voted.pop(0))
+        self._misses += context.misses
+        self._origins.applied(row, batch, index)
+        return Answer(batch.origin, batch.incarnation, sequence, answers) if wanted else None
+
+    def _failed(self, args: list[bytes], error: Exception) -> bytes:
+        """A command failed as none should: on every replica alike, unless for want of memory or disk."""
+        if isinstance(error, ENVIRONMENT):
+            raise error
+        self.faults += 1
+        self.fault = f"{args[0][:64]!r}: {error!r}"
+        return FAULT
+
+    def advance(self, index: int, term: int, members: bytes | None = None) -> None:
+        """Go past a NOOP entry, or a MEMBERS entry with its encoded membership."""
+        self._follow(index, term)
+        if members is not None:
+            self.members = members
+
+    def _flush_all(self) -> None:
+        """Delete all keys. The next flush deletes those in the engine, which is asked for none until then."""
+        self.lose_departures()
+        self._empties = self._in_engine
+        self._emptied = True
+        self.changes.emptied = self.changes.wanted
+        self._context.restart(MemoryEngine())
+        self._context.arrived.update(dict.fromkeys(self.awaited))  # Who waits for a stream is told.
+
+    def arrivals(self) -> Collection[bytes]:
+        """The `awaited` keys to which something came since this was last asked."""
+        arrived = self._context.arrived
+        if arrived:
+            self._context.arrived = {}
+        return arrived
+
+    # -- asking
+
+    @property
+    def context(self) -> CommandContext:
+        """The state as it is applied: to look at, and to try something above it."""
+        return self._context
+
+    @property
+    def catalogue(self) -> tuple[int, bytes]:
+        """(version, the catalogue of keyspaces), of the group that keeps it."""
+        return self._context.catalogue_version, self._context.catalogue
+
+    @property
+    def sealed(self) -> int:
+        """The version of the catalogue by which commands have to come here, see `Batch.version`."""
+        return self._context.sealed
+
+    @property
+    def made(self) -> int:
+        """Bytes that the last entry made of almost nothing, see `ReplicatedLimits`."""
+        return self._context.made
+
+    @property
+    def visited_bytes(self) -> int:
+        """Bytes that could have been answered in the time last taken to look at keys and elements."""
+        return (self._context.visited + self._context.reading[2]) * VISITED_BYTES
+
+    def refusals(self, origin: int) -> int:
+        """How many batches of a node were refused for a key that was locked, see `Batch`."""
+        row = self._origins.rows.get(origin)
+        return 0 if row is None else row.refusals
+
+    def last_sequence(self, origin: int, incarnation: int) -> int:
+        """The highest sequence applied of a node's incarnation, 0 for none."""
+        row = self._origins.rows.get(origin)
+        return 0 if row is None or row.incarnation != incarnation else row.last
+
+    def read(
+        self,
+        commands: Sequence[list[bytes]],
+        protocol: int,
+        draw: int | None = None,
+        max_bytes: int | None = None,
+    ) -> list[bytes]:
+        """Carry out readonly commands at the state as applied; the time is `stamp_ms`.
+
+        max_bytes: stop after the answer with which all are that long, or took as long to make; fewer answers
+        than commands then.
+        draw: decides random choices, together with the applied index; by default each call has another.
+        """
+        context = self._context
+        context.speak(protocol)
+        if draw is None:
+            self._reads = draw = self._reads + 1
+        context.begin()
+        context.draw = draw << 32
+        context.left = self._replicated.answer_bytes
+        many = self._misses > MANY_MISSES
+        # What is prefetched was missed too: otherwise only every second batch would be.
+        self._misses = -context.misses
+        if many:
+            context.prefetch([args[1] for args in commands if len(args) > 1])
+        left = max_bytes if max_bytes is not None else sys.maxsize
+        answers = read_all(context, commands, left, self._failed)
+        if self.uses is not None:
+            self.uses.note(commands, self.applied)
+        self._misses += context.misses
+        return answers
+
+    def versions(self, keys: Sequence[bytes]) -> list[tuple[int, int]]:
+        """What WATCH remembers of keys, for the internal form of EXEC: (version, last deletion)."""
+        return [self._context.version(key) for key in keys]
+
+    def count_keys(self, prefix: bytes, position: int, most: int) -> tuple[int, int]:
+        """(how many of about `most` keys from that place in the order of hashes on begin like this, the place
+        to go on from, 0 at the end)."""
+        found = 0
+        last = b""
+        for seen, (place, _) in enumerate(self._context.live(position)):
+            if seen >= most and place[: layout.HASH_BYTES] != last:
+                return found, int.from_bytes(place[: layout.HASH_BYTES], "big")
+            last = place[: layout.HASH_BYTES]
+            found += place.startswith(prefix, layout.HASH_BYTES)
+        return found, 0
+
+    def next_expiry_ms(self) -> int | None:
+        """The earliest expiry not yet reclaimed, None where no key expires."""
+        context = self._context
+        first = context.expiry.first() if context.expiry.count else None
+        field = context.field_expiry.first() if context.field_expiry.count else None
+        return min((entry[0] for entry in (first, field) if entry is not None), default=None)
+
+    # -- flushing
+
+    def dirty_bytes(self) -> int:
+        """About how much memory waits to be flushed; 0 if and only if nothing does."""
+        if self.applied == self.flushed:
+            return 0
+        context = self._context
+        rows = len(self._origins.changed) + len(context.clients.changed)
+        return 1 + context.bytes_to_flush() + rows * KEY_OVERHEAD_BYTES
+
+    def begin_flush(self, version: int = READ.newest) -> FlushJob | None:
+        """The work of writing to the engine what is not in it yet, in that format; None if there is nothing
+        to write, or if the last flush has not ended. One that failed may be run again."""
+        if self._job is not None or self.applied == self.flushed:
+            return None
+        context = self._context
+        for departure in self.departures:
+            departure.flushes()
+        self._version = max(self._version, version, context.rows.format, self._needed_format())
+        added, removed = context.expiry.begin_flush()
+        traces, over = context.clients.forgotten.begin_flush()
+        clears, self._clears = [*self._clears, *over], []
+        prefix = layout.generation_prefix(self.group, self._generation)
+        rows = layout.family_prefix(prefix, layout.FAMILY_ROWS)
+        if self._empties:
+            clears += [
+                layout.keys_range(prefix),
+                (rows, layout.after(layout.family_prefix(prefix, layout.FAMILY_ORDER))),
+            ]
+        self._empties = self._emptied = False
+        cells = context.begin_flush()
+        forgotten = context.rows.forgotten_before
+        clears += [layout.rows_of(rows, value) for value in forgotten]
+        self._job = FlushJob(
+            self.engine,
+            index=self.applied,
+            prefix=prefix,
+            cells=cells,
+            rows=(context.rows.flushing, forgotten),
+            fields=context.field_expiry.begin_flush(),
+            order=None if context.order is None else context.order.record(),
+            version=self._version,
+            added=added,
+            removed=removed,
+            clients=context.clients.begin_flush(),
+            origins=self._origins.begin_flush(self._version == FIRST and self.format_1_until > 0),
+            traces=traces,
+            meta_key=layout.meta_key(self.group),
+            meta=encode_meta(self._meta()),
+            clears=clears,
+            sender=self._sender,
+            stamp_ms=self.stamp_ms,
+        )
+        self._in_engine = True
+        return self._job
+
+    def _needed_format(self) -> int:
+        """The oldest format in which all of this can be written: a node may have applied what the cluster
+        does in a new one before it has heard that this is in force."""
+        if self._context.format > WITH_ENGINES:
+            return self._context.format
+        if self._context.ledger.encode():
+            return WITH_TRANSACTIONS
+        return WITH_SHARDS if self._context.sealed else FIRST
+
+    def _meta(self) -> Meta:
+        context = self._context
+        return Meta(
+            version=self._version,
+            applied=self.applied,
+            term=self.applied_term,
+            members=self.members,
+            stamp_ms=self.stamp_ms,
+            generation=self._generation,
+            keys=context.keys,
+            expires=context.expiry.count,
+            uses=context.clients.uses,
+            malformed=self.malformed,
+            buckets=encode_buckets(context.buckets),
+            catalogue=context.catalogue,
+            catalogue_version=context.catalogue_version,
+            forgotten=context.clients.forgotten.periods(),
+            weight=context.weight,
+            sealed=context.sealed,
+            ledger=context.ledger.encode(),
+        )
+
+    def end_flush(self, job: FlushJob) -> None:
+        """The job has run: the engine holds what it was given."""
+        if job is not self._job or not job.written:
+            raise StateError(f"group {self.group}: a flush ended that was not begun or has not run")
+        self._job = None
+        self.flushed = job.index
+        self._context.clients.forgotten.end_flush()
+        if not self._emptied:
+            self._context.settle(self.engine)
+
+    def synced(self) -> None:
+        """The engine was synced after the last flush that ended had run: what it wrote is durable."""
+        self.durable = self.flushed
+
+    # -- snapshots
+
+    def snapshot_chunk(self, cursor: bytes, snapshot: int, max_bytes: int) -> SnapshotChunkData | None:
+        """A piece of the state as of the last flush that ran, for another replica.
+
+        cursor: where it starts, b"" for the start; snapshot: at the start the index the state must have
+        applied, then the index of the snapshot that the cursor belongs to. None where there is no such
+        snapshot (any more): start again. In any thread, with no other job of this machine running.
+        """
+        if self._job is not None and not self._job.written and not cursor:
+            return None
+        return self._sender.chunk(cursor, snapshot, max_bytes, self.stamp_ms)
+
+    def stage_chunk(
+        self, index: int, term: int, members: bytes, cursor: bytes, next_cursor: bytes, data: bytes
+    ) -> None:
+        """Keep a received piece beside the current state. In any thread, with no other job running."""
+        self._receiver.stage(index, term, members, cursor, next_cursor, data, self._generation)
+
+    def lose_departures(self) -> None:
+        """Keys have changed, and nobody knows which."""
+        for departure in self.departures:
+            departure.lose()
+
+    def install_staged(self, replaces: bool = False) -> None:
+        """Make the complete staged snapshot the state, durably. In any thread, with no other job running
+        and nothing applied meanwhile; reads are answered from the old state until the switch. After an
+        `EngineError` it may be called again.
+        replaces: also where the state stands further, in another history."""
+        if self._job is not None:
+            raise StateError(f"group {self.group}: a snapshot was to be installed during a flush")
+        meta = self._receiver.complete()
+        if meta.applied <= self.applied and not replaces:
+            self._receiver.end()
+            return
+        # The old generation goes in the next flush: until the switch it is what reads are answered from.
+        clears = [*self._clears, layout.generation_range(self.group, self._generation, self._generation)]
+        self.engine.write([(layout.meta_key(self.group), encode_meta(meta))])
+        self.engine.sync()
+        self._sender.close()
+        self._load()
+        self._clears = clears
+        self._receiver.end()
+
+    # -- looking inside
+
+    def digest(self) -> bytes:
+        """A digest of the whole logical state, equal on replicas that applied the same entries; 32 bytes.
+
+        Visits every key. The position in the log is not part of it.
+        """
+        return digest_of(self._context, self._origins, self.stamp_ms)
+
+    def stats(self) -> dict[str, int]:
+        """Counters and sizes, for people and metrics."""
+        context = self._context
+        return {
+            "keys": context.keys,
+            "expires": context.expiry.count,
+            "expired": context.expired,
+            "evicted": context.evicted,
+            "dirty_keys": len(context.dirty) + len(context.flushing),
+            "dirty_bytes": self.dirty_bytes(),
+            "cached_keys": len(context.hot) + len(context.cold),
+            "cached_bytes": context.hot_bytes + context.cold_bytes,
+            "cache_misses": context.misses,
+            "clients": len(context.clients.rows),
+            "client_answer_bytes": context.clients.size,
+            "forgotten_clients": len(context.clients.forgotten),
+            "origins": len(self._origins.rows),
+            "malformed": self.malformed,
+            "applied": self.applied,
+            "flushed": self.flushed,
+            "durable": self.durable,
+            "generation": self._generation,
+            "snapshot_views": len(self._sender),
+        }
+
+    def erase(self) -> None:
+        """Remove everything the engine holds of this group, for a keyspace that is no more."""
+        self._sender.close()
+        everything = layout.generation_range(self.group, layout.GENERATION_META, layout.GENERATION_LAST)
+        self.engine.write((), [everything])
+
+    def close(self) -> None:
+        """Let go of the engine, which others may go on using."""
+        self._sender.close()

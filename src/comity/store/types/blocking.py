@@ -1,0 +1,166 @@
+"""Commands that wait until there is something for them: BLPOP and the like.
+
+In a log, and between MULTI and EXEC, they do not wait: they take what is there, and reply with nothing where
+nothing is. The node that a client is connected to tries them again (`comity.node.dispatch.blocking`).
+"""
+
+from __future__ import annotations
+
+from comity.formats.resp import array
+from comity.store.command import Command, command
+from comity.store.commands.arguments import INTEGER_MAX, integer
+from comity.store.context import CommandContext
+from comity.store.errors import CommandError
+from comity.store.replies import bulk
+from comity.store.types import lists
+from comity.store.types.elements import decimal
+from comity.store.types.sorted_sets import changes
+from comity.store.types.sorted_sets.order import score_reply, sorted_set
+
+NOT_A_TIME = b"ERR timeout is not a float or out of range"
+NEGATIVE = b"ERR timeout is negative"
+
+
+def _seconds(text: bytes) -> float:
+    seconds = decimal(text, NOT_A_TIME)
+    if seconds < 0:
+        raise CommandError(NEGATIVE)
+    if seconds * 1000 > INTEGER_MAX:
+        raise CommandError(b"ERR timeout is out of range")
+    return seconds
+
+
+def milliseconds(text: bytes) -> int:
+    """How long BLOCK says."""
+    try:
+        found = integer(text)
+    except CommandError:
+        raise CommandError(b"ERR timeout is not an integer or out of range") from None
+    if found < 0:
+        raise CommandError(NEGATIVE)
+    return found
+
+
+def patience_ms(entry: Command, args: list[bytes]) -> float | None:
+    """How long a command may wait, 0 for as long as it takes; None where it does not. Raises `CommandError`
+    where that makes no sense."""
+    if "streams" not in entry.flags:
+        return 1000 * _seconds(args[entry.waits]) if entry.waits else None
+    for at, word in enumerate(args[1:-1], start=1):
+        if word.upper() == b"STREAMS":
+            return None
+        if word.upper() == b"BLOCK" and not (at < 4 and args[1].upper() == b"GROUP"):
+            return milliseconds(args[at + 1])
+    return None
+
+
+def _pop(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
+    _seconds(args[-1])
+    for key in args[1:-1]:
+        if lists.held(ctx, key) is not None:
+            return array([bulk(key), bulk(lists.pop(ctx, key, 1, left)[0])])
+    return ctx.null_array
+
+
+def blpop(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Take the first element out of the first list that is there."""
+    return _pop(ctx, args, left=True)
+
+
+def brpop(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Take the last element out of the first list that is there."""
+    return _pop(ctx, args, left=False)
+
+
+def blmove(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Move an element from an end of a list to an end of another."""
+    _seconds(args[5])
+    return lists.lmove(ctx, args[:5])
+
+
+def brpoplpush(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Move the last element of a list to the beginning of another."""
+    _seconds(args[3])
+    return lists.rpoplpush(ctx, args[:3])
+
+
+def blmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Take elements out of the first list that is there."""
+    _seconds(args[1])
+    return lists.lmpop(ctx, [args[0], *args[2:]])
+
+
+def _pop_scored(ctx: CommandContext, args: list[bytes], least: bool) -> bytes:
+    _seconds(args[-1])
+    for key in args[1:-1]:
+        if sorted_set(ctx, key) is not None:
+            ((member, score),) = changes.pop(ctx, key, 1, least)
+            return array([bulk(key), bulk(member), score_reply(ctx, score)])
+    return ctx.null_array
+
+
+def bzpopmin(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Take the member with the least score out of the first sorted set that is there."""
+    return _pop_scored(ctx, args, least=True)
+
+
+def bzpopmax(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Take the member with the highest score out of the first sorted set that is there."""
+    return _pop_scored(ctx, args, least=False)
+
+
+def bzmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Take members out of the first sorted set that is there."""
+    _seconds(args[1])
+    return changes.zmpop(ctx, [args[0], *args[2:]])
+
+
+# fmt: off
+_POP = ("RW access delete",)
+_MOVE = ("RW access delete", "RW insert")
+_SEVERAL = (1, -2, 1)
+COMMANDS = (
+    command(
+        "BLPOP key... timeout", -3, "write blocking", blpop, "list", "2.0.0",
+        "Blocking variant of LPOP", key=_SEVERAL, access=_POP,
+        complexity="O(N) in the number of keys", waits=-1,
+    ),
+    command(
+        "BRPOP key... timeout", -3, "write blocking", brpop, "list", "2.0.0",
+        "Blocking variant of RPOP", key=_SEVERAL, access=_POP,
+        complexity="O(N) in the number of keys", waits=-1,
+    ),
+    command(
+        "BLMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT} timeout", 6, "write denyoom blocking",
+        blmove, "list", "6.2.0",
+        "Blocking variant of LMOVE", key=(1, 2, 1),
+        access=_MOVE, waits=-1,
+    ),
+    command(
+        "BRPOPLPUSH source destination timeout", 4, "write denyoom blocking", brpoplpush,
+        "list", "2.2.0",
+        "Blocking variant of RPOPLPUSH", key=(1, 2, 1),
+        access=_MOVE, waits=-1,
+    ),
+    command(
+        "BLMPOP timeout numkeys key... {LEFT|RIGHT} [COUNT count]", -5, "write blocking movablekeys", blmpop,
+        "list", "7.0.0", "Blocking variant of LMPOP", counted=2,
+        access=_POP, complexity="O(N+M), N keys and M elements", waits=1,
+    ),
+    command(
+        "BZPOPMIN key... timeout", -3, "write fast blocking", bzpopmin, "sorted-set", "5.0.0",
+        "Blocking variant of ZPOPMIN", key=_SEVERAL, access=_POP,
+        complexity="O(log N) in the size of the set", waits=-1,
+    ),
+    command(
+        "BZPOPMAX key... timeout", -3, "write fast blocking", bzpopmax, "sorted-set", "5.0.0",
+        "Blocking variant of ZPOPMAX", key=_SEVERAL, access=_POP,
+        complexity="O(log N) in the size of the set", waits=-1,
+    ),
+    command(
+        "BZMPOP timeout numkeys key... {MIN|MAX} [COUNT count]", -5, "write blocking movablekeys", bzmpop,
+        "sorted-set", "7.0.0", "Blocking variant of ZMPOP",
+        counted=2, access=_POP, complexity="O(K + M log N), K keys and M members", waits=1,
+    ),
+)
+# fmt: on

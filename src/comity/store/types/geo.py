@@ -1,0 +1,449 @@
+"""Places on earth: sorted sets, whose scores are 26 bits of longitude and of latitude, one after the other.
+
+What is near has mostly the same highest bits, so a search looks at few ranges of scores: the cells that a box
+around its area touches.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from comity.formats.resp import array
+from comity.formats.resp import integer as number
+from comity.store.command import ONE_KEY, READ, TWO_KEYS, command
+from comity.store.commands.arguments import integer, syntax_error
+from comity.store.context import CommandContext
+from comity.store.errors import CommandError
+from comity.store.replies import bulk
+from comity.store.types.elements import decimal
+from comity.store.types.elements import place_of as member_place
+from comity.store.types.sorted_sets.changes import zadd
+from comity.store.types.sorted_sets.order import SCORE_BYTES, score_of, sortable, sorted_set
+from comity.store.types.sorted_sets.reads import store
+from comity.store.values.tree import Tree
+
+STEPS = 26
+LONGITUDE = (-180.0, 180.0)
+LATITUDE = (-85.05112878, 85.05112878)
+"""What the projection can show."""
+EARTH_M = 6372797.560856
+"""Its radius, as Redis has it."""
+UNITS = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
+ALPHABET = b"0123456789bcdefghjkmnpqrstuvwxyz"
+
+
+def _spread(number: int) -> int:
+    """The bits of a number, each with a clear one before it."""
+    for shift, mask in (
+        (16, 0x0000FFFF0000FFFF), (8, 0x00FF00FF00FF00FF), (4, 0x0F0F0F0F0F0F0F0F),
+        (2, 0x3333333333333333), (1, 0x5555555555555555),
+    ):  # fmt: skip
+        number = (number | number << shift) & mask
+    return number
+
+
+def _gathered(number: int) -> int:
+    """The inverse."""
+    number &= 0x5555555555555555
+    for shift, mask in (
+        (1, 0x3333333333333333), (2, 0x0F0F0F0F0F0F0F0F), (4, 0x00FF00FF00FF00FF),
+        (8, 0x0000FFFF0000FFFF), (16, 0x00000000FFFFFFFF),
+    ):  # fmt: skip
+        number = (number | number >> shift) & mask
+    return number
+
+
+def _step(value: float, limits: tuple[float, float], steps: int) -> int:
+    low, high = limits
+    return int((value - low) / (high - low) * (1 << steps))
+
+
+def encoded(longitude: float, latitude: float, limits: tuple[float, float] = LATITUDE) -> int:
+    """The score of a place."""
+    return _spread(_step(latitude, limits, STEPS)) | _spread(_step(longitude, LONGITUDE, STEPS)) << 1
+
+
+def decoded(score: float) -> tuple[float, float]:
+    """(longitude, latitude) of the middle of what has that score."""
+    bits = int(score)
+    found = []
+    for part, (low, high) in ((_gathered(bits >> 1), LONGITUDE), (_gathered(bits), LATITUDE)):
+        size = high - low
+        least = low + part / (1 << STEPS) * size
+        most = low + (part + 1) / (1 << STEPS) * size
+        found.append(max(low, min(high, (least + most) / 2)))
+    return found[0], found[1]
+
+
+def distance(one: tuple[float, float], other: tuple[float, float]) -> float:
+    """Metres between two places, along the ground."""
+    (lon1, lat1), (lon2, lat2) = ((math.radians(lon), math.radians(lat)) for lon, lat in (one, other))
+    v = math.sin((lon2 - lon1) / 2)
+    if v == 0.0:
+        return EARTH_M * abs(lat2 - lat1)
+    u = math.sin((lat2 - lat1) / 2)
+    return 2 * EARTH_M * math.asin(math.sqrt(u * u + math.cos(lat1) * math.cos(lat2) * v * v))
+
+
+def _place(longitude: bytes, latitude: bytes) -> tuple[float, float]:
+    place = decimal(longitude), decimal(latitude)
+    if not (LONGITUDE[0] <= place[0] <= LONGITUDE[1] and LATITUDE[0] <= place[1] <= LATITUDE[1]):
+        raise CommandError(b"ERR invalid longitude,latitude pair %.6f,%.6f" % place)
+    return place
+
+
+def _unit(word: bytes) -> float:
+    if word.lower() not in UNITS:
+        raise CommandError(b"ERR unsupported unit provided. please use M, KM, FT, MI")
+    return UNITS[word.lower()]
+
+
+def geoadd(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Add places, or move them."""
+    return zadd(ctx, as_scores(args))
+
+
+def as_scores(args: list[bytes]) -> list[bytes]:
+    """The ZADD that a GEOADD is."""
+    at = 2
+    while at < len(args) and args[at].upper() in (b"NX", b"XX", b"CH"):
+        at += 1
+    both = {b"NX", b"XX"} <= {word.upper() for word in args[2:at]}
+    if (len(args) - at) % 3 or at == len(args) or both:
+        raise syntax_error()
+    pairs = []
+    for place in range(at, len(args), 3):
+        score = encoded(*_place(args[place], args[place + 1]))
+        pairs += [b"%d" % score, args[place + 2]]
+    return [b"ZADD", *args[1:at], *pairs]
+
+
+def _places(ctx: CommandContext, args: list[bytes]) -> list[float | None]:
+    trees = sorted_set(ctx, args[1])
+    scores = [None if trees is None else trees[0].get(member_place(member)) for member in args[2:]]
+    return [score if score is not None and math.isfinite(score) else None for score in scores]
+
+
+def geopos(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Where members are."""
+    return array(
+        [ctx.null_array if score is None else _pair(ctx, decoded(score)) for score in _places(ctx, args)]
+    )
+
+
+def _pair(ctx: CommandContext, place: tuple[float, float]) -> bytes:
+    """Both with as many digits as say something."""
+    texts = [(b"%.17f" % part).rstrip(b"0").rstrip(b".") for part in place]
+    return array([b",%b\r\n" % text if ctx.protocol == 3 else bulk(text) for text in texts])
+
+
+def geohash(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Where members are, as texts that others know too."""
+    replies = []
+    for score in _places(ctx, args):
+        if score is None:
+            replies.append(ctx.null)
+            continue
+        bits = encoded(*decoded(score), limits=(-90.0, 90.0))  # Others divide all of the earth.
+        text = bytes(ALPHABET[bits >> 2 * STEPS - 5 * (place + 1) & 31] for place in range(10)) + b"0"
+        replies.append(bulk(text))
+    return array(replies)
+
+
+def geodist(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """How far two members are from each other."""
+    if len(args) > 5:
+        raise syntax_error()
+    unit = _unit(args[4]) if len(args) == 5 else 1.0
+    one, other = _places(ctx, args[:4])
+    if one is None or other is None:
+        return ctx.null
+    return bulk(b"%.4f" % (distance(decoded(one), decoded(other)) / unit))
+
+
+# -- searching
+
+
+class _Area(NamedTuple):
+    """Around a place: a circle, or a box, in metres."""
+
+    middle: tuple[float, float]
+    radius: float
+    width: float = 0.0
+    height: float = 0.0
+
+    def distance(self, place: tuple[float, float]) -> float | None:
+        """How far a place is from the middle; None where it is outside."""
+        away = distance(self.middle, place)
+        if not self.width:
+            return away if away <= self.radius else None
+        if distance((place[0], self.middle[1]), (place[0], place[1])) > self.height / 2:
+            return None
+        return away if distance((self.middle[0], place[1]), place) <= self.width / 2 else None
+
+
+class _Found(NamedTuple):
+    member: bytes
+    away: float
+    score: float
+
+
+def _cells(area: _Area) -> list[tuple[int, int]]:
+    """Ranges of scores in which all of the area lies."""
+    north_south = math.degrees(area.radius / EARTH_M)
+    low = max(LATITUDE[0], area.middle[1] - north_south)
+    high = min(LATITUDE[1], area.middle[1] + north_south)
+    shrinks = math.cos(math.radians(max(abs(low), abs(high))))
+    east_west = 180.0 if shrinks * 180 <= north_south else north_south / shrinks
+    steps = STEPS
+    size = 360.0 / (1 << steps), (LATITUDE[1] - LATITUDE[0]) / (1 << steps)
+    while steps > 1 and (size[0] < 2 * east_west or size[1] < 2 * north_south):
+        steps -= 1
+        size = size[0] * 2, size[1] * 2
+    first = _step(low, LATITUDE, steps)
+    last = min(_step(high, LATITUDE, steps), (1 << steps) - 1)
+    west = math.floor((area.middle[0] - east_west + 180) / size[0])
+    east = math.floor((area.middle[0] + east_west + 180) / size[0])
+    columns = dict.fromkeys(column % (1 << steps) for column in range(west, east + 1))
+    shift = 2 * (STEPS - steps)
+    cells = [_spread(row) | _spread(column) << 1 for row in range(first, last + 1) for column in columns]
+    return sorted((cell << shift, cell + 1 << shift) for cell in cells)
+
+
+def _search(ctx: CommandContext, order: Tree, area: _Area, most: int) -> list[_Found]:
+    """Those within an area; only so many, if they need not be the nearest."""
+    found: list[_Found] = []
+    cells = [tuple(order.rank(sortable(float(end))) for end in ends) for ends in _cells(area)]
+    ctx.visit(sum(max(0, stop - start) for start, stop in cells))
+    for start, stop in cells:
+        for keys, _ in order.spans(start, stop) if start < stop else ():
+            for key in keys:
+                score = score_of(key)
+                away = area.distance(decoded(score))
+                if away is not None:
+                    found.append(_Found(key[SCORE_BYTES:], away, score))
+                    if len(found) == most:
+                        return found
+    return found
+
+
+class _Options:
+    """What a search was asked."""
+
+    def __init__(self, order: Tree | None, members: Tree | None) -> None:
+        self.order, self.members = order, members
+        self.middle: tuple[float, float] | None = None
+        self.radius = self.width = self.height = -1.0
+        self.unit = 1.0
+        self.count, self.any, self.sort = 0, False, 0
+        self.shown: dict[bytes, bool] = dict.fromkeys((b"WITHDIST", b"WITHHASH", b"WITHCOORD"), False)
+        self.target = b""
+        self.stores_distance = False
+
+    def member(self, name: bytes) -> None:
+        """Around a member."""
+        score = None if self.members is None else self.members.get(member_place(name))
+        if score is None and self.members is not None:
+            raise CommandError(b"ERR member %b does not exist" % name)
+        if score is not None and not math.isfinite(score):
+            raise CommandError(b"ERR could not decode requested zset member")
+        self.middle = (0.0, 0.0) if score is None else decoded(score)
+
+    def read(self, words: list[bytes], stores: bool, old: bool) -> None:
+        """All that follows the key, or what the old forms have before."""
+        words = words[::-1]  # noqa: FURB187 - the arguments stay as they are
+        while words:
+            name = words.pop().upper()
+            if name in self.shown and not stores:
+                self.shown[name] = True
+            elif name in (b"ASC", b"DESC"):
+                self.sort = 1 if name == b"ASC" else -1
+            elif name == b"COUNT" and words:
+                self.count = integer(words.pop())
+                if self.count < 1:
+                    raise CommandError(b"ERR COUNT must be > 0")
+                if words and words[-1].upper() == b"ANY":
+                    words.pop()
+                    self.any = True
+            elif name == b"STOREDIST" and stores and not old:
+                self.stores_distance = True
+            elif name in (b"STORE", b"STOREDIST") and old and words:
+                self.target, self.stores_distance = words.pop(), name == b"STOREDIST"
+            elif name == b"FROMMEMBER" and words and not old and self.middle is None:
+                self.member(words.pop())
+            elif name == b"FROMLONLAT" and len(words) > 1 and not old and self.middle is None:
+                self.middle = _place(words.pop(), words.pop())
+            elif name == b"BYRADIUS" and len(words) > 1 and not old and self.radius < 0 and self.width < 0:
+                self.radius = _length(
+                    words.pop(), b"ERR need numeric radius", b"ERR radius cannot be negative"
+                )
+                self.unit = _unit(words.pop())
+            elif name == b"BYBOX" and len(words) > 2 and not old and self.radius < 0 and self.width < 0:
+                self.width = decimal(words.pop(), b"ERR need numeric width")
+                self.height = _length(words.pop(), b"ERR need numeric height", _NEGATIVE)
+                if self.width < 0:
+                    raise CommandError(_NEGATIVE)
+                self.unit = _unit(words.pop())
+            elif name == b"ANY" and not self.count:
+                raise CommandError(b"ERR the ANY argument requires COUNT argument")
+            else:
+                raise syntax_error()
+
+    def found(self, ctx: CommandContext) -> list[_Found]:
+        """Those that are meant, in the order that was asked for."""
+        assert self.middle is not None
+        if self.order is None:
+            return []
+        unit = self.unit
+        if self.width >= 0:
+            width, height = max(self.width * unit, 1e-9), self.height * unit
+            area = _Area(self.middle, math.hypot(width, height) / 2, width, height)
+        else:
+            area = _Area(self.middle, self.radius * unit)
+        found = _search(ctx, self.order, area, self.count if self.any else 0)
+        sort = self.sort or (1 if self.count and not self.any else 0)
+        if sort:
+            found.sort(key=lambda each: each.away, reverse=sort < 0)
+        return found[: self.count] if self.count else found
+
+
+_ONE_OF = b"ERR exactly one of %b can be specified for %b"
+_NEGATIVE = b"ERR height or width cannot be negative"
+
+
+def _length(text: bytes, wrong: bytes, negative: bytes) -> float:
+    length = decimal(text, wrong)
+    if length < 0:
+        raise CommandError(negative)
+    return length
+
+
+def _reply(ctx: CommandContext, options: _Options, found: list[_Found]) -> bytes:
+    if not any(options.shown.values()):
+        return array([bulk(each.member) for each in found])
+    replies = []
+    for each in found:
+        parts = [bulk(each.member)]
+        if options.shown[b"WITHDIST"]:
+            parts.append(bulk(b"%.4f" % (each.away / options.unit)))
+        if options.shown[b"WITHHASH"]:
+            parts.append(number(int(each.score)))
+        if options.shown[b"WITHCOORD"]:
+            parts.append(_pair(ctx, decoded(each.score)))
+        replies.append(array(parts))
+    return array(replies)
+
+
+def _keep(ctx: CommandContext, options: _Options, target: bytes) -> bytes:
+    found = options.found(ctx)
+    scored = [
+        (each.member, each.away / options.unit if options.stores_distance else each.score) for each in found
+    ]
+    return store(ctx, target, scored)
+
+
+def _asked(ctx: CommandContext, args: list[bytes], key: int) -> _Options:
+    trees = sorted_set(ctx, args[key])
+    options = _Options(None, None) if trees is None else _Options(trees[1], trees[0])
+    options.read(args[key + 1 :], stores=key == 2, old=False)
+    if options.middle is None:
+        raise CommandError(_ONE_OF % (b"FROMMEMBER or FROMLONLAT", args[0].lower()))
+    if options.radius < 0 and options.width < 0:
+        raise CommandError(_ONE_OF % (b"BYRADIUS and BYBOX", args[0].lower()))
+    return options
+
+
+def geosearch(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Members within an area."""
+    options = _asked(ctx, args, 1)
+    return _reply(ctx, options, options.found(ctx))
+
+
+def geosearchstore(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Keep the members within an area."""
+    return _keep(ctx, _asked(ctx, args, 2), args[1])
+
+
+def _old(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes:
+    trees = sorted_set(ctx, args[1])
+    options = _Options(None, None) if trees is None else _Options(trees[1], trees[0])
+    at = 3 if by_member else 4
+    if len(args) < at + 2:
+        raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())
+    if by_member:
+        options.member(args[2])
+    else:
+        options.middle = _place(args[2], args[3])
+    if trees is not None or not by_member:  # Else Redis does not look at them.
+        options.radius = _length(args[at], b"ERR need numeric radius", b"ERR radius cannot be negative")
+        options.unit = _unit(args[at + 1])
+    options.read(args[at + 2 :], stores=False, old=not args[0].upper().endswith(b"_RO"))
+    if options.target and any(options.shown.values()):
+        raise CommandError(
+            b"ERR STORE option in GEORADIUS is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
+        )
+    return _keep(ctx, options, options.target) if options.target else _reply(ctx, options, options.found(ctx))
+
+
+def georadius(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Members around a place."""
+    return _old(ctx, args, by_member=False)
+
+
+def georadiusbymember(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Members around one of them."""
+    return _old(ctx, args, by_member=True)
+
+
+# fmt: off
+_AREA = "O(N + log M), N members around the area"
+_SHOWN = "[WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC]"
+_BY = "{FROMMEMBER member|FROMLONLAT longitude latitude} {BYRADIUS radius unit|BYBOX width height unit}"
+COMMANDS = (
+    command(
+        "GEOADD key [NX|XX] [CH] {longitude latitude member}...", -5, "write denyoom", geoadd, "geo",
+        "3.2.0", "Add or update members of a geospatial index", key=ONE_KEY, access=("RW update",),
+        complexity="O(log N) for each member",
+    ),
+    command(
+        "GEOPOS key [member...]", -2, "readonly", geopos, "geo", "3.2.0", "Return the coordinates of members",
+        key=ONE_KEY, access=READ,
+    ),
+    command(
+        "GEOHASH key [member...]", -2, "readonly", geohash, "geo", "3.2.0",
+        "Return the geohashes of members", key=ONE_KEY, access=READ,
+    ),
+    command(
+        "GEODIST key member1 member2 [unit]", -4, "readonly", geodist, "geo", "3.2.0",
+        "Return the distance between two members", key=ONE_KEY, access=READ,
+    ),
+    command(
+        f"GEOSEARCH key {_BY} [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]", -7,
+        "readonly", geosearch, "geo", "6.2.0", "List the members within an area", key=ONE_KEY, access=READ,
+        complexity=_AREA,
+    ),
+    command(
+        f"GEOSEARCHSTORE destination source {_BY} [ASC|DESC] [COUNT count [ANY]] [STOREDIST]", -8,
+        "write denyoom", geosearchstore, "geo", "6.2.0", "Store the members within an area", key=TWO_KEYS,
+        access=("OW update", "RO access"), complexity=_AREA,
+    ),
+    command(
+        f"GEORADIUS key longitude latitude radius unit {_SHOWN}", -6, "write denyoom movablekeys stores",
+        georadius, "geo", "3.2.0", "Deprecated form of GEOSEARCH", key=ONE_KEY, access=READ, complexity=_AREA,
+    ),
+    command(
+        f"GEORADIUSBYMEMBER key member radius unit {_SHOWN}", -5, "write denyoom movablekeys stores",
+        georadiusbymember, "geo", "3.2.0", "Deprecated form of GEOSEARCH with FROMMEMBER", key=ONE_KEY,
+        access=READ, complexity=_AREA,
+    ),
+    command(
+        f"GEORADIUS_RO key longitude latitude radius unit {_SHOWN}", -6, "readonly", georadius, "geo",
+        "3.2.10", "Read-only variant of GEORADIUS", key=ONE_KEY, access=READ, complexity=_AREA,
+    ),
+    command(
+        f"GEORADIUSBYMEMBER_RO key member radius unit {_SHOWN}", -5, "readonly", georadiusbymember, "geo",
+        "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY, access=READ, complexity=_AREA,
+    ),
+)
+# fmt: on

@@ -1,0 +1,102 @@
+"""What was delivered to the consumers of a group and not acknowledged."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from comity.store.types.elements import few
+from comity.store.types.streams.state import LAST_ID, ZERO_ID, Consumer, Group
+from comity.store.values.value import Value
+
+Delivered = tuple[int, int, int]
+"""(number of the consumer, when it last got it, how often it was delivered)."""
+
+_pack = msgspec.msgpack.Encoder().encode
+_unpack = msgspec.msgpack.Decoder(Delivered).decode
+
+
+class PendingEntries:
+    """The part of a stream's second tree that belongs to a group: by id, and once more by consumer and id."""
+
+    def __init__(self, value: Value, group: Group) -> None:
+        self.tree = value.trees[1]
+        self.prefix = b"\0" + group.number.to_bytes(8, "big")
+        self.consumers = [consumer.number for consumer in group.consumers.values()]
+
+    @staticmethod
+    def _prefix_of(consumer: int) -> bytes:
+        return b"\1" + consumer.to_bytes(8, "big")
+
+    def _between(self, prefix: bytes, first: bytes, last: bytes, count: int) -> list[bytes]:
+        start, stop = self.tree.rank(prefix + first), self.tree.rank(prefix + last + b"\0")
+        if count >= 0:
+            stop = min(stop, start + count)
+        few(stop - start)
+        return [key[len(prefix) :] for key in self.tree.span_keys(start, stop)] if start < stop else []
+
+    def __len__(self) -> int:
+        return self.tree.rank(self.prefix + LAST_ID + b"\0") - self.tree.rank(self.prefix)
+
+    def bounds(self) -> tuple[bytes, bytes]:
+        """Return the lowest and the highest pending id. The group must have one."""
+        start, skip = self.tree.rank(self.prefix), len(self.prefix)
+        return self.tree.at(start)[0][skip:], self.tree.at(start + len(self) - 1)[0][skip:]
+
+    def scan(self, consumer: Consumer | None, first: bytes, last: bytes) -> Iterator[bytes]:
+        """Yield the pending ids in a range, of one consumer or of all, reading only as far as needed."""
+        prefix = self.prefix if consumer is None else self._prefix_of(consumer.number)
+        start, stop = self.tree.rank(prefix + first), self.tree.rank(prefix + last + b"\0")
+        for keys, _ in self.tree.spans(start, stop):
+            yield from (key[len(prefix) :] for key in keys)
+
+    def count_of(self, consumer: Consumer) -> int:
+        """How many a consumer has."""
+        prefix = self._prefix_of(consumer.number)
+        return self.tree.rank(prefix + LAST_ID + b"\0") - self.tree.rank(prefix)
+
+    def all(self, first: bytes = ZERO_ID, last: bytes = LAST_ID, count: int = -1) -> list[bytes]:
+        """Ids between two, so many."""
+        return self._between(self.prefix, first, last, count)
+
+    def of(
+        self, consumer: Consumer, first: bytes = ZERO_ID, last: bytes = LAST_ID, count: int = -1
+    ) -> list[bytes]:
+        """Those of a consumer."""
+        return self._between(self._prefix_of(consumer.number), first, last, count)
+
+    def get(self, place: bytes) -> Delivered:
+        """How an id was delivered that is here."""
+        found: Delivered = _unpack(self.tree.get(self.prefix + place))
+        return found
+
+    def __contains__(self, place: bytes) -> bool:
+        return self.prefix + place in self.tree
+
+    def deliver(self, place: bytes, consumer: Consumer, at_ms: int, times: int) -> None:
+        """A consumer has it now, and nobody else."""
+        self.acknowledge(place)
+        self.tree.put(self.prefix + place, _pack((consumer.number, at_ms, times)))
+        self.tree.put(self._prefix_of(consumer.number) + place, b"")
+
+    def acknowledge(self, place: bytes) -> bool:
+        """Nobody has it any more; whether somebody had."""
+        held = self.tree.get(self.prefix + place)
+        if held is None:
+            return False
+        self.tree.remove(self.prefix + place)
+        self.tree.remove(self._prefix_of(_unpack(held)[0]) + place)
+        return True
+
+    def forget(self, consumer: Consumer) -> int:
+        """All that a consumer has; how many."""
+        places = self.of(consumer)
+        for place in places:
+            self.acknowledge(place)
+        return len(places)
+
+    def forget_all(self) -> None:
+        """The group is no more."""
+        for prefix in (self.prefix, *map(self._prefix_of, self.consumers)):
+            self.tree.cut(self.tree.rank(prefix), self.tree.rank(prefix + LAST_ID + b"\0"))

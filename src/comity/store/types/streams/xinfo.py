@@ -1,0 +1,187 @@
+"""XINFO: what there is to know of a stream, its groups and their consumers."""
+
+from __future__ import annotations
+
+from comity.formats.resp import array, mapping, simple
+from comity.formats.resp import integer as number
+from comity.store.command import READ, command
+from comity.store.commands.arguments import NO_SUCH_KEY, arity_error, integer, syntax_error
+from comity.store.context import CommandContext
+from comity.store.errors import CommandError
+from comity.store.replies import bulk
+from comity.store.types.streams.groups import no_group
+from comity.store.types.streams.pel import PendingEntries
+from comity.store.types.streams.state import (
+    LAST_ID,
+    UNKNOWN,
+    ZERO_ID,
+    Facts,
+    Group,
+    between,
+    counted,
+    entry,
+    facts_of,
+    has_gap,
+    text_of,
+)
+from comity.store.values.tree import Tree
+from comity.store.values.value import STREAM, Value
+
+Fields = dict[str, bytes]
+
+
+def _fields(fields: Fields, ctx: CommandContext) -> bytes:
+    return mapping([(bulk(name.encode()), value) for name, value in fields.items()], ctx.protocol)
+
+
+def _lag(tree: Tree, facts: Facts, group: Group, ctx: CommandContext) -> bytes:
+    """How many entries the group has still to read; null where some were deleted."""
+    read = group.read
+    if not facts.added:
+        return number(0)
+    if read == UNKNOWN or read > facts.added or has_gap(tree, facts, group.last):
+        read = counted(tree, facts, group.last)
+    return ctx.null if read == UNKNOWN else number(facts.added - read)
+
+
+def _read(group: Group, ctx: CommandContext) -> bytes:
+    return ctx.null if group.read == UNKNOWN else number(group.read)
+
+
+def _stream(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
+    tree, facts = value.trees[0], facts_of(value)
+    common = {
+        "length": number(len(tree)),
+        # As Redis has them, with a hundred entries in each.
+        "radix-tree-keys": number(-(-len(tree) // 100)),
+        "radix-tree-nodes": number(1 - -len(tree) // 100),
+        "last-generated-id": bulk(text_of(facts.last)),
+        "max-deleted-entry-id": bulk(text_of(facts.deleted)),
+        "entries-added": number(facts.added),
+        "recorded-first-entry-id": bulk(text_of(tree.at(0)[0] if len(tree) else ZERO_ID)),
+    }
+    if len(args) == 3:
+        first = between(tree, ZERO_ID, LAST_ID, 1)
+        last = between(tree, ZERO_ID, LAST_ID, 1, reverse=True)
+        ends = [entry(*found[0], ctx) if found else ctx.null for found in (first, last)]
+        fields = {
+            **common,
+            "groups": number(len(facts.groups)),
+            "first-entry": ends[0],
+            "last-entry": ends[1],
+        }
+        return _fields(fields, ctx)
+    if (
+        args[3].upper() != b"FULL"
+        or len(args) not in (4, 6)
+        or (len(args) == 6 and args[4].upper() != b"COUNT")
+    ):
+        raise syntax_error()
+    count = max(0, integer(args[5])) if len(args) == 6 else 10
+    count = count or -1
+    shown = array([entry(*each, ctx) for each in between(tree, ZERO_ID, LAST_ID, count)])
+    groups = array([_full(ctx, value, name, group, count) for name, group in sorted(facts.groups.items())])
+    return _fields({**common, "entries": shown, "groups": groups}, ctx)
+
+
+def _full(ctx: CommandContext, value: Value, name: bytes, group: Group, count: int) -> bytes:
+    waiting = PendingEntries(value, group)
+    names = {consumer.number: who for who, consumer in group.consumers.items()}
+    pending = []
+    for place in waiting.all(count=count):
+        holder, at_ms, times = waiting.get(place)
+        pending.append(array([bulk(text_of(place)), bulk(names[holder]), number(at_ms), number(times)]))
+    consumers = []
+    for who, consumer in sorted(group.consumers.items()):
+        held = [(place, waiting.get(place)) for place in waiting.of(consumer, count=count)]
+        fields = {
+            "name": bulk(who),
+            "seen-time": number(consumer.seen_ms),
+            "active-time": number(consumer.active_ms),
+            "pel-count": number(waiting.count_of(consumer)),
+            "pending": array(
+                [array([bulk(text_of(place)), number(at), number(n)]) for place, (_, at, n) in held]
+            ),
+        }
+        consumers.append(_fields(fields, ctx))
+    fields = {
+        "name": bulk(name),
+        "last-delivered-id": bulk(text_of(group.last)),
+        "entries-read": _read(group, ctx),
+        "lag": _lag(value.trees[0], facts_of(value), group, ctx),
+        "pel-count": number(len(waiting)),
+        "pending": array(pending),
+        "consumers": array(consumers),
+    }
+    return _fields(fields, ctx)
+
+
+def _groups(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
+    facts = facts_of(value)
+    found = []
+    for name, group in sorted(facts.groups.items()):
+        fields = {
+            "name": bulk(name),
+            "consumers": number(len(group.consumers)),
+            "pending": number(len(PendingEntries(value, group))),
+            "last-delivered-id": bulk(text_of(group.last)),
+            "entries-read": _read(group, ctx),
+            "lag": _lag(value.trees[0], facts, group, ctx),
+        }
+        found.append(_fields(fields, ctx))
+    return array(found)
+
+
+def _consumers(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
+    group = facts_of(value).groups.get(args[3])
+    if group is None:
+        raise no_group(args[2], args[3])
+    waiting = PendingEntries(value, group)
+    found = []
+    for who, consumer in sorted(group.consumers.items()):
+        inactive = -1 if consumer.active_ms < 0 else max(0, ctx.now_ms - consumer.active_ms)
+        fields = {
+            "name": bulk(who),
+            "pending": number(waiting.count_of(consumer)),
+            "idle": number(max(0, ctx.now_ms - consumer.seen_ms)),
+            "inactive": number(inactive),
+        }
+        found.append(_fields(fields, ctx))
+    return array(found)
+
+
+_SUBCOMMANDS = {b"STREAM": (_stream, 3, 6), b"GROUPS": (_groups, 3, 3), b"CONSUMERS": (_consumers, 4, 4)}
+
+
+def xinfo(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """What there is to know of a stream, its groups or the consumers of one."""
+    sub = args[1].upper()
+    if sub == b"HELP":
+        if len(args) > 2:
+            raise arity_error(b"xinfo|help")
+        return array([simple(f"XINFO {name.decode()} key ...") for name in _SUBCOMMANDS])
+    if sub not in _SUBCOMMANDS:
+        raise CommandError(b"ERR unknown subcommand '%b'. Try XINFO HELP." % args[1][:128])
+    apply, least, most = _SUBCOMMANDS[sub]
+    if not least <= len(args) <= most:
+        raise arity_error(b"xinfo|" + sub)
+    value = ctx.value(args[2], STREAM)
+    if value is None:
+        raise CommandError(NO_SUCH_KEY)
+    return apply(ctx, args, value)
+
+
+COMMANDS = (
+    command(
+        "XINFO subcommand key...",
+        -2,
+        "readonly timed",
+        xinfo,
+        "stream",
+        "5.0.0",
+        "Describe a stream, its groups or their consumers",
+        key=(2, 2, 1),
+        access=READ,
+        tips="nondeterministic_output",
+    ),
+)

@@ -1,0 +1,455 @@
+"""Strings: GET, SET and their kin."""
+
+from __future__ import annotations
+
+from comity.formats.resp import OK
+from comity.formats.resp import integer as number
+from comity.store import long_double
+from comity.store.command import (
+    ALL_KEYS,
+    ALL_SUCCEED,
+    BY_KEY,
+    CHANGE,
+    INSERT,
+    LARGE_VALUE,
+    LOOK,
+    ONE_KEY,
+    OVERWRITE,
+    PAIRS,
+    READ,
+    UPDATE,
+    command,
+)
+from comity.store.commands.arguments import (
+    INTEGER_MAX,
+    INTEGER_MIN,
+    NOT_A_FLOAT,
+    arity_error,
+    expiry_error,
+    integer,
+    syntax_error,
+)
+from comity.store.context import CommandContext, checked_length
+from comity.store.errors import CommandError
+from comity.store.limits import COPIES_PER_MADE
+from comity.store.replies import EMPTY, ONE, ZERO, bulk
+
+ANSWER_TOO_LONG = b"ERR the answer would have more than %d bytes; ask for fewer keys at a time"
+OVERFLOW = b"ERR increment or decrement would overflow"
+
+
+def get(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """The value of a key."""
+    data = ctx.get(args[1])
+    return ctx.null if data is None else bulk(data)
+
+
+def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Set a key, with conditions, a time to live, and the old value if wanted."""
+    if len(args) == 3:
+        ctx.put(args[1], args[2])
+        return OK
+    return _set_with_options(ctx, args)
+
+
+def _set_with_options(ctx: CommandContext, args: list[bytes]) -> bytes:
+    condition = b""
+    wants_old = False
+    expiry: tuple[bytes, bytes] | None = None
+    keeps = False
+    position = 3
+    while position < len(args):
+        option = args[position].upper()
+        if option in (b"NX", b"XX") and condition in (b"", option):
+            condition = option
+        elif option == b"GET":
+            wants_old = True
+        elif option == b"KEEPTTL" and expiry is None:
+            keeps = True
+        elif option in _EXPIRY_OPTIONS and not keeps and position + 1 < len(args):
+            if expiry is not None and expiry[0] != option:
+                raise syntax_error()
+            position += 1
+            expiry = option, args[position]
+        else:
+            raise syntax_error()
+        position += 1
+    expires_ms = 0 if expiry is None else expiry_time(ctx, b"set", *expiry)
+    key = args[1]
+    if not condition and not wants_old and not keeps:
+        ctx.put(key, args[2], expires_ms)
+        return OK
+    cell = ctx.cell(key)
+    if wants_old:
+        ctx.string(key)
+    old = None if cell is None or not wants_old else cell[0]
+    if old is not None:
+        ctx.make(len(old))
+    reply = (ctx.null if old is None else bulk(old)) if wants_old else OK
+    if (condition == b"NX" and cell is not None) or (condition == b"XX" and cell is None):
+        return reply if wants_old else ctx.null
+    if keeps and cell is not None:
+        expires_ms = cell[2]
+    ctx.put(key, args[2], expires_ms)
+    return reply
+
+
+_EXPIRY_OPTIONS = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
+
+
+def expiry_time(ctx: CommandContext, name: bytes, option: bytes, text: bytes) -> int:
+    """The time in unix milliseconds that EX, PX, EXAT or PXAT with this argument means."""
+    time = integer(text)
+    if time <= 0:
+        raise expiry_error(name)
+    if option in (b"EX", b"EXAT"):
+        time *= 1000
+    if option in (b"EX", b"PX"):
+        time += ctx.now_ms
+    if time > INTEGER_MAX:
+        raise expiry_error(name)
+    return time
+
+
+def setnx(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Set a key that does not exist."""
+    if ctx.cell(args[1]) is not None:
+        return ZERO
+    ctx.put(args[1], args[2])
+    return ONE
+
+
+def setex(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Set a key with a time to live in seconds."""
+    ctx.put(args[1], args[3], expiry_time(ctx, b"setex", b"EX", args[2]))
+    return OK
+
+
+def psetex(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Set a key with a time to live in milliseconds."""
+    ctx.put(args[1], args[3], expiry_time(ctx, b"psetex", b"PX", args[2]))
+    return OK
+
+
+def getset(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Set a key and reply with its old value."""
+    reply = _hand_out(ctx, args[1])
+    ctx.put(args[1], args[2])
+    return reply
+
+
+def _hand_out(ctx: CommandContext, key: bytes) -> bytes:
+    """The value of a key that is about to be lost or changed, or the error that keeps it from that."""
+    data = ctx.get(key)
+    if data is None:
+        return ctx.null
+    ctx.make(len(data))
+    return bulk(data)
+
+
+def getdel(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Reply with the value of a key and delete it."""
+    reply = _hand_out(ctx, args[1])
+    ctx.delete(args[1])
+    return reply
+
+
+def getex(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Reply with the value of a key and change when it expires."""
+    persists = False
+    expiry: tuple[bytes, bytes] | None = None
+    position = 2
+    while position < len(args):
+        option = args[position].upper()
+        if option == b"PERSIST" and expiry is None:
+            persists = True
+        elif option in _EXPIRY_OPTIONS and not persists and position + 1 < len(args):
+            if expiry is not None and expiry[0] != option:
+                raise syntax_error()
+            position += 1
+            expiry = option, args[position]
+        else:
+            raise syntax_error()
+        position += 1
+    key = args[1]
+    cell = ctx.string(key)
+    if cell is None:
+        return ctx.null
+    data = cell[0] or b""
+    ctx.make(len(data))
+    if expiry is not None:
+        ctx.put(key, data, expiry_time(ctx, b"getex", *expiry))
+    elif persists and cell[2]:
+        ctx.put(key, data)
+    return bulk(data)
+
+
+def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """The values of several keys."""
+    ctx.prefetch(args[1:])
+    room = ctx.limits.answer_bytes
+    parts = [b"*%d\r\n" % (len(args) - 1)]
+    for key in args[1:]:
+        cell = ctx.cell(key)
+        data = None if cell is None else cell[0]
+        if data.__class__ is not bytes:
+            parts.append(ctx.null)
+            continue
+        room -= len(data)
+        if room < 0:
+            raise CommandError(ANSWER_TOO_LONG % ctx.limits.answer_bytes)
+        parts += (b"$%d\r\n" % len(data), data, b"\r\n")
+    return b"".join(parts)
+
+
+def mset(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Set several keys at once."""
+    if len(args) % 2 == 0:
+        raise arity_error(args[0])
+    ctx.prefetch(args[1::2])
+    for position in range(1, len(args), 2):
+        ctx.put(args[position], args[position + 1])
+    return OK
+
+
+def msetnx(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Set several keys if none of them exists."""
+    if len(args) % 2 == 0:
+        raise arity_error(args[0])
+    keys = args[1::2]
+    ctx.prefetch(keys)
+    if any(ctx.cell(key) is not None for key in keys):
+        return ZERO
+    mset(ctx, args)
+    return ONE
+
+
+def append(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Add to the end of a value."""
+    cell = ctx.string(args[1])
+    if cell is None:
+        ctx.put(args[1], args[2])
+        return number(len(args[2]))
+    data = cell[0] or b""
+    checked_length(len(data) + len(args[2]), ctx.limits.string_bytes)
+    ctx.make(len(data) // COPIES_PER_MADE)
+    data += args[2]
+    ctx.put(args[1], data, cell[2])
+    return number(len(data))
+
+
+def strlen(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """The length of a value."""
+    return number(len(ctx.get(args[1]) or b""))
+
+
+def getrange(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """A part of a value; negative positions count from its end."""
+    start, end = integer(args[2]), integer(args[3])
+    data = ctx.get(args[1])
+    if not data or (start < 0 and end < 0 and start > end):
+        return EMPTY
+    size = len(data)
+    if start < 0:
+        start = max(size + start, 0)
+    if end < 0:
+        end = max(size + end, 0)
+    return bulk(data[start : end + 1])
+
+
+def setrange(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Overwrite a part of a value, which grows by zero bytes as needed."""
+    offset, part = integer(args[2]), args[3]
+    if offset < 0:
+        raise CommandError(b"ERR offset is out of range")
+    cell = ctx.string(args[1])
+    data = b"" if cell is None else cell[0] or b""
+    if not part:
+        return number(len(data))
+    checked_length(offset + len(part), ctx.limits.string_bytes)
+    ctx.make(max(offset - len(data), len(data) // COPIES_PER_MADE))
+    # Joined at once, and the zeros only ever read: a long value takes its memory once.
+    data = b"".join((data[:offset], bytes(max(0, offset - len(data))), part, data[offset + len(part) :]))
+    ctx.put(args[1], data, 0 if cell is None else cell[2])
+    return number(len(data))
+
+
+def _add(ctx: CommandContext, key: bytes, amount: int) -> bytes:
+    cell = ctx.string(key)
+    if cell is None:
+        total, expires_ms = amount, 0
+    else:
+        total, expires_ms = integer(cell[0] or b"") + amount, cell[2]
+    if not INTEGER_MIN <= total <= INTEGER_MAX:
+        raise CommandError(OVERFLOW)
+    text = b"%d" % total
+    ctx.put(key, text, expires_ms)
+    return b":%b\r\n" % text
+
+
+def incr(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Add one."""
+    return _add(ctx, args[1], 1)
+
+
+def decr(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Subtract one."""
+    return _add(ctx, args[1], -1)
+
+
+def incrby(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Add a number."""
+    return _add(ctx, args[1], integer(args[2]))
+
+
+def decrby(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Subtract a number."""
+    amount = integer(args[2])
+    if amount == INTEGER_MIN:
+        raise CommandError(b"ERR decrement would overflow")
+    return _add(ctx, args[1], -amount)
+
+
+def incrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Add a decimal number."""
+    cell = ctx.string(args[1])
+    text = sum_of(cell[0] if cell else b"0", args[2], NOT_A_FLOAT)
+    ctx.put(args[1], text, cell[2] if cell else 0)
+    return bulk(text)
+
+
+def sum_of(number: bytes, amount: bytes, wrong: bytes) -> bytes:
+    """Two decimal numbers added. wrong: the error where the first is none."""
+    # Both are read before either is found infinite, as a text that is no number is told first.
+    try:
+        right = _decimal(amount)
+    except ValueError:
+        raise CommandError(NOT_A_FLOAT) from None
+    try:
+        left = _decimal(number)
+    except ValueError:
+        raise CommandError(wrong) from None
+    try:
+        if left is None or right is None:
+            raise long_double.Infinite
+        return long_double.text_of(long_double.add(left, right))
+    except long_double.Infinite:
+        raise CommandError(b"ERR increment would produce NaN or Infinity") from None
+
+
+def check_finite(text: bytes) -> None:
+    """Raise where that is no number, or one without end."""
+    try:
+        if _decimal(text) is None:
+            raise CommandError(b"ERR value is NaN or Infinity")
+    except ValueError:
+        raise CommandError(NOT_A_FLOAT) from None
+
+
+def _decimal(text: bytes) -> long_double.Value | None:
+    try:
+        return long_double.parse(text)
+    except long_double.Infinite:
+        return None
+
+
+# fmt: off
+COMMANDS = (
+    command(
+        "GET key", 2, "readonly fast", get, "string", "1.0.0", "Return the value of a key",
+        key=ONE_KEY, access=READ,
+    ),
+    command(
+        "SET key value [NX|XX] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|"
+        "PXAT unix-time-milliseconds|KEEPTTL]",
+        -3, "write denyoom", set_, "string", "1.0.0",
+        "Set the value of a key, with an optional condition and time to live",
+        key=ONE_KEY, access=("RW access update variable_flags",),
+    ),
+    command(
+        "SETNX key value", 3, "write denyoom fast", setnx, "string", "1.0.0",
+        "Set a key to a value if the key does not exist", key=ONE_KEY, access=INSERT,
+    ),
+    command(
+        "SETEX key seconds value", 4, "write denyoom", setex, "string", "2.0.0",
+        "Set a value and its time to live in seconds", key=ONE_KEY, access=OVERWRITE,
+    ),
+    command(
+        "PSETEX key milliseconds value", 4, "write denyoom", psetex, "string", "2.6.0",
+        "Set a value and its time to live in milliseconds", key=ONE_KEY, access=OVERWRITE,
+    ),
+    command(
+        "GETSET key value", 3, "write denyoom fast", getset, "string", "1.0.0",
+        "Set the value of a key and return the old value", key=ONE_KEY, access=CHANGE,
+    ),
+    command(
+        "GETDEL key", 2, "write fast", getdel, "string", "6.2.0",
+        "Return the value of a key and delete the key", key=ONE_KEY, access=("RW access delete",),
+    ),
+    command(
+        "GETEX key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]",
+        -2, "write fast", getex, "string", "6.2.0",
+        "Return the value of a key and change its expiration time", key=ONE_KEY, access=CHANGE,
+        slow_on=LARGE_VALUE + ", when the time to live changes",
+    ),
+    command(
+        "MGET key...", -2, "readonly fast", mget, "string", "1.0.0",
+        "Return the values of several keys", key=ALL_KEYS, access=READ,
+        complexity="O(N) in the number of keys", tips=BY_KEY,
+    ),
+    command(
+        "MSET {key value}...", -3, "write denyoom", mset, "string", "1.0.1",
+        "Set several keys atomically", key=PAIRS, access=OVERWRITE,
+        complexity="O(N) in the number of keys", tips=f"{BY_KEY} {ALL_SUCCEED}",
+    ),
+    command(
+        "MSETNX {key value}...", -3, "write denyoom", msetnx, "string", "1.0.1",
+        "Set several keys atomically if none of them exists", key=PAIRS, access=INSERT,
+        complexity="O(N) in the number of keys", tips=f"{BY_KEY} response_policy:agg_min",
+    ),
+    command(
+        "APPEND key value", 3, "write denyoom fast", append, "string", "2.0.0",
+        "Append to a string", key=ONE_KEY, access=("RW insert",),
+        complexity="O(N) in the length of the whole value", slow_on=LARGE_VALUE,
+    ),
+    command(
+        "STRLEN key", 2, "readonly fast", strlen, "string", "2.2.0",
+        "Return the length of a value in bytes", key=ONE_KEY, access=LOOK,
+    ),
+    command(
+        "GETRANGE key start end", 4, "readonly", getrange, "string", "2.4.0",
+        "Return a substring", key=ONE_KEY, access=READ,
+        complexity="O(N) in the length of the part",
+    ),
+    command(
+        "SUBSTR key start end", 4, "readonly", getrange, "string", "1.0.0",
+        "Deprecated alias of GETRANGE", key=ONE_KEY, access=READ,
+        complexity="O(N) in the length of the part",
+    ),
+    command(
+        "SETRANGE key offset value", 4, "write denyoom", setrange, "string", "2.2.0",
+        "Overwrite part of a string", key=ONE_KEY, access=UPDATE,
+        complexity="O(N) in the length of the whole value", slow_on=LARGE_VALUE,
+    ),
+    command(
+        "INCR key", 2, "write denyoom fast", incr, "string", "1.0.0",
+        "Increment an integer by one", key=ONE_KEY, access=CHANGE,
+    ),
+    command(
+        "DECR key", 2, "write denyoom fast", decr, "string", "1.0.0",
+        "Decrement an integer by one", key=ONE_KEY, access=CHANGE,
+    ),
+    command(
+        "INCRBY key increment", 3, "write denyoom fast", incrby, "string", "1.0.0",
+        "Increment an integer", key=ONE_KEY, access=CHANGE,
+    ),
+    command(
+        "DECRBY key decrement", 3, "write denyoom fast", decrby, "string", "1.0.0",
+        "Decrement an integer", key=ONE_KEY, access=CHANGE,
+    ),
+    command(
+        "INCRBYFLOAT key increment", 3, "write denyoom fast", incrbyfloat, "string", "2.6.0",
+        "Increment a floating-point number", key=ONE_KEY, access=CHANGE,
+    ),
+)
+# fmt: on
