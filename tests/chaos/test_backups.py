@@ -26,7 +26,7 @@ from tests.integration.test_backup import typed
 import comity
 from comity.backup.archive import Archive
 from comity.backup.errors import when
-from comity.backup.packs import WHOLE
+from comity.backup.format import WHOLE
 from comity.backup.targets import target_at
 from comity.console.chaos.cluster import Cluster
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from tests.conformance.deployment import NAME
 from tests.unit.backup.backed_up import BackedUp, parsed
 
-from comity.backup.beside import renamed
+from comity.backup.restore_online import renamed
 
 TTL_MS = 500
 

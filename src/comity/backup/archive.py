@@ -19,7 +19,7 @@ import msgspec
 from xxhash import xxh3_128
 
 from comity.backup.errors import BackupError, DamageError, when
-from comity.backup.packs import DATA, WHOLE, Name, Pack, name_of
+from comity.backup.format import DATA, WHOLE, Name, Pack, name_of
 from comity.backup.targets import Target
 from comity.formats.versions import READ
 from comity.security.ciphers import KEY_BYTES, START_BYTES, Cipher, WrongKeyError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from comity.backup.packs import Share
+from comity.backup.format import GroupManifest
 from comity.node.runtime.backup_messages import Greeting, Group
 from comity.replica import LINEARIZABLE
 
@@ -37,7 +37,7 @@ def cut_off_replicas(group: Group, answered: Collection[Greeting]) -> tuple[int,
     return tuple(sorted(absent))
 
 
-def warning_for(shares: Iterable[Share]) -> str:
+def warning_for(shares: Iterable[GroupManifest]) -> str:
     """One line about all keyspaces that have replicas cut off, or "" if there are none."""
     nodes: dict[str, set[int]] = {}
     for share in shares:
@@ -50,7 +50,7 @@ def warning_for(shares: Iterable[Share]) -> str:
     )
 
 
-def restore_notes(name: str, shares: Collection[Share]) -> list[str]:
+def restore_notes(name: str, shares: Collection[GroupManifest]) -> list[str]:
     """What `comity restore` says about writes that a keyspace may miss."""
     if warning := warning_for(shares):
         return [warning]

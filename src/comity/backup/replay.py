@@ -10,8 +10,8 @@ import msgspec
 
 from comity.backup.archive import Archive, passing_cipher
 from comity.backup.errors import DamageError
+from comity.backup.format import AnyPiece, Chunk, DigestSample, Entries, KeyedValues, Name, RestorePoint
 from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
-from comity.backup.packs import AnyPiece, Chunk, Entries, Keys, Moment, Name, Sampled
 from comity.node.runtime.backup_messages import Position
 from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.change_feed import UNWATCHED
@@ -31,7 +31,7 @@ Advance = Callable[[int, int], None]
 class Replay:
     """Of one moment. aside: a file for what has to wait until the last snapshot is whole."""
 
-    def __init__(self, moment: Moment, engine: Engine, aside: IO[bytes]) -> None:
+    def __init__(self, moment: RestorePoint, engine: Engine, aside: IO[bytes]) -> None:
         self.image = Image({number: share.group for number, share in moment.shares.items()})
         self.bases = {number: share.base for number, share in moment.shares.items() if share.base}
         self._awaited = {number for number, base in self.bases.items() if base.serial}
@@ -80,10 +80,10 @@ class Replay:
     def _apply(self, piece: AnyPiece) -> None:
         machine = self.image.machines[piece.group]
         match piece:
-            case Sampled():
+            case DigestSample():
                 self._samples[piece.group, piece.position] = piece.digest
                 self._compare(machine)
-            case Keys():
+            case KeyedValues():
                 carry_out(machine, [args for commands in piece.values.values() for args in commands])
                 self._spend(FLUSH_BYTES // 32)
             case Entries():
@@ -108,7 +108,7 @@ class Replay:
                 flush(machine)
 
 
-def moment_in(archive: Archive, name: Name) -> Moment:
+def moment_in(archive: Archive, name: Name) -> RestorePoint:
     """With which a pack ends."""
     moment = archive.pack(name).moment
     if moment is None or 0 not in moment.shares or moment.shares[0].base is None:

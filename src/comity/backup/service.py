@@ -10,11 +10,11 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from comity.backup.archive import expired
+from comity.backup.capture import PAUSE_S, BackupCapture
 from comity.backup.errors import BackupError
-from comity.backup.nodes import Nodes
-from comity.backup.packs import PACK_BYTES, Packer
+from comity.backup.format import PACK_BYTES, Packer
+from comity.backup.node_client import Nodes
 from comity.backup.spool import Spool
-from comity.backup.taker import PAUSE_S, Taker
 from comity.node.runtime.backup_messages import Progress
 
 EARLY_MS = 100
@@ -50,7 +50,7 @@ class Service:
         say: Callable[[str], None],
     ) -> None:
         self.nodes, self.spool, self.plan, self.verify, self.say = nodes, spool, plan, verify, say
-        self.taker = Taker(nodes, seeds, Packer(run, spool.add), self.progress)
+        self.taker = BackupCapture(nodes, seeds, Packer(run, spool.add), self.progress)
         self.stopping = False
         self._renew_s = time.monotonic() + plan.snapshot_s
         self._rested_s = 0.0

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from comity.backup.archive import Archive, is_intact
 from comity.backup.errors import BackupError, TargetError
-from comity.backup.packs import WHOLE, Name, Pack, name_of
+from comity.backup.format import WHOLE, Name, Pack, name_of
 
 AGAIN_S = 1.0
 

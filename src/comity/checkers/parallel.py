@@ -12,7 +12,7 @@ from comity.checkers import linearizability
 from comity.checkers.datatypes import DataType
 from comity.checkers.errors import CheckerError
 from comity.checkers.history import History, Operation
-from comity.checkers.linearizability.deciding import Answer, Objects, decide_each
+from comity.checkers.linearizability.decision import Answer, Objects, decide_each
 from comity.checkers.verdict import Limits, Report
 from comity.workers import BackendMissing, Tell, Unfinished, Workers, silent, spread_over, workers_of
 

@@ -10,8 +10,8 @@ order. `leases` builds on any client. `adapter` holds everything that depends on
 """
 
 from comity.client.adapter import IncompatibleRedisError
-from comity.client.asynchronous import AsyncClient
+from comity.client.async_client import AsyncClient
 from comity.client.client import Client
-from comity.client.outcomes import NotDoneError, UnknownOutcomeError
+from comity.client.errors import NotDoneError, UnknownOutcomeError
 
 __all__ = ["AsyncClient", "Client", "IncompatibleRedisError", "NotDoneError", "UnknownOutcomeError"]

@@ -11,10 +11,10 @@ import redis
 import redis.asyncio
 
 from comity.client import adapter
-from comity.client.caller import Caller
+from comity.client.executor import CommandExecutor
+from comity.client.failover import FailoverMixin
 from comity.client.options import Options
 from comity.client.sessions import Session
-from comity.client.travelling import Travelling
 
 
 class _Bell:
@@ -30,7 +30,7 @@ class _Bell:
                 await self._rung.wait()
 
 
-class _Plain(Travelling, adapter.AsyncConnection):
+class _Plain(FailoverMixin, adapter.AsyncConnection):
     secure = False
 
     def is_open(self) -> bool:
@@ -112,7 +112,7 @@ class AsyncConnectionPool(redis.asyncio.ConnectionPool):
 
     def __init__(self, like: redis.asyncio.ConnectionPool, options: Options) -> None:
         super().__init__(like.connection_class, like.max_connections, **like.connection_kwargs)
-        self.caller = Caller(self, options, TRAVELLING[self.connection_class], _Bell, Session())
+        self.caller = CommandExecutor(self, options, TRAVELLING[self.connection_class], _Bell, Session())
         adapter.share_connections(self, self.caller.pool.free, self.caller.pool.in_use)
 
     async def get_connection(self, command_name: Any = None, *keys: Any, **options: Any) -> Any:

@@ -6,9 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from comity.client.commands import Request, Words
-from comity.client.members import Members
-from comity.client.numbers import Numbers
-from comity.client.outcomes import (
+from comity.client.errors import (
     INDETERMINATE,
     PASSING,
     REFUSALS,
@@ -16,6 +14,8 @@ from comity.client.outcomes import (
     UnknownOutcomeError,
     reply_code,
 )
+from comity.client.request_ids import RequestIds
+from comity.client.topology import ClusterTopology
 
 MOST = 64
 """Of so many writes a group keeps the answers for whoever asks again."""
@@ -85,7 +85,7 @@ class Call:
         """Whether it may wait for other clients."""
         return not self.transaction and any(each.facts.blocks for each in self.requests)
 
-    def words(self, numbers: Numbers) -> list[Words]:
+    def words(self, numbers: RequestIds) -> list[Words]:
         """What to send. Every attempt has the same numbers."""
         if self._words:
             return self._words
@@ -109,7 +109,7 @@ class Call:
         if self.tied or (self.unknown and not self.numbered):
             raise self.failure(error)
 
-    def answered(self, replies: list[Any], numbers: Numbers, members: Members) -> Exception | None:
+    def answered(self, replies: list[Any], numbers: RequestIds, members: ClusterTopology) -> Exception | None:
         """Keep the replies that are final. Returns the error for which the rest is to be sent again, None
         where the call is over."""
         for at in range(len(replies) - 1 if self.transaction else 0, len(replies)):

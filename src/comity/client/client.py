@@ -13,15 +13,15 @@ from redis.retry import Retry
 
 from comity.client import adapter
 from comity.client.blocking import finish
-from comity.client.caller import Calling
 from comity.client.connections import TRAVELLING, ConnectionPool
-from comity.client.near import MISSING, PLAIN
+from comity.client.executor import ExecutorMixin
+from comity.client.near_cache import MISSING, PLAIN
 from comity.client.options import Options, of_url
 from comity.client.pipeline import Fetching
-from comity.client.trust import trusting
+from comity.client.verified import trusting
 
 
-class Client(Calling, redis.Redis):
+class Client(ExecutorMixin, redis.Redis):
     """A `redis.Redis` that discovers all nodes of a cluster, fails over, and retries writes safely.
 
     It accepts the keywords of `redis.Redis`, and these:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from redis.utils import str_if_bytes
 
-from comity.client.members import LINEARIZABLE, Keyspace, Member, Members
+from comity.client.topology import LINEARIZABLE, ClusterTopology, Keyspace, Member
 
 HARMLESS = frozenset({"ECHO", "INFO", "PING", "TIME", "WATCH", "UNWATCH", "SCRIPT EXISTS", "SCRIPT LOAD"})
 """They may be done twice, though the server does not call them readers of data."""
@@ -54,7 +54,7 @@ class Request(NamedTuple):
 class Commands:
     """All that the cluster knows. level: what reads promise. encode: gives a word as it is sent."""
 
-    def __init__(self, members: Members, level: str, encode: Callable[[Any], Any]) -> None:
+    def __init__(self, members: ClusterTopology, level: str, encode: Callable[[Any], Any]) -> None:
         self.members, self.level = members, level
         self.learned = False
         self._encode = encode

@@ -15,10 +15,10 @@ import redis
 
 from comity.client import adapter
 from comity.client.blocking import finish
-from comity.client.caller import Caller
+from comity.client.executor import CommandExecutor
+from comity.client.failover import SHORTEST_S, FailoverMixin
 from comity.client.options import Options
 from comity.client.sessions import Session
-from comity.client.travelling import SHORTEST_S, Travelling
 
 
 class _Bell:
@@ -33,7 +33,7 @@ class _Bell:
         self._silent.acquire(timeout=min(seconds, threading.TIMEOUT_MAX))
 
 
-class _Plain(Travelling, adapter.Connection):
+class _Plain(FailoverMixin, adapter.Connection):
     secure = False
 
     def is_open(self) -> bool:
@@ -115,7 +115,7 @@ TRAVELLING: dict[Any, Any] = {redis.Connection: _Plain, redis.SSLConnection: _Se
 class ConnectionPool(redis.ConnectionPool):
     """The caller's pool, as redis-py sees it. Clients that share it share their session and near cache."""
 
-    caller: Caller
+    caller: CommandExecutor
 
     def __init__(self, like: redis.ConnectionPool, options: Options) -> None:
         self._cluster_options = options
@@ -126,7 +126,9 @@ class ConnectionPool(redis.ConnectionPool):
         """Begin anew, with nothing but what the session has seen."""
         self.pid = os.getpid()
         session = Session(self.caller.session.tokens) if hasattr(self, "caller") else Session()
-        self.caller = Caller(self, self._cluster_options, TRAVELLING[self.connection_class], _Bell, session)
+        self.caller = CommandExecutor(
+            self, self._cluster_options, TRAVELLING[self.connection_class], _Bell, session
+        )
         adapter.share_connections(self, self.caller.pool.free, self.caller.pool.in_use)
 
     def get_connection(self, command_name: Any = None, *keys: Any, **options: Any) -> Any:

@@ -13,9 +13,9 @@ from redis.client import EMPTY_RESPONSE, NEVER_DECODE
 from redis.exceptions import ExecAbortError
 
 from comity.client.call import Call
-from comity.client.caller import NO_ANSWER, Caller
 from comity.client.commands import Words
-from comity.client.outcomes import UnknownOutcomeError
+from comity.client.errors import UnknownOutcomeError
+from comity.client.executor import NO_ANSWER, CommandExecutor
 
 Queued = Sequence[tuple[Words, Mapping[str, Any]]]
 """The commands of a pipeline, each with redis-py's options for its reply."""
@@ -94,7 +94,7 @@ class Fetching:
 
     async def fetch(self, commands: Queued, *, transaction: bool) -> list[Any]:
         """The replies to these commands, and to MULTI and EXEC around them."""
-        caller: Caller = self.connection_pool.caller
+        caller: CommandExecutor = self.connection_pool.caller
         patience = await caller.begin()
         requests = [
             caller.commands.request(words, NEVER_DECODE in options)

@@ -8,9 +8,9 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Protocol
 
-from comity.client.members import Member, Members
-from comity.client.outcomes import NotDoneError
-from comity.client.travelling import Travelling
+from comity.client.errors import NotDoneError
+from comity.client.failover import FailoverMixin
+from comity.client.topology import ClusterTopology, Member
 
 STAY_S = 1.0
 """In a full pool a connection stays with its node so long at least: any node passes a command on."""
@@ -20,7 +20,7 @@ class NoConnectionError(NotDoneError):
     """All connections were in use for too long."""
 
 
-class Bell(Protocol):
+class PoolWaiter(Protocol):
     """How a thread waits, or a task."""
 
     def ring(self) -> None:
@@ -33,14 +33,16 @@ class Bell(Protocol):
 class Pool:
     """Lends connections. make: gives a new one, which is not open yet."""
 
-    def __init__(self, members: Members, most: int, make: Callable[[], Travelling], bell: type[Bell]) -> None:
+    def __init__(
+        self, members: ClusterTopology, most: int, make: Callable[[], FailoverMixin], bell: type[PoolWaiter]
+    ) -> None:
         self.members, self.most = members, most
-        self.free: list[Travelling] = []
-        self.in_use: set[Travelling] = set()
+        self.free: list[FailoverMixin] = []
+        self.in_use: set[FailoverMixin] = set()
         self._make, self._bell = make, bell
         self._lock = threading.RLock()  # A pipeline that is collected gives its connection back at any time.
-        self._waiting: OrderedDict[Bell, None] = OrderedDict()
-        self._handed: dict[Bell, Travelling] = {}
+        self._waiting: OrderedDict[PoolWaiter, None] = OrderedDict()
+        self._handed: dict[PoolWaiter, FailoverMixin] = {}
         self._longest_wait_s = 0.0
 
     @property
@@ -54,7 +56,7 @@ class Pool:
             "longest_wait_s": self._longest_wait_s,
         }
 
-    async def take(self, member: Member, within_s: float, *, moves: bool = True) -> Travelling:
+    async def take(self, member: Member, within_s: float, *, moves: bool = True) -> FailoverMixin:
         """A connection, to this node if possible. moves: one to another node may be closed for that."""
         with self._lock:
             connection = self._unused(member)
@@ -70,7 +72,7 @@ class Pool:
             connection.move(member)
         return connection
 
-    def _unused(self, member: Member) -> Travelling | None:
+    def _unused(self, member: Member) -> FailoverMixin | None:
         free = self.free
         for at in range(len(free) - 1, -1, -1):
             if free[at].member is member:
@@ -81,7 +83,7 @@ class Pool:
             return connection
         return free.pop(0) if free else None
 
-    async def _wait(self, bell: Bell, within_s: float) -> Travelling:
+    async def _wait(self, bell: PoolWaiter, within_s: float) -> FailoverMixin:
         began_s = time.monotonic()
         try:
             await bell.wait(within_s)
@@ -97,7 +99,7 @@ class Pool:
             )
         return connection
 
-    def _leave(self, bell: Bell, began_s: float) -> Travelling | None:
+    def _leave(self, bell: PoolWaiter, began_s: float) -> FailoverMixin | None:
         """Leave the queue, with the connection that has come meanwhile."""
         with self._lock:
             self._longest_wait_s = max(self._longest_wait_s, time.monotonic() - began_s)
@@ -110,7 +112,7 @@ class Pool:
             for connection in (*self.free, *(self.in_use if in_use else ())):
                 connection.drop()
 
-    def give(self, connection: Travelling) -> None:
+    def give(self, connection: FailoverMixin) -> None:
         """Hand a connection to the first in the queue, or keep it."""
         with self._lock:
             if connection not in self.in_use:

@@ -9,7 +9,7 @@ import time
 from collections import deque
 from typing import Literal, NamedTuple
 
-from comity.client.members import place
+from comity.client.topology import place
 from comity.formats import resp
 from comity.protocols.byzantine.asking import Asking, Testimony
 from comity.protocols.byzantine.charter import Charter

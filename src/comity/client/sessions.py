@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 
-from comity.client.members import LINEARIZABLE
+from comity.client.topology import LINEARIZABLE
 
 SESSION = "COMITY.SESSION"
 UNBOUND = frozenset({LINEARIZABLE, "eventual"})

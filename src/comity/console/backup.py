@@ -20,7 +20,7 @@ import typer
 
 from comity.backup.archive import spans
 from comity.backup.errors import BackupError, DamageError, when
-from comity.backup.nodes import Ports
+from comity.backup.node_client import Ports
 from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
 from comity.console.detached import detach
@@ -297,10 +297,10 @@ def verify(
     Example:
         comity backup verify file:///var/backups/comity --encryption-key file:backup.key
     """
-    from comity.backup.comparing import difference
-    from comity.backup.founding import found
+    from comity.backup.bootstrap import found
     from comity.backup.replay import replay
-    from comity.backup.survivors import opened, salvage
+    from comity.backup.salvage import opened, salvage
+    from comity.backup.verify import difference
     from comity.server.config import ServerConfig
 
     place = place or (_progress("backup verify", url) or Progress()).target

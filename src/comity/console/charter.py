@@ -19,7 +19,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from comity.client.adapter import connect_without_client_info
-from comity.client.members import place
+from comity.client.topology import place
 from comity.console import exits, login
 from comity.console.options import AsJson
 from comity.console.port import fail

@@ -20,7 +20,7 @@ from comity.console import exits
 from comity.console.options import AsJson, ProtocolOption, among, ending_in
 from comity.console.port import fail, words_of
 from comity.console.progress import many
-from comity.explorer import Model, Result, Unexplorable, search, story
+from comity.explorer import Model, Result, Unexplorable, counterexample, search
 from comity.explorer.cores import Cores
 from comity.explorer.models import MODELS
 from comity.keyspaces.catalogue import KeyspaceError
@@ -204,7 +204,7 @@ def explore(
         if not as_json:
             typer.echo("".join(f"  {line}\n" for line in _told(result, took)))
         if result.violation and not picture:
-            picture = story.draw(title, bounds.nodes, result.counterexample, result.violation)
+            picture = counterexample.draw(title, bounds.nodes, result.counterexample, result.violation)
         if result.cut_by == INTERRUPT:
             codes.append(exits.INTERRUPTED)
             break

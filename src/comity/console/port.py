@@ -122,7 +122,7 @@ def ask(command: str, url: str, *words: str) -> Any:
     """What the first node that answers replies; ends the command where none does, or it is an error."""
     import redis
 
-    from comity.client.outcomes import INDETERMINATE, reply_code
+    from comity.client.errors import INDETERMINATE, reply_code
 
     try:
         addresses = nodes_at(url)

@@ -14,9 +14,9 @@ from typing import Annotated
 import msgspec
 import typer
 
+from comity.backup.bootstrap import found
 from comity.backup.errors import BackupError, when
-from comity.backup.founding import found
-from comity.backup.survivors import Remains, foremost, has_others, opened, salvage
+from comity.backup.salvage import SalvagedGroup, foremost, has_others, opened, salvage
 from comity.console.options import AsJson, RaftLogs, Sources
 from comity.console.port import CONNECT_TIMEOUT_S, fail
 from comity.console.restoring import bar, disk_key, record_of, scratch, told
@@ -183,7 +183,7 @@ def _answers(address: str) -> bool:
     return True
 
 
-def _table(remains: Sequence[Remains]) -> list[str]:
+def _table(remains: Sequence[SalvagedGroup]) -> list[str]:
     rows: list[tuple[object, ...]] = [
         ("keyspace", "replication", "from node", "last entry", "written (UTC)", "may be lost")
     ]

@@ -13,13 +13,13 @@ import redis
 import typer
 
 from comity.backup.archive import GAP_MS, newest
-from comity.backup.beside import definition_of, renamed, with_kept
+from comity.backup.bootstrap import AT_ONCE, AT_ONCE_BYTES, found
 from comity.backup.errors import BackupError, when
-from comity.backup.founding import AT_ONCE, AT_ONCE_BYTES, found
+from comity.backup.format import WHOLE, Name, RestorePoint
 from comity.backup.gaps import restore_notes
 from comity.backup.image import Image
-from comity.backup.packs import WHOLE, Moment, Name
 from comity.backup.replay import moment_in, replay
+from comity.backup.restore_online import definition_of, renamed, with_kept
 from comity.console.nodes import survey
 from comity.console.options import AsJson, Url
 from comity.console.port import ask, connect, fail
@@ -161,7 +161,7 @@ def restore(
 
 
 def _notes(
-    image: Image, moment: Moment, names: Collection[str], listing: Mapping[Name, int], partial: bool
+    image: Image, moment: RestorePoint, names: Collection[str], listing: Mapping[Name, int], partial: bool
 ) -> list[str]:
     """What is not simply as of the moment. Raises `BackupError` for what nobody has agreed to."""
     notes = []

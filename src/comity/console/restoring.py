@@ -19,7 +19,7 @@ from rich.progress import Progress
 
 from comity.backup.archive import Archive, newest, passing_cipher, spans
 from comity.backup.errors import BackupError, DamageError, TargetError, when
-from comity.backup.packs import PARTIAL, WHOLE, Name
+from comity.backup.format import PARTIAL, WHOLE, Name
 from comity.backup.replay import Advance
 from comity.backup.targets import target_at
 from comity.console.port import fail

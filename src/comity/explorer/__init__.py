@@ -5,7 +5,7 @@
 `space` puts the answers together to states of the world, `search` walks them, and `story` tells a run.
 """
 
-from comity.explorer.judge import Operation, Violation
+from comity.explorer.checker import Operation, Violation
 from comity.explorer.model import Bounds, Model, Node, Turn, Unexplorable
 from comity.explorer.search import Result, explore
 

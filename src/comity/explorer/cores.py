@@ -14,8 +14,8 @@ from typing import Any
 
 from xxhash import xxh3_64_intdigest
 
+from comity.explorer.checker import REFUSED, WRITE, Call, Operation, Violation
 from comity.explorer.fingerprint import Fingerprints
-from comity.explorer.judge import REFUSED, WRITE, Call, Operation, Violation
 from comity.explorer.model import Bounds, Model, Node, Turn, Unexplorable
 from comity.keyspaces.options import AnyProtocol, is_chartered, is_lattice, is_log, is_viewed
 from comity.replica import (

@@ -7,7 +7,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from comity.explorer.judge import ANSWERED, READ, REFUSED, UNKNOWN, WRITE, Call, Decision, Judge, Operation
+from comity.explorer.checker import ANSWERED, READ, REFUSED, UNKNOWN, WRITE, Call, Decision, Judge, Operation
 
 State = TypeVar("State")
 

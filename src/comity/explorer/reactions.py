@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import permutations
 from typing import Any, NamedTuple
 
-from comity.explorer.judge import ASKED, UNKNOWN, Call, Operation, Violation
+from comity.explorer.checker import ASKED, UNKNOWN, Call, Operation, Violation
 from comity.explorer.model import Model, Node, Turn, Unexplorable
 
 RECEIVE, REQUEST, TIMEOUT, SYNC, CRASH = "receive", "request", "timeout", "sync", "crash"

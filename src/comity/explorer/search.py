@@ -11,10 +11,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from comity.explorer.counterexample import Line, tell
 from comity.explorer.model import Bounds, Model
 from comity.explorer.reactions import Asymmetric, Heeded, Reactions
 from comity.explorer.space import Ledger, Seat, Space, Step
-from comity.explorer.story import Line, tell
 
 HELD, BROKEN, UNDECIDED, NOTHING_TESTED = "held", "broken", "undecided", "nothing tested"
 COMPARED = 256

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any
 
-from comity.explorer.judge import ANSWERED, Call, Operation
+from comity.explorer.checker import ANSWERED, Call, Operation
 from comity.explorer.model import Bounds, Model
 from comity.explorer.reactions import (
     CRASH,

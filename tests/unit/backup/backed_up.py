@@ -11,11 +11,11 @@ import msgspec
 from tests.unit.node.small_cluster import Cluster
 
 from comity.backup.archive import Archive, newest
+from comity.backup.capture import BackupCapture
 from comity.backup.errors import TargetError
+from comity.backup.format import WHOLE, Name, Pack, Packer
 from comity.backup.image import Image
-from comity.backup.packs import WHOLE, Name, Pack, Packer
 from comity.backup.replay import replay
-from comity.backup.taker import Taker
 from comity.node import Host
 from comity.node.runtime.backup_messages import RUN, Progress, Request, encode
 from comity.replica import NEVER
@@ -73,7 +73,7 @@ class BackedUp:
         self.archive.claim("cluster")
         self.do("CONFIG", "SET", RUN, "run")
         cluster.run(100)
-        self.taker = Taker(self, list(map(str, cluster.hosts)), Packer("run", self._write), Progress)
+        self.taker = BackupCapture(self, list(map(str, cluster.hosts)), Packer("run", self._write), Progress)
 
     def _write(self, name: Name, pack: Pack) -> None:
         self.shelf.put(str(name), self.archive.encode(str(name), pack))

@@ -13,7 +13,7 @@ from tests.unit.node.small_cluster import Cluster
 
 from comity.backup.archive import Archive, expired
 from comity.backup.errors import BackupError, DamageError
-from comity.backup.packs import DATA, PARTIAL, WHOLE, Name, Pack
+from comity.backup.format import DATA, PARTIAL, WHOLE, Name, Pack
 from comity.backup.spool import Spool
 
 KEY = bytes(range(32))

@@ -6,7 +6,7 @@ import pytest
 from tests.unit.backup.backed_up import held
 from tests.unit.backup.test_moments import started
 
-from comity.backup.packs import WHOLE
+from comity.backup.format import WHOLE
 from comity.backup.replay import moment_in
 from comity.console.restore import _notes
 

@@ -12,11 +12,11 @@ from tests.unit.backup.backed_up import BackedUp, held, parsed
 from tests.unit.node.chartered_cluster import Chartered
 from tests.unit.node.small_cluster import Cluster
 
-from comity.backup import taker
+from comity.backup import capture
 from comity.backup.archive import expired, spans
 from comity.backup.errors import DamageError
+from comity.backup.format import PARTIAL, WHOLE
 from comity.backup.image import Image
-from comity.backup.packs import PARTIAL, WHOLE
 from comity.backup.replay import moment_in
 from comity.node import NodeLimits, Turn
 from comity.node.runtime.backup_messages import Fetch, PauseWrites, ReadSnapshot, ResumeWrites, encode
@@ -290,7 +290,7 @@ def test_moments_are_instants_during_moves_transactions_and_crashes(seeds: int) 
 
 def _believes_anybody(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
-        taker, "instant", lambda _, told, alone: max((each.end for each in told.values()), default=None)
+        capture, "instant", lambda _, told, alone: max((each.end for each in told.values()), default=None)
     )
 
 

@@ -14,7 +14,7 @@ from tests.unit.backup.backed_up import BackedUp
 from tests.unit.backup.test_moments import started
 from tests.unit.node.small_cluster import Cluster
 
-from comity.backup.beside import renamed
+from comity.backup.restore_online import renamed
 from comity.console import recover
 from comity.console.backup import verify
 from comity.server.datadir import _LOCK, Bootstrap, DataDirectory

@@ -17,8 +17,8 @@ from tests.unit.checkers.random_histories import random_history
 from tests.unit.checkers.test_linearizable_differential import draw_cas_register, draw_kv, draw_register
 
 from comity.checkers import Analysis, Limits, Status, analyse, by_key, inputs, open_history, write_history
-from comity.checkers.by_key import ByKey, parts, shelf
-from comity.checkers.linearizability import deciding
+from comity.checkers.by_key import ByKey, parts, spill
+from comity.checkers.linearizability import decision
 from comity.console.main import main
 
 LIMITS = Limits(clock_ns=lambda: 0)
@@ -93,7 +93,7 @@ def test_collections_are_told_as_in_memory(file: Path, name: str) -> None:
 
 
 def test_hard_keys_get_more_states_round_by_round(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(deciding, "FIRST_STATES", 1)
+    monkeypatch.setattr(decision, "FIRST_STATES", 1)
     nothing: Any = None
     write_history(
         random_history(random.Random(1), register, None, draw_cas_register, nothing, 400, 20, 4, 0, 0.05),
@@ -182,7 +182,7 @@ def test_a_full_disk_is_told_with_what_to_do(
 
 
 def test_the_history_is_never_whole_in_memory(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shelf, "PILES", 32)
+    monkeypatch.setattr(spill, "PILES", 32)
     monkeypatch.setattr(inputs, "BATCH_BYTES", 20_000)
     file.write_text("\n".join(map(json.dumps, histories.registers(random.Random(1), 8_000))))
     peaks = []

@@ -15,7 +15,7 @@ from redis.retry import Retry
 
 import comity
 from comity.client import IncompatibleRedisError, adapter
-from comity.client.outcomes import reply_code
+from comity.client.errors import reply_code
 
 SOURCE = Path(comity.__file__).parent
 CLIENTS = [comity.Client, comity.AsyncClient]

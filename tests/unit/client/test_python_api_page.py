@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import comity
-from comity.client import leases, trust
+from comity.client import leases, verified
 from comity.client.options import Options
 from comity.server.embedded_txn import Transaction
 
@@ -57,7 +57,7 @@ def test_every_parameter_of_a_client_is_listed(cls):
         each.name for each in inspect.signature(cls).parameters.values() if each.default is not each.empty
     ]
     options = [field.name for field in dataclasses.fields(Options)]
-    byzantine = re.findall(r'given\.pop\("(\w+)"', inspect.getsource(trust))
+    byzantine = re.findall(r'given\.pop\("(\w+)"', inspect.getsource(verified))
     assert "charter" in byzantine
     assert missing({*named, *options, *byzantine} - {"ssl", "ssl_ca_certs"}, "Parameters") == []
 

@@ -10,7 +10,7 @@ import pytest
 import redis
 
 from comity.checkers.history import Outcome
-from comity.client.outcomes import reply_code
+from comity.client.errors import reply_code
 from comity.console.chaos.cluster import connect
 from comity.console.chaos.outcomes import connection_usable, outcome_of, unexpected
 

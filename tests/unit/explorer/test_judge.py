@@ -7,7 +7,7 @@ from typing import NamedTuple
 import pytest
 
 from comity.checkers import Event, EventType, HistoryBuilder, Status, check_history
-from comity.explorer.judge import (
+from comity.explorer.checker import (
     ANSWERED,
     ASKED,
     REFUSED,

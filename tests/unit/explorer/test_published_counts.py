@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from comity.explorer import Bounds, Model, Node, Operation, Turn, explore
-from comity.explorer.judge import ANSWERED, ASKED, Call, Judge
+from comity.explorer.checker import ANSWERED, ASKED, Call, Judge
 
 
 class WithClients(Model[Any]):

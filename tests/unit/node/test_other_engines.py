@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
-from comity.backup.founding import successor
-from comity.backup.survivors import salvage
+from comity.backup.bootstrap import successor
+from comity.backup.salvage import salvage
 from comity.formats.versions import Formats
 from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import ERASED, EngineError, Fenced, Row, Space, Unavailable, place_of

@@ -17,12 +17,12 @@ from msgspec.structs import replace
 
 from comity.checkers.analysis import Analysis, analysis_of, says_something
 from comity.checkers.by_key.parts import Finding, Part, Tally, decide_part, objects_in
-from comity.checkers.by_key.shelf import Pile, Shelf
+from comity.checkers.by_key.spill import Pile, Shelf
 from comity.checkers.datatypes import TRANSACTION_TYPES, data_type_named
 from comity.checkers.errors import UnsuitableHistory
 from comity.checkers.history import Operation, Outcome
 from comity.checkers.linearizability import DETAILED_VIOLATIONS, MODEL, explained_violation, statistics_of
-from comity.checkers.linearizability.deciding import decide, rounds
+from comity.checkers.linearizability.decision import decide, rounds
 from comity.checkers.linearizability.problem import problem_of
 from comity.checkers.parallel import checking_on
 from comity.checkers.semantics import Semantics

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.checkers.by_key.shelf import unpacked
+from comity.checkers.by_key.spill import unpacked
 from comity.checkers.datatypes import DataType
 from comity.checkers.errors import UnsuitableHistory
 from comity.checkers.history import History, Operation
 from comity.checkers.linearizability import named_violation, split_by_object, statistics_of, unknown_verdict
-from comity.checkers.linearizability.deciding import decide
+from comity.checkers.linearizability.decision import decide
 from comity.checkers.linearizability.problem import problem_of
 from comity.checkers.verdict import Limits, Status, Verdict
 

@@ -15,7 +15,7 @@ import msgspec
 from comity.checkers.datatypes import DataType
 from comity.checkers.history import History, Operation, Outcome
 from comity.checkers.linearizability.core import core_of
-from comity.checkers.linearizability.deciding import Answer, DecideEach, decide, decide_all, decide_each
+from comity.checkers.linearizability.decision import Answer, DecideEach, decide, decide_all, decide_each
 from comity.checkers.linearizability.explain import Reason, explanation
 from comity.checkers.linearizability.problem import Problem, prefix_of, problem_of
 from comity.checkers.linearizability.rules import rules_say

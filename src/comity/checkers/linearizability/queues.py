@@ -20,7 +20,13 @@ which depends on no other value; so takes are given out by these moments.
 from __future__ import annotations
 
 from comity.checkers.datatypes import Queue
-from comity.checkers.linearizability.passages import Passage, Span, each_has_room, in_time, passages_of
+from comity.checkers.linearizability.item_lifetimes import (
+    ItemLifetime,
+    Span,
+    each_has_room,
+    in_time,
+    passages_of,
+)
 from comity.checkers.linearizability.problem import NEVER, Problem
 
 LATE_TAKES = 1000
@@ -51,7 +57,7 @@ def has_queue_order(problem: Problem) -> bool | None:
     return each_has_room(passages.empty, occupied)
 
 
-def _deadlines(passages: list[Passage]) -> list[int]:
+def _deadlines(passages: list[ItemLifetime]) -> list[int]:
     """For each passage, by return of the put, the first return of the take of one that was put later."""
     later = sorted(passages, key=lambda passage: passage.put_invoked)
     deadlines = [NEVER] * len(passages)

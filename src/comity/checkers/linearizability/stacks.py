@@ -23,8 +23,8 @@ from typing import Any
 import msgspec
 
 from comity.checkers.datatypes import Stack
-from comity.checkers.linearizability.passages import (
-    Passage,
+from comity.checkers.linearizability.item_lifetimes import (
+    ItemLifetime,
     Passages,
     each_has_room,
     in_time,
@@ -67,11 +67,11 @@ def has_stack_order(problem: Problem, told: Mapping[int, Any]) -> bool | None:
     return None
 
 
-def _popped(value: Passage, invoked: int) -> Passage:
-    return Passage(value.put_invoked, value.put_returned, max(invoked, value.put_invoked), NEVER)
+def _popped(value: ItemLifetime, invoked: int) -> ItemLifetime:
+    return ItemLifetime(value.put_invoked, value.put_returned, max(invoked, value.put_invoked), NEVER)
 
 
-def _fits(passages: Passages, untaken: list[Passage]) -> bool:
+def _fits(passages: Passages, untaken: list[ItemLifetime]) -> bool:
     values = [*passages.taken, *untaken]
     room = each_has_room(passages.empty, (value.inside() for value in values)) if passages.empty else True
     return room and _nests([value for value in values if value.put_returned < value.take_invoked])
@@ -211,14 +211,14 @@ class _Alive(msgspec.Struct, gc=False):
         return place
 
 
-def _nests(values: list[Passage]) -> bool:
+def _nests(values: list[ItemLifetime]) -> bool:
     """Whether there is an order of values that must be inside for some time each."""
     if not values:
         return True
     events = sorted({event for value in values for event in value.inside()})
     stretch = {event: place for place, event in enumerate(events)}
     count = len(events)
-    begins: list[Passage | None] = [None] * count
+    begins: list[ItemLifetime | None] = [None] * count
     # How many end there: at `NEVER` it may be more than one.
     ends = [0] * (count + 1)
     changes = [0] * (count + 1)
@@ -252,7 +252,7 @@ def _nests(values: list[Passage]) -> bool:
             pending.append((gap + 1, high))
             pending.append((low, gap + 1))
             continue
-        below: list[tuple[int, Passage]] = []
+        below: list[tuple[int, ItemLifetime]] = []
         for place in pushes.before(start, end, events[start]):
             candidate = begins[place]
             assert candidate is not None

@@ -19,7 +19,7 @@ from comity.checkers.models import TRANSACTIONAL, violated_by, weaker_than
 from comity.checkers.semantics import Semantics
 from comity.checkers.transactions.append import append_facts
 from comity.checkers.transactions.cycles import Cycle, find_cycles, has_cycle, has_single, has_spaced
-from comity.checkers.transactions.deciding import SHOWN_BY, decide
+from comity.checkers.transactions.decision import SHOWN_BY, decide
 from comity.checkers.transactions.facts import Facts, Finding, dirty_writes, fractured, overtaken
 from comity.checkers.transactions.graph import NAMES, PROCESS, REAL_TIME, RW, WR, WW, Graph
 from comity.checkers.transactions.orders import LimitReached, Step

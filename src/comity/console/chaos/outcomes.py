@@ -10,7 +10,7 @@ import redis
 from redis import exceptions
 
 from comity.checkers.history import Outcome
-from comity.client.outcomes import INDETERMINATE, REFUSALS, reply_code
+from comity.client.errors import INDETERMINATE, REFUSALS, reply_code
 
 CONFLICT = "Watched variable changed."
 """What redis-py says when EXEC was answered with null: a watched key had changed, nothing was done.

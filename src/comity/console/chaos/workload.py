@@ -19,7 +19,7 @@ import redis
 
 from comity.checkers.history import Outcome
 from comity.checkers.recorder import Recorder
-from comity.client.outcomes import reply_code
+from comity.client.errors import reply_code
 from comity.console.chaos.cluster import connect
 from comity.console.chaos.keyspace import Keys, Kind
 from comity.console.chaos.outcomes import connection_usable, outcome_of, unexpected

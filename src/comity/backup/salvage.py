@@ -28,7 +28,7 @@ from comity.store.keyed_store import CLIENT
 from comity.store.state_machine import StateMachine
 
 
-class Remains(NamedTuple):
+class SalvagedGroup(NamedTuple):
     """What is left of a group. nodes: from which it is taken. last_index, stamp_ms: of the last entry of a
     log. lost: what may be, in words."""
 
@@ -87,7 +87,7 @@ def has_others(host: Host) -> bool:
     return any(number not in catalogued for number in host.journal.unclaimed())
 
 
-def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Remains]]:
+def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[SalvagedGroup]]:
     """What these nodes have. engine: an empty one, for registers."""
     first = foremost(hosts)
     image = Image(first.backup.groups(), {0: first.default.machine}, engines=True)
@@ -114,7 +114,7 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Remains]
             if number and _may_be_cleared(image, machine):
                 lost += "; keys of any age that migrated to a keyspace unknown to the survivors"
         nodes = tuple(served.context.node for served in replicas)
-        remains.append(Remains(group.name, group.replication, nodes, index, stamp_ms, lost))
+        remains.append(SalvagedGroup(group.name, group.replication, nodes, index, stamp_ms, lost))
     image.decide()
     return image, remains
 

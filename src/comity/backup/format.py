@@ -60,20 +60,20 @@ class Chunk(Piece, frozen=True, tag="Chunk"):
     chunk: SnapshotChunkData
 
 
-class Sampled(Piece, frozen=True, tag="Sampled"):
+class DigestSample(Piece, frozen=True, tag="Sampled"):
     """What a live replica has had at an entry: a replay has to have the same there."""
 
     position: Position
     digest: bytes
 
 
-class Keys(Piece, frozen=True, tag="Keys"):
+class KeyedValues(Piece, frozen=True, tag="Keys"):
     """Registers as they were read."""
 
     values: Values
 
 
-AnyPiece = Entries | Chunk | Sampled | Keys
+AnyPiece = Entries | Chunk | DigestSample | KeyedValues
 
 
 class Base(msgspec.Struct, frozen=True, array_like=True):
@@ -84,7 +84,7 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
     serial: int = 0
 
 
-class Share(msgspec.Struct, frozen=True, array_like=True):
+class GroupManifest(msgspec.Struct, frozen=True, array_like=True):
     """A group in a moment. base: None where nothing of it can be restored. exact: whether it is as of the
     moment."""
 
@@ -96,14 +96,14 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
     """Replicas that may have acknowledged writes which the copy lacks, although it is exact."""
 
 
-class Moment(msgspec.Struct, frozen=True, array_like=True):
+class RestorePoint(msgspec.Struct, frozen=True, array_like=True):
     """Logs are as of one instant between since_ms and cut_ms; each register is as of one between since_ms and
     at_ms."""
 
     since_ms: int
     cut_ms: int
     at_ms: int
-    shares: dict[int, Share]
+    shares: dict[int, GroupManifest]
 
 
 class Pack(msgspec.Struct, frozen=True, array_like=True):
@@ -111,7 +111,7 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
 
     format: int
     pieces: list[AnyPiece]
-    moment: Moment | None
+    moment: RestorePoint | None
 
 
 class Packer:
@@ -137,12 +137,12 @@ class Packer:
             self._close(Name(self.run, self._number, 0, 0, DATA), None)
         return self._number
 
-    def end_with(self, moment: Moment, first: int) -> None:
+    def end_with(self, moment: RestorePoint, first: int) -> None:
         """first: the oldest pack that this or a later moment needs."""
         kind = WHOLE if all(share.exact for share in moment.shares.values()) else PARTIAL
         self._close(Name(self.run, self._number, first, moment.at_ms, kind), moment)
 
-    def _close(self, name: Name, moment: Moment | None) -> None:
+    def _close(self, name: Name, moment: RestorePoint | None) -> None:
         self._write(name, Pack(READ.newest, self.pieces, moment))
         self.pieces, self._size = [], 0
         self._number += 1

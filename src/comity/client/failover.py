@@ -11,12 +11,12 @@ import redis
 from comity.client import adapter
 from comity.client.call import Call
 from comity.client.commands import Words
-from comity.client.members import Member, Members
-from comity.client.near import Near
-from comity.client.numbers import Numbers
-from comity.client.outcomes import reply_code
-from comity.client.patience import Patience
+from comity.client.errors import reply_code
+from comity.client.near_cache import NearCache
+from comity.client.request_ids import RequestIds
+from comity.client.retry import RetryState
 from comity.client.sessions import Tokens
+from comity.client.topology import ClusterTopology, Member
 
 DOUBT_S = 0.2
 """Whenever a node has been silent for so long, the guide is to see whether it lives."""
@@ -28,19 +28,21 @@ SHORTEST_S = 0.001
 """No timeout is shorter: to a socket, zero means something else."""
 
 
-class Travelling:
+class FailoverMixin:
     """Mixed into redis-py's connections. Outside a call, as for a subscription, their own timeouts hold."""
 
     pack_commands: Any
     socket_connect_timeout: Any
 
-    def __init__(self, *, members: Members, level: str, near: Near | None = None, **options: Any) -> None:
+    def __init__(
+        self, *, members: ClusterTopology, level: str, near: NearCache | None = None, **options: Any
+    ) -> None:
         super().__init__(**options)
         self.members, self.level = members, level
         self.near = near
         """The cache that reads through this connection."""
         self.member = members.seeds[0]
-        self.numbers = Numbers()
+        self.numbers = RequestIds()
         self.seen: Tokens = frozenset()
         """The token of the session that the node knows of this connection."""
         self.opened_s = 0.0
@@ -48,7 +50,7 @@ class Travelling:
         """Whether the node has been told the level."""
         self.queuing = self.watching = False
         """Whether the application itself has sent MULTI, and WATCH."""
-        self.serving: tuple[Call, Patience] | None = None
+        self.serving: tuple[Call, RetryState] | None = None
         """The call that uses it now."""
 
     # -- what threads and asyncio do differently
@@ -99,7 +101,7 @@ class Travelling:
         self.greeted = self.queuing = self.watching = False
         self.opened_s = time.monotonic()
 
-    async def open(self, patience: Patience) -> None:
+    async def open(self, patience: RetryState) -> None:
         """Connect, and tell the node what reads promise."""
         usual = self.socket_connect_timeout
         within_s = max(SHORTEST_S, min(DIAL_S, patience.left_s(), usual or DIAL_S))

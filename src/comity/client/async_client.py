@@ -13,14 +13,14 @@ from redis.asyncio.retry import Retry
 
 from comity.client import adapter
 from comity.client.async_connections import TRAVELLING, AsyncConnectionPool
-from comity.client.caller import Calling
-from comity.client.near import MISSING, PLAIN
+from comity.client.executor import ExecutorMixin
+from comity.client.near_cache import MISSING, PLAIN
 from comity.client.options import Options, of_url
 from comity.client.pipeline import Fetching
-from comity.client.trust import trusting
+from comity.client.verified import trusting
 
 
-class AsyncClient(Calling, redis.asyncio.Redis):  # type: ignore[misc]
+class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
     """A `redis.asyncio.Redis` that discovers all nodes of a cluster, fails over, and retries writes safely.
 
     It accepts the same keywords as `comity.Client`.

@@ -25,7 +25,7 @@ Span = tuple[int, int]
 """Events from the first, which is within, to the last, which is not: the moments after each of them."""
 
 
-class Passage(msgspec.Struct, gc=False):
+class ItemLifetime(msgspec.Struct, gc=False):
     """A value's put and its take: the events at which they were invoked and returned.
 
     The put cannot be later than the return of the take, nor the take earlier than the invocation of the
@@ -45,8 +45,8 @@ class Passage(msgspec.Struct, gc=False):
 class Passages(msgspec.Struct, frozen=True):
     """The history of a queue or a stack whose values are all different."""
 
-    taken: list[Passage]
-    untaken: list[Passage]
+    taken: list[ItemLifetime]
+    untaken: list[ItemLifetime]
     """By invocation of the put."""
     empty: list[Span]
     """The takes that found nothing."""
@@ -90,16 +90,16 @@ def passages_of(
         else:
             put[operation.value] = (operation.invoked, NEVER)
             unsure.add(operation.value)
-    taken: list[Passage] = []
+    taken: list[ItemLifetime] = []
     for value, (invoked, returned) in took.items():
         if value not in put or returned < put[value][0]:
             return False
         begun, ended = put[value]
-        taken.append(Passage(begun, min(ended, returned), max(invoked, begun), returned))
+        taken.append(ItemLifetime(begun, min(ended, returned), max(invoked, begun), returned))
     taken.sort(key=lambda passage: passage.put_invoked)
     values = [value for value in put if value not in took and value not in unsure]
     places = {value: place for place, value in enumerate(values)}
-    untaken = [Passage(*put[value], NEVER, NEVER) for value in values]
+    untaken = [ItemLifetime(*put[value], NEVER, NEVER) for value in values]
     late.sort(key=lambda take: take[0])
     hinted = [(number, places[value]) for number, (_, value) in enumerate(late) if value in places]
     return Passages(taken, untaken, empty, [invoked for invoked, _ in late], hinted)

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-from comity.backup.nodes import Nodes, alike
-from comity.backup.packs import Base, Keys, Packer
+from comity.backup.format import Base, KeyedValues, Packer
+from comity.backup.node_client import Nodes, alike
 from comity.node.runtime.backup_messages import MOST_KEYS, Changed, Group, Read, ScanKeys, Values, Walked
 from comity.replica import LINEARIZABLE
 
@@ -113,7 +113,7 @@ class RegisterCopy:
             self._reader, self._holders = max(others or self._holders), []
             return 0
         size = sum([len(word) for commands in values.values() for args in commands for word in args])
-        self.packer.add(Keys(self.number, values), size)
+        self.packer.add(KeyedValues(self.number, values), size)
         for key in values:
             self._wanted.pop(key, None)
         return size + KEY_BYTES * len(values)

@@ -16,9 +16,9 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from comity.client.commands import Request, Words
-from comity.client.members import LINEARIZABLE, Members
 from comity.client.options import Options
 from comity.client.sessions import Session
+from comity.client.topology import LINEARIZABLE, ClusterTopology
 from comity.elapsed import elapsed_s
 
 KEPT = frozenset(
@@ -42,10 +42,10 @@ class _Kept(NamedTuple):
     size: int
 
 
-class Near:
+class NearCache:
     """So many answers and bytes at the most; the oldest go first. encoder: that of the connection."""
 
-    def __init__(self, options: Options, members: Members, session: Session, encoder: Any) -> None:
+    def __init__(self, options: Options, members: ClusterTopology, session: Session, encoder: Any) -> None:
         self.hits = self.misses = 0
         self.size = 0
         """The bytes of all requests and answers."""

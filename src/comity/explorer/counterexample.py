@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from textwrap import wrap
 
-from comity.explorer.judge import ASKED, Call
+from comity.explorer.checker import ASKED, Call
 from comity.explorer.reactions import CRASH, RECEIVE, REQUEST, SYNC, TIMEOUT, Stimulus
 from comity.explorer.space import DUPLICATES, Step
 from comity.svg import circle, document, path, text

@@ -6,8 +6,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from comity.backup.nodes import Nodes
-from comity.backup.packs import Base, Chunk, Entries, Packer, Sampled
+from comity.backup.format import Base, Chunk, DigestSample, Entries, Packer
+from comity.backup.node_client import Nodes
 from comity.node.runtime.backup_messages import Group, LogPosition, Position, ReadSnapshot, Sample
 from comity.replica import Committed
 from comity.store.snapshots import SnapshotChunkData
@@ -32,7 +32,7 @@ def instant(group: Group, standings: Mapping[int, LogPosition], *, alone: bool) 
 
 
 @dataclass(slots=True)
-class Renewal:
+class SnapshotInProgress:
     """A snapshot that is being taken. first: the pack with the entries after `least`, the index that it must
     have at least. ends: by term, the last index that was packed. term, index: that it has."""
 
@@ -53,7 +53,7 @@ class LogCopy:
     def __init__(self, number: int, nodes: Nodes, packer: Packer) -> None:
         self.number, self.nodes, self.packer = number, nodes, packer
         self.base: Base | None = Base(packer.fresh())
-        self.renewal: Renewal | None = None
+        self.renewal: SnapshotInProgress | None = None
         self.position: Position = START
         self.goal: Position = START
         self.sources: list[str] = []
@@ -115,7 +115,7 @@ class LogCopy:
             return False
         self._sampled_s = self.nodes.now_s()
         for told in self.nodes.ask({self.sources[0]: Sample(self.number)}, tuple[Position, bytes]).values():
-            self.packer.add(Sampled(self.number, *told), 0)
+            self.packer.add(DigestSample(self.number, *told), 0)
         return True
 
     def _lose(self) -> None:
@@ -129,7 +129,7 @@ class LogCopy:
         if self.position == START:
             self.base = Base(self.packer.fresh())
         elif self.renewal is None:
-            self.renewal = Renewal(self.packer.fresh(), self.position[1], dict([self.position]))
+            self.renewal = SnapshotInProgress(self.packer.fresh(), self.position[1], dict([self.position]))
 
     def _settle(self) -> None:
         renewal = self.renewal

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection
 
+from comity.backup.format import GroupManifest, Packer, RestorePoint
 from comity.backup.gaps import cut_off_replicas, warning_for
-from comity.backup.logs import LogCopy, instant
-from comity.backup.nodes import Nodes, alike
-from comity.backup.packs import Moment, Packer, Share
-from comity.backup.registers import RegisterCopy
+from comity.backup.keyed_copy import RegisterCopy
+from comity.backup.log_copy import LogCopy, instant
+from comity.backup.node_client import Nodes, alike
 from comity.node.runtime.backup_messages import (
     Fetch,
     Fetched,
@@ -34,7 +34,7 @@ PARTIAL_S = 3.0
 SAMPLES = 4
 
 
-class Taker:
+class BackupCapture:
     """Of one run. seeds: addresses of some nodes. progress: what to tell them."""
 
     def __init__(
@@ -133,10 +133,12 @@ class Taker:
         if any((each.groups or {}).keys() - self._groups.keys() for each in after.values()):
             return False
         shares = {
-            number: Share(self._groups[number], copy.base, copy.position, copy.exact, cut_off.get(number, ()))
+            number: GroupManifest(
+                self._groups[number], copy.base, copy.position, copy.exact, cut_off.get(number, ())
+            )
             for number, copy in self._copies.items()
         }
-        return self._pack(Moment(since_ms, cut_ms, at_ms, shares))
+        return self._pack(RestorePoint(since_ms, cut_ms, at_ms, shares))
 
     def _barrier(self, present: Collection[str]) -> dict[str, dict[int, LogPosition]]:
         held = dict.fromkeys(present, True)
@@ -168,7 +170,7 @@ class Taker:
         for log in self._logs.values():
             log.give_up()
 
-    def _pack(self, moment: Moment) -> bool:
+    def _pack(self, moment: RestorePoint) -> bool:
         now_s = self.nodes.now_s()
         behind = sorted(
             {share.group.name.partition(":")[0] for share in moment.shares.values() if not share.exact}

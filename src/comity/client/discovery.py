@@ -11,7 +11,7 @@ import redis
 from redis.exceptions import NoPermissionError
 
 from comity.client.commands import Commands
-from comity.client.members import Member, Members
+from comity.client.topology import ClusterTopology, Member
 
 EVERY_S = 10.0
 """So often a node is asked while nothing happens."""
@@ -25,11 +25,17 @@ LOGIN = ("username", "password", "credential_provider")
 """The guide's connections share these options with the client's, and those of TLS."""
 
 
-class Guide:
+class TopologyRefresher:
     """Asks the nodes who is there. like: the options of the client's connections. loads: ask every node."""
 
     def __init__(
-        self, members: Members, commands: Commands, like: Mapping[str, Any], *, secure: bool, loads: bool
+        self,
+        members: ClusterTopology,
+        commands: Commands,
+        like: Mapping[str, Any],
+        *,
+        secure: bool,
+        loads: bool,
     ) -> None:
         self.members, self.commands = members, commands
         self._looked = False
@@ -120,7 +126,7 @@ class Guide:
             self.commands.learn(())
 
 
-def _follow(reference: weakref.ref[Guide], closed: threading.Event) -> None:
+def _follow(reference: weakref.ref[TopologyRefresher], closed: threading.Event) -> None:
     connections: dict[Member, Any] = {}
     while (guide := reference()) is not None and not closed.is_set():
         wanted = guide.members.wanted

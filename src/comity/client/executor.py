@@ -13,15 +13,15 @@ from redis.utils import str_if_bytes
 
 from comity.client.call import Call
 from comity.client.commands import Commands, Request, Words
-from comity.client.guide import Guide
-from comity.client.members import Member, Members, place
-from comity.client.near import MISSING, Near
+from comity.client.discovery import TopologyRefresher
+from comity.client.errors import PASSING, NotDoneError, reply_code
+from comity.client.failover import SHORTEST_S, FailoverMixin
+from comity.client.near_cache import MISSING, NearCache
 from comity.client.options import Options
-from comity.client.outcomes import PASSING, NotDoneError, reply_code
-from comity.client.patience import Budget, Patience
-from comity.client.pool import Bell, Pool
+from comity.client.pool import Pool, PoolWaiter
+from comity.client.retry import RetryBudget, RetryState
 from comity.client.sessions import SESSION, UNBOUND, Session, Tokens
-from comity.client.travelling import SHORTEST_S, Travelling
+from comity.client.topology import ClusterTopology, Member, place
 
 GLANCE_S = 0.002
 """So often a call looks whether the guide is ready, or a node's door is free."""
@@ -35,18 +35,20 @@ Parse = Callable[[Any], Awaitable[Any]]
 """Turns a reply into what redis-py returns or raises."""
 
 
-class Caller:
+class CommandExecutor:
     """like: the pool of redis-py whose options hold. kind: the class of the connections."""
 
-    def __init__(self, like: Any, options: Options, kind: Any, bell: type[Bell], session: Session) -> None:
+    def __init__(
+        self, like: Any, options: Options, kind: Any, bell: type[PoolWaiter], session: Session
+    ) -> None:
         given, encoder = like.connection_kwargs, like.get_encoder()
         seeds = list(map(place, options.nodes)) or [(given["host"], int(given["port"]))]
         self.options, self.session = options, session
-        self.members = members = Members(seeds, options.balancer, options.zone)
+        self.members = members = ClusterTopology(seeds, options.balancer, options.zone)
         self.commands = Commands(members, options.level, encoder.encode)
         loads = options.balancer == "resource-based"
-        self.guide = Guide(members, self.commands, given, secure=kind.secure, loads=loads)
-        self.near = near = Near(options, members, session, encoder) if options.near_cache else None
+        self.guide = TopologyRefresher(members, self.commands, given, secure=kind.secure, loads=loads)
+        self.near = near = NearCache(options, members, session, encoder) if options.near_cache else None
 
         def make(**more: Any) -> Any:
             return kind(members=members, level=options.level, **{**given, **more})
@@ -54,7 +56,7 @@ class Caller:
         self.pool = Pool(members, like.max_connections, make, bell)
         self._near_pool = Pool(members, 1, partial(make, near=near, protocol=3), bell)
         self._bell = bell
-        self._budget = Budget()
+        self._budget = RetryBudget()
 
     def close(self, in_use: bool) -> None:
         """End the guide and the free connections, or all; the next call begins them again."""
@@ -62,9 +64,9 @@ class Caller:
         self.pool.close(in_use)
         self._near_pool.close(in_use)
 
-    async def begin(self) -> Patience:
+    async def begin(self) -> RetryState:
         """Start the clock of a call. The first calls wait for the routes."""
-        patience = Patience(self.options, self._budget)
+        patience = RetryState(self.options, self._budget)
         while not self.guide.ready:
             self.guide.begin()
             if patience.left_s() <= 0:
@@ -75,14 +77,14 @@ class Caller:
             await self._bell().wait(GLANCE_S)
         return patience
 
-    def take(self, member: Member, patience: Patience) -> Awaitable[Travelling]:
+    def take(self, member: Member, patience: RetryState) -> Awaitable[FailoverMixin]:
         """A connection of the pool, to be given back."""
         return self.pool.take(member, min(self.options.wait_s, patience.left_s()))
 
     # -- what clients ask for
 
     async def command(
-        self, words: Words, options: Mapping[str, Any], parse: Parse, own: Travelling | None
+        self, words: Words, options: Mapping[str, Any], parse: Parse, own: FailoverMixin | None
     ) -> Any:
         """Carry out one command. own: the connection to use, instead of one of the pool."""
         patience = await self.begin()
@@ -103,7 +105,7 @@ class Caller:
             self.members.hint()
         return await parse(reply)
 
-    async def _on_own(self, request: Request, connection: Travelling, patience: Patience) -> Any:
+    async def _on_own(self, request: Request, connection: FailoverMixin, patience: RetryState) -> Any:
         """On a connection of its own an application may send WATCH and MULTI by itself."""
         name = str_if_bytes(request.words[0]).upper()
         tied = connection.queuing or connection.watching
@@ -119,7 +121,7 @@ class Caller:
             connection.watching |= name == "WATCH"
         return reply
 
-    async def _through(self, near: Near, request: Request, parse: Parse, patience: Patience) -> Any:
+    async def _through(self, near: NearCache, request: Request, parse: Parse, patience: RetryState) -> Any:
         """Read from the near cache, or over its connection."""
         if (answer := near.look(request.words)) is not MISSING:
             return answer
@@ -137,7 +139,7 @@ class Caller:
         finally:
             self._near_pool.give(connection)
 
-    async def lend(self) -> Travelling:
+    async def lend(self) -> FailoverMixin:
         """An open connection for what redis-py does by itself, such as a subscription."""
         patience = await self.begin()
         connection = await self.take(self.commands.member(self.commands.request(("PING",))), patience)
@@ -167,7 +169,7 @@ class Caller:
     # -- attempts
 
     async def carry_out(
-        self, call: Call, connection: Travelling, patience: Patience, *, bound: bool = False
+        self, call: Call, connection: FailoverMixin, patience: RetryState, *, bound: bool = False
     ) -> list[Any]:
         """Try a call until it is answered or patience ends; its replies. bound: always exchange tokens."""
         connection.serving = call, patience
@@ -187,7 +189,7 @@ class Caller:
         return call.replies
 
     async def _attempt(
-        self, call: Call, connection: Travelling, patience: Patience, bound: bool
+        self, call: Call, connection: FailoverMixin, patience: RetryState, bound: bool
     ) -> Exception | None:
         """Returns the error after which to try again, None where the call is over."""
         members, call.sent = self.members, False
@@ -218,7 +220,7 @@ class Caller:
                 connection.move(members.choose(but=connection.member))
         return refusal
 
-    def _is_fit(self, connection: Travelling, call: Call) -> bool:
+    def _is_fit(self, connection: FailoverMixin, call: Call) -> bool:
         """Whether the connection can be used as it is. A read finds out by itself that it is broken."""
         if not connection.is_open() or not connection.greeted:
             return False
@@ -226,7 +228,7 @@ class Caller:
             return False
         return call.tied or not self.members.should_leave(connection.member)
 
-    async def _open(self, connection: Travelling, call: Call, patience: Patience) -> None:
+    async def _open(self, connection: FailoverMixin, call: Call, patience: RetryState) -> None:
         if call.tied:
             raise redis.ConnectionError(
                 "the connection closed during a transaction; start the transaction again"
@@ -248,7 +250,7 @@ class Caller:
             door.release()
 
     async def _send(
-        self, call: Call, connection: Travelling, patience: Patience, tokens: Tokens | None = None
+        self, call: Call, connection: FailoverMixin, patience: RetryState, tokens: Tokens | None = None
     ) -> None:
         """Send a call: in a session behind these tokens, and before the question for a new one."""
         commands = call.words(connection.numbers)
@@ -258,7 +260,7 @@ class Caller:
         call.sent = True
         await connection.send(packed, max(SHORTEST_S, patience.left_s()))
 
-    async def _replies(self, call: Call, connection: Travelling) -> list[Any]:
+    async def _replies(self, call: Call, connection: FailoverMixin) -> list[Any]:
         if call.transaction:
             return [await connection.reply(False) for _ in range(len(call.requests) + 2)]
         replies = [await connection.reply(request.raw) for request in call.requests]
@@ -281,7 +283,9 @@ class Caller:
             for request in requests
         )
 
-    async def _exchange_in_session(self, call: Call, connection: Travelling, patience: Patience) -> list[Any]:
+    async def _exchange_in_session(
+        self, call: Call, connection: FailoverMixin, patience: RetryState
+    ) -> list[Any]:
         """Have a node that has seen all that this client has carry out a call."""
         session = self.session
         missing = session.tokens - connection.seen
@@ -302,7 +306,7 @@ class Caller:
         return replies
 
 
-class Calling:
+class ExecutorMixin:
     """Mixed into redis-py's clients: what both show of their caller."""
 
     connection: Any
@@ -312,20 +316,22 @@ class Calling:
 
     def _is_plain(self) -> bool:
         """Whether the application has brought a pool or a connection of redis-py's."""
-        return not self._travels or not (self.connection is None or isinstance(self.connection, Travelling))
+        return not self._travels or not (
+            self.connection is None or isinstance(self.connection, FailoverMixin)
+        )
 
     @property
-    def caller(self) -> Caller:
+    def caller(self) -> CommandExecutor:
         """The object that routes and retries commands. Applications do not need it."""
         if not self._travels:
             raise AttributeError(
                 "this client uses a plain redis-py connection pool and has no cluster routing"
             )
-        caller: Caller = self.connection_pool.caller
+        caller: CommandExecutor = self.connection_pool.caller
         return caller
 
     @property
-    def near(self) -> Near | None:
+    def near(self) -> NearCache | None:
         """The near cache, with the counters `hits`, `misses` and `size` (bytes); None if it is disabled."""
         return self.connection_pool.caller.near if self._travels and self.connection is None else None
 

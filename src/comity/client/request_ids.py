@@ -26,7 +26,7 @@ class _Name:
         self.used_s = 0.0
 
 
-class Numbers:
+class RequestIds:
     """Those of one connection."""
 
     def __init__(self) -> None:

@@ -20,7 +20,7 @@ SPENT_S = 0.5
 """The pause while the budget is empty, so that clients do not overrun a cluster in trouble."""
 
 
-class Budget:
+class RetryBudget:
     """Quick retries that all calls of a client share."""
 
     def __init__(self) -> None:
@@ -39,12 +39,12 @@ class Budget:
         return True
 
 
-class Patience:
+class RetryState:
     """The deadline and the retries of one call."""
 
     __slots__ = ("_budget", "_ends_s", "_pause_s", "_retries", "options")
 
-    def __init__(self, options: Options, budget: Budget) -> None:
+    def __init__(self, options: Options, budget: RetryBudget) -> None:
         self.options = options
         self._ends_s = time.monotonic() + options.call_s
         self._budget = budget

@@ -87,7 +87,7 @@ class Keyspace(NamedTuple):
 UNKNOWN = Keyspace()
 
 
-class Members:
+class ClusterTopology:
     """All nodes, and which of them does what."""
 
     def __init__(self, seeds: Iterable[tuple[str, int]], balancer: str, zone: str) -> None:
