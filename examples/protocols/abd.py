@@ -34,10 +34,10 @@ from comity.replica import (
     Unknown,
     View,
 )
-from comity.replica.promises import of_majorities
+from comity.replica.guarantees import of_majorities
 from comity.replica.registers.core import RegisterCore
-from comity.replica.registers.disk import CLIENT
-from comity.replica.trials import Drawn, Trial
+from comity.replica.registers.durability import CLIENT
+from comity.replica.sim_profiles import DiagramStyle, SimProfile
 from comity.simulator.mutants import Mutant, plans
 
 
@@ -236,9 +236,12 @@ PROTOCOL = KeyedProtocol(
     promise=lambda options, replicas: of_majorities(replicas, round_trips=(2, 2)),
 )
 
-TRIALS = (Trial(converges=False, keys=2),)
+TRIALS = (SimProfile(converges=False, keys=2),)
 
-DRAWN = (Drawn("store", "#1c7ed6", ("Store", "Stored")), Drawn("query", "#0ca678", ("Query", "Found")))
+DRAWN = (
+    DiagramStyle("store", "#1c7ed6", ("Store", "Stored")),
+    DiagramStyle("query", "#0ca678", ("Query", "Found")),
+)
 
 MUTANTS = (
     Mutant(

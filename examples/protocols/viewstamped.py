@@ -38,12 +38,12 @@ from comity.replica import (
     Refused,
     Reply,
 )
-from comity.replica.logged.disk import Disk, History
+from comity.replica.guarantees import of_majorities
+from comity.replica.logged.durability import DebugTrail, DurabilityTracker
 from comity.replica.logged.durable import DurableLog
 from comity.replica.logged.messages import COMMAND, NOOP, Entry, Natural
-from comity.replica.logged.replay import Appended, Base, Replay
-from comity.replica.promises import of_majorities
-from comity.replica.trials import Drawn
+from comity.replica.logged.recovery import Appended, Base, LogRecovery
+from comity.replica.sim_profiles import DiagramStyle
 from comity.simulator.mutants import Mutant, plans
 
 PATIENCE = 10
@@ -99,11 +99,11 @@ class Viewstamped(Core):
         self.nodes = context.members.voters
         self.majority = len(self.nodes) // 2 + 1
         self.life = context.stream("life").word().to_bytes(8)
-        replay = Replay()
+        replay = LogRecovery()
         decode = msgspec.msgpack.Decoder(Appended | Base | int).decode
         self.term: int = max(replay.read(recovered, decode, "viewstamped"), default=1)
         """The number of the view. By this name simulations see to it that no view has two primaries."""
-        self.disk = Disk(self.effects, History(f"viewstamped replica {self.node}"))
+        self.disk = DurabilityTracker(self.effects, DebugTrail(f"viewstamped replica {self.node}"))
         self.log = DurableLog(replay.log, recovered.applied, replay.recorded[0], self.disk)
         self.committed = recovered.applied
         self.saved = dict.fromkeys(self.nodes, 0)
@@ -319,9 +319,9 @@ PROTOCOL = Protocol(
 )
 
 DRAWN = (
-    Drawn("view change", "#c2255c", ("DoViewChange",)),
-    Drawn("state", "#7048e8", ("GetState", "NewState")),
-    Drawn("prepare", "#1c7ed6", ("Prepare", "PrepareOk")),
+    DiagramStyle("view change", "#c2255c", ("DoViewChange",)),
+    DiagramStyle("state", "#7048e8", ("GetState", "NewState")),
+    DiagramStyle("prepare", "#1c7ed6", ("Prepare", "PrepareOk")),
 )
 
 MUTANTS = (

@@ -25,7 +25,7 @@ from comity.formats.versions import READ
 from comity.keyspaces.catalogue import FIRST_NUMBER
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD, Forward, encode
 from comity.protocols.primary_backup import messages as primary_backup
-from comity.protocols.primary_backup.reigns import MAX_EPOCH, reign_of
+from comity.protocols.primary_backup.terms import MAX_EPOCH, reign_of
 from comity.protocols.raft import messages as raft
 from comity.store.batches import encode_batch
 

@@ -20,7 +20,7 @@ from tests.releases.old_sources import FIRST, SECOND, blocks_of, files_of, write
 
 import comity
 from comity.checkers import Recording, check_history
-from comity.replica import CoreContext, Members, Recovered, Stream
+from comity.replica import CoreContext, Members, Recovered, SeededRng
 
 pytestmark = pytest.mark.slow
 
@@ -186,7 +186,7 @@ def test_data_type_block_checks_a_counter(release, read, valid):
 def test_protocol_blocks_of_the_first_release_replicate_in_order():
     protocol = run_block(FIRST, "write-your-own-core#0")["PROTOCOL"]
     deliver = run_block(FIRST, "write-your-own-core#1")["deliver"]
-    shared = {"group": "g", "members": Members((1, 2, 3)), "stream": lambda label: Stream(0, label)}
+    shared = {"group": "g", "members": Members((1, 2, 3)), "stream": lambda label: SeededRng(0, label)}
     contexts = [CoreContext(node=node, note=print, **shared) for node in (1, 2, 3)]
     cores = {each.node: protocol.build(each, protocol.options(), Recovered()) for each in contexts}
     cores[1].propose(0, 1, b"a")

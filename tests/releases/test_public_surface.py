@@ -89,7 +89,7 @@ def test_page_lists_every_error_code_log_event_and_route():
         ("python", {"comity.gone:Client": {}}),
         ("python", {"comity:Client": {"members": {"gone": None}}}),
         ("python", {"comity:ConflictError": {"bases": ["builtins:KeyError"]}}),
-        ("python", {"comity.protocols.outside:read": {"signature": ""}}),
+        ("python", {"comity.protocols.plugins:read": {"signature": ""}}),
         ("cli", {"serve --gone": ["serve", "--gone"]}),
         ("cli", {"gone": ["gone"]}),
         ("settings", {"gone": 1}),

@@ -11,7 +11,7 @@ import pytest
 
 from comity.checkers import Limits, Outcome, Status, analyse
 from comity.checkers.models import LEVELS
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.generate import case_of
 from comity.simulator.settings import Case, Fault, Operation
 from comity.simulator.simulation import Simulation
@@ -35,7 +35,9 @@ def _case(kind: str, level: str, seed: int) -> Case:
     """A case of that kind whose clients all ask for that level."""
     case = case_of(seed, protocol=kind, duration_ms=DURATION_MS)
     clients = tuple(msgspec.structs.replace(client, level=level) for client in case.clients)
-    operations = operations_of(Stream(seed, "one level"), clients, DURATION_MS, PER_SECOND, 1, trial_of(kind))
+    operations = operations_of(
+        SeededRng(seed, "one level"), clients, DURATION_MS, PER_SECOND, 1, trial_of(kind)
+    )
     splits = tuple(Fault(at_ms=at_ms, kind="split", nodes=(1, 2), duration_ms=1000) for at_ms in (700, 2400))
     return msgspec.structs.replace(
         case, clients=clients, operations=operations, faults=case.faults if kind == "raft" else splits

@@ -13,7 +13,7 @@ import pytest
 
 from comity.console.main import main
 from comity.protocols import load
-from comity.protocols.outside import read, with_outside
+from comity.protocols.plugins import read, with_outside
 from comity.simulator.campaign import Plan, hunt
 from comity.simulator.generate import run_case
 from comity.simulator.outside import include

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.settings import Case, Fault
 
@@ -19,7 +19,7 @@ SEEDS = [
 def moving(seed: int, nodes: int = 5, duration_ms: int = 8000) -> Case:
     """The world of a seed without rotten logs, of which a small keyspace survives too few, and with moves."""
     case = case_of(seed, nodes=nodes, duration_ms=duration_ms, per_second=50, protocol="raft-keyspace")
-    stream = Stream(seed, "moves")
+    stream = SeededRng(seed, "moves")
     faults = [fault for fault in case.faults if fault.kind != "rot"]
     at_ms = 300
     while at_ms < duration_ms - 500:

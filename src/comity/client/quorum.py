@@ -11,8 +11,8 @@ from typing import Literal, NamedTuple
 
 from comity.client.topology import place
 from comity.formats import resp
-from comity.protocols.byzantine.asking import Asking, Testimony
 from comity.protocols.byzantine.charter import Charter
+from comity.protocols.byzantine.client import BftClient, SignedReply
 
 AT_ONCE = 1024
 """Commands in one order."""
@@ -40,7 +40,7 @@ class Quorum:
 
     def __init__(self, charter: Charter, secret: bytes, call_s: float, tls: ssl.SSLContext | None) -> None:
         self.charter, self.call_s, self.tls = charter, call_s, tls
-        self.asking = Asking(charter, secret, secrets.token_bytes(16))
+        self.asking = BftClient(charter, secret, secrets.token_bytes(16))
         self.most_bytes = charter.options.block_bytes - ORDER_BYTES
         self.troubles: dict[int, str] = {}
         """What each replica has last said instead of an answer. Nobody has signed that: it is for people."""
@@ -48,7 +48,7 @@ class Quorum:
         self._asked = asyncio.Event()
         self._order = b""
         self._due = {node: asyncio.Event() for node in charter.replicas}
-        self._believed: asyncio.Future[Testimony] | None = None
+        self._believed: asyncio.Future[SignedReply] | None = None
         self._fresh_until_s = 0.0
 
     def ask(self, words: list[bytes], protocol: Literal[2, 3]) -> asyncio.Future[bytes]:

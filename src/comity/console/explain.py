@@ -84,7 +84,7 @@ def _described(
     from comity.keyspaces import explain
     from comity.keyspaces import options as choices
     from comity.keyspaces.catalogue import KeyspaceError
-    from comity.protocols.outside import with_outside
+    from comity.protocols.plugins import with_outside
 
     protocols, troubles = with_outside(sources or ())
     if troubles:

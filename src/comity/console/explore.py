@@ -26,7 +26,7 @@ from comity.explorer.models import MODELS
 from comity.keyspaces.catalogue import KeyspaceError
 from comity.keyspaces.options import AnyProtocol, checked_options, chosen_level, find_protocol
 from comity.observe.process import resident_bytes
-from comity.protocols import load, outside
+from comity.protocols import load, plugins
 from comity.replica import LINEARIZABLE
 from comity.simulator.mutants import MUTANTS, Mutant, inserted
 
@@ -165,7 +165,7 @@ def explore(
             if protocol or replication
             else _models(model)
         )
-    except (outside.UnusableProtocol, KeyspaceError, Unexplorable, ValueError) as error:
+    except (plugins.UnusableProtocol, KeyspaceError, Unexplorable, ValueError) as error:
         fail("explore", str(error), exits.UNUSABLE)
     subjects = [each for each in known if (each.mutant if mutants and not mutant else each.mutant == mutant)]
     if not subjects:
@@ -226,13 +226,13 @@ def explore(
 def _models(name: str) -> list[Subject]:
     if not name:
         return [subject for each in MODELS for subject in _models(each)]
-    if name not in MODELS and not outside.is_path(name):
+    if name not in MODELS and not plugins.is_path(name):
         raise Unexplorable(
             f"unknown model {name!r}: choose from {', '.join(MODELS)}. For a file, pass ./{name}.py; for "
             "a built-in replication mode, pass --replication NAME"
         )
-    with outside.blamed(name):
-        module = MODELS.get(name) or outside.from_path(Path(name).resolve())
+    with plugins.blamed(name):
+        module = MODELS.get(name) or plugins.from_path(Path(name).resolve())
     model, mutants = getattr(module, "MODEL", None), getattr(module, "MUTANTS", {})
     if not isinstance(model, Model):
         raise Unexplorable(
@@ -246,7 +246,7 @@ def _models(name: str) -> list[Subject]:
 def _cores(source: str, name: str, words: Mapping[str, str], sizes: Mapping[str, int]) -> list[Subject]:
     protocol: AnyProtocol
     if source:
-        found = outside.read(source)
+        found = plugins.read(source)
         protocol, bugs = found.protocol, found.declared("MUTANTS", Mutant, "mutants")
     else:
         protocol, bugs = find_protocol(load(), name), tuple(each for each in MUTANTS if each.protocol == name)

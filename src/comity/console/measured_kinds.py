@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 from rich.table import Table
 
 if TYPE_CHECKING:
-    from comity.replica.promises import Promise
+    from comity.replica.guarantees import Guarantees
     from comity.simulator.measured import Figures, Measured, Pair
 
 
-def kind_table(each: Measured, promise: Promise | None) -> Table:
+def kind_table(each: Measured, promise: Guarantees | None) -> Table:
     """What was measured in every place, and what is promised for it."""
     from comity.simulator.measured import MAJORITY, MINORITY
 
@@ -104,7 +104,7 @@ def _spelled(each: Measured, service: Any) -> str:
     )
 
 
-def _claim(each: Measured, promise: Promise | None, *, majority: bool) -> str:
+def _claim(each: Measured, promise: Guarantees | None, *, majority: bool) -> str:
     if promise is None:
         return ""
     claim = promise.on_majority if majority else promise.on_minority
@@ -112,7 +112,7 @@ def _claim(each: Measured, promise: Promise | None, *, majority: bool) -> str:
     return f"reads: {reads}, writes: {writes}"
 
 
-def kinds_table(measured: Sequence[Measured], promises: dict[str, Promise]) -> Table:
+def kinds_table(measured: Sequence[Measured], promises: dict[str, Guarantees]) -> Table:
     table = Table(title="all replication modes", title_justify="left", title_style="bold")
     for heading in (
         "keyspace",

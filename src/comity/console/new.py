@@ -35,7 +35,7 @@ def protocol(
     Example:
       comity new protocol relay
     """
-    from comity.protocols.outside import UnusableProtocol, check_name
+    from comity.protocols.plugins import UnusableProtocol, check_name
 
     try:
         check_name(name)

@@ -100,7 +100,7 @@ class Simulations:
 
     def included(self, advice: str = "") -> Included:
         """What the source brings."""
-        from comity.protocols.outside import UnusableProtocol
+        from comity.protocols.plugins import UnusableProtocol
         from comity.simulator.outside import include
 
         try:

@@ -207,7 +207,7 @@ def _check(
         config or keyspaces or keyspace or protocol or any(name.startswith("COMITY_") for name in os.environ)
     ):
         return
-    from comity.protocols.outside import with_outside
+    from comity.protocols.plugins import with_outside
     from comity.server.config import load
     from comity.server.errors import SettingsError
 

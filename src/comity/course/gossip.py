@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from comity.course.run import Run, Step, show
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 
 class Gossip(Run):
@@ -22,7 +22,7 @@ class Gossip(Run):
         self.parcels: dict[int, tuple[Any, int]] = {}
         super().start()
 
-    def update(self, dice: Stream) -> tuple[Any, ...]:
+    def update(self, dice: SeededRng) -> tuple[Any, ...]:
         """A method to call, and its arguments."""
         raise NotImplementedError
 
@@ -30,7 +30,7 @@ class Gossip(Run):
         """Look at a node after an event."""
         raise NotImplementedError
 
-    def attack(self, dice: Stream) -> None:
+    def attack(self, dice: SeededRng) -> None:
         for _ in range(self.length):
             node = dice.pick(self.nodes)
             if dice.chance(0.4):

@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 
 from comity.course.run import LIMITS, Flaw, Move, Run, Step, Task
 from comity.course.seats import Seats
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 SHRINKING_CALLS = 3000
 
@@ -41,11 +41,11 @@ def grade(task: Task, seats: Seats, seed: int = 0, effort: int = 1) -> Grade:
         while not failure and runs < task.runs * effort:
             runs += 1
             run = task.kind(task, seats)
-            failure = _play(run, Stream(seed, f"{task.name} {runs}"))
+            failure = _play(run, SeededRng(seed, f"{task.name} {runs}"))
             if not failure and runs % task.runs == 0:
                 seats.renew()
                 twin = task.kind(task, seats)
-                failure = _play(twin, Stream(seed, f"{task.name} {runs}"))
+                failure = _play(twin, SeededRng(seed, f"{task.name} {runs}"))
                 if not failure and _story(twin) != _story(run):
                     why = "the solution behaved differently when the run was replayed in new processes"
                     return Grade(task, "failed", runs, "determinism", why, run.steps)
@@ -64,11 +64,11 @@ def _story(run: Run) -> list[list[str]]:
     return [[s.words, *(each for each in s.effects if not each.startswith("prints"))] for s in run.steps]
 
 
-def _play(run: Run, plan: Stream | list[Move], to_end: bool = True) -> Failure | None:
+def _play(run: Run, plan: SeededRng | list[Move], to_end: bool = True) -> Failure | None:
     moves, at_end = run.moves, False
     try:
         run.start()
-        if isinstance(plan, Stream):
+        if isinstance(plan, SeededRng):
             run.attack(plan)
         else:
             for move in plan:

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from comity.course.run import LIMITS, STEPS, Flaw, Run, Step, show
 from comity.course.seats import Reply
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 DUPLICATES, LOSS, RESTARTS, STOPS = "duplicates", "loss", "restarts", "stops"
 MESSAGE_BYTES, HOP, SAVED_SHOWN = 1000, 25, 100
@@ -54,7 +54,7 @@ class Network(Run):
         self.unused = list(range(1000))
         super().start()
 
-    def request(self, node: int, dice: Stream, sign: str = "") -> None:
+    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
         """Make a move that gives this node something to do. sign: that of a trap."""
         raise NotImplementedError
 
@@ -62,11 +62,11 @@ class Network(Run):
         """Judge an output."""
         raise NotImplementedError
 
-    def victims(self, dice: Stream) -> list[int]:
+    def victims(self, dice: SeededRng) -> list[int]:
         """The nodes that stop for good."""
         return dice.shuffled(self.nodes)[: (len(self.nodes) - 1) // 2]
 
-    def fresh(self, dice: Stream) -> str:
+    def fresh(self, dice: SeededRng) -> str:
         """A value that is new in this run. No part of it tells when it was made: that would be a clock."""
         return f"{dice.pick(SYLLABLES)}-{self.unused.pop(dice.below(len(self.unused))):03}"
 
@@ -102,7 +102,7 @@ class Network(Run):
         words = f"outputs {show(value)}"
         next(step for step in self.steps if step.node == node and words in step.effects).guilty = True
 
-    def attack(self, dice: Stream) -> None:
+    def attack(self, dice: SeededRng) -> None:
         shaky = dice.pick((0.0, 0.15, 0.4)) if RESTARTS in self.hazards else 0
         traps = [trap for trap in self.traps if ("d" in trap) == (len(self.nodes) == 4)]
         traps = [trap for trap in traps if ("#" in trap) == (RESTARTS in self.hazards)]
@@ -116,7 +116,7 @@ class Network(Run):
         if LOSS in self.hazards and dice.chance(0.7):
             self.do("lose")
 
-    def _spring(self, trap: str, dice: Stream) -> None:
+    def _spring(self, trap: str, dice: SeededRng) -> None:
         roles = dict(zip("abcd", dice.shuffled(self.nodes), strict=False))
         asked = began = 0
         for word in trap.split():
@@ -138,7 +138,7 @@ class Network(Run):
                     for name in dice.shuffled([n for n in hop for node in group if n[2] == node])[:HOP]:
                         self.do("deliver", name)
 
-    def _episode(self, dice: Stream, shaky: float) -> None:
+    def _episode(self, dice: SeededRng, shaky: float) -> None:
         first, *others = dice.shuffled(self.nodes)
         size = len(others) if dice.chance(0.15) else len(self.nodes) // 2
         stale, since = dice.pick((0.0, 0.0, 0.2, 0.7)), self.number

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from comity.course.seats import Reply, Seats
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 LIMITS = "limits"
 """The rule whose breach is not shrunk: each attempt would cost as much again."""
@@ -92,7 +92,7 @@ class Run:
         for node in self.nodes if self.entry else (0,):
             self.boot(node)
 
-    def attack(self, dice: Stream) -> None:
+    def attack(self, dice: SeededRng) -> None:
         """Make moves, by `do`."""
         raise NotImplementedError
 

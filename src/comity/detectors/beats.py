@@ -9,7 +9,7 @@ from typing import Any
 
 from comity.detectors.detector import Detector, Status, _no_note
 from comity.detectors.messages import Heartbeat
-from comity.replica import NEVER, NodeId, Send, Stream
+from comity.replica import NEVER, NodeId, SeededRng, Send
 
 
 class Peer:
@@ -40,7 +40,7 @@ class BeatDetector(Detector):
         self,
         node: NodeId,
         members: Iterable[NodeId],
-        stream: Stream,
+        stream: SeededRng,
         *,
         interval_ns: int,
         max_members: int,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from comity.detectors.beats import BeatDetector
 from comity.detectors.detector import _no_note
 from comity.detectors.options import HeartbeatOptions
-from comity.replica import NodeId, Stream
+from comity.replica import NodeId, SeededRng
 
 
 class HeartbeatDetector(BeatDetector):
@@ -18,7 +18,7 @@ class HeartbeatDetector(BeatDetector):
         self,
         node: NodeId,
         members: Iterable[NodeId],
-        stream: Stream,
+        stream: SeededRng,
         options: HeartbeatOptions | None = None,
         *,
         incarnation: int = 0,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.detectors.detector import Status
-from comity.replica import NodeId, Stream
+from comity.replica import NodeId, SeededRng
 
 
 def overrides(status: int, incarnation: int, held_status: int, held_incarnation: int) -> bool:
@@ -35,7 +35,7 @@ class Table:
     has a random place among those still to come.
     """
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
         self.rows: dict[NodeId, Row] = {}
         self.dead = 0

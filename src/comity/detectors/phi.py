@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable
 from comity.detectors.beats import BeatDetector
 from comity.detectors.detector import _no_note
 from comity.detectors.options import PhiOptions
-from comity.replica import NodeId, Stream
+from comity.replica import NodeId, SeededRng
 
 MILLIONTHS = 1_000_000
 _FAR = 25.0
@@ -100,7 +100,7 @@ class PhiDetector(BeatDetector):
         self,
         node: NodeId,
         members: Iterable[NodeId],
-        stream: Stream,
+        stream: SeededRng,
         options: PhiOptions | None = None,
         *,
         incarnation: int = 0,

@@ -19,7 +19,7 @@ from comity.detectors.messages import MAX_INCARNATION, Ack, Nack, Ping, PingRequ
 from comity.detectors.options import SwimOptions
 from comity.detectors.probe import Probe, Relay
 from comity.detectors.suspicion import Suspicion
-from comity.replica import NEVER, NodeId, Send, Stream
+from comity.replica import NEVER, NodeId, SeededRng, Send
 
 
 class Swim(Detector):
@@ -30,7 +30,7 @@ class Swim(Detector):
         self,
         node: NodeId,
         members: Iterable[NodeId],
-        stream: Stream,
+        stream: SeededRng,
         options: SwimOptions | None = None,
         *,
         incarnation: int = 0,

@@ -32,8 +32,8 @@ from comity.replica import (
     ReadAt,
     Recovered,
     Refused,
+    SeededRng,
     Send,
-    Stream,
     Unknown,
     View,
 )
@@ -127,7 +127,7 @@ class Host(abc.ABC):
             group="explored",
             members=Members(nodes),
             view=View(1, nodes),
-            stream=partial(Stream, self.life << 8 | self.node),
+            stream=partial(SeededRng, self.life << 8 | self.node),
             note=lambda *_event, **_fields: None,
             wall_ms=lambda: WALL_MS + self.now_ns // 1_000_000,
         )

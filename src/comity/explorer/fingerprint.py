@@ -13,11 +13,11 @@ import msgspec
 
 from comity.explorer.model import Unexplorable
 from comity.replica import CoreContext
-from comity.replica.logged import History
+from comity.replica.logged import DebugTrail
 from comity.replica.registers.report import Report
 
 ATOMS = frozenset({int, bool, float, str, bytes, type(None)})
-IDLE = (History, Report, CoreContext, msgspec.msgpack.Encoder, msgspec.msgpack.Decoder)
+IDLE = (DebugTrail, Report, CoreContext, msgspec.msgpack.Encoder, msgspec.msgpack.Decoder)
 """What is kept for people only, or never changes."""
 
 

@@ -15,8 +15,8 @@ from comity.keyspaces.catalogue import ENGINE, KeyspaceError
 from comity.keyspaces.command_support import possible_commands
 from comity.keyspaces.options import LEVELS, AnyProtocol, promise_of
 from comity.protocols.engine.contract import Engine
-from comity.replica import KeyedProtocol, Promise
-from comity.replica.promises import ANYWHERE, RoundTrips, counted, spelled
+from comity.replica import Guarantees, KeyedProtocol
+from comity.replica.guarantees import ANYWHERE, RoundTrips, counted, spelled
 
 WIDTH = 76
 """redis-cli numbers the lines that it prints: they have to fit 80 columns with that."""
@@ -114,7 +114,7 @@ def unseen(explained: dict[str, Any], error: Exception) -> dict[str, Any]:
     return {**explained, "loss": {**explained["loss"], "possible": True, "text": text}}
 
 
-def _at(promise: Promise, level: str, replicas: int) -> dict[str, Any]:
+def _at(promise: Guarantees, level: str, replicas: int) -> dict[str, Any]:
     """What requests at one level cost, where they are served, and which class that makes them."""
     service = promise.at(level)
     reads, writes = classes(promise, level)
@@ -137,7 +137,7 @@ def _at(promise: Promise, level: str, replicas: int) -> dict[str, Any]:
     }
 
 
-def classes(promise: Promise, level: str) -> tuple[str, str]:
+def classes(promise: Guarantees, level: str) -> tuple[str, str]:
     """The PACELC classes of (reads, writes) at a level: a keyspace whose writes wait for others may still
     answer weaker reads alone."""
     service = promise.at(level)

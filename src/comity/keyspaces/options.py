@@ -15,8 +15,8 @@ from comity.replica import (
     LINEARIZABLE,
     SEQUENTIAL,
     SESSION,
+    Guarantees,
     KeyedProtocol,
-    Promise,
     Protocol,
 )
 
@@ -132,7 +132,7 @@ def checked_options(protocol: AnyProtocol, options: Mapping[str, str]) -> dict[s
     return chosen
 
 
-def promise_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int) -> Promise | None:
+def promise_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int) -> Guarantees | None:
     """What the protocol promises with these options; None where it states nothing. Raises `KeyspaceError` for
     no replicas."""
     if replicas < 1:

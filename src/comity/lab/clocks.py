@@ -8,7 +8,7 @@ from typing import NamedTuple
 from comity.clocks import LamportTime, VectorClock
 from comity.lab.cores import NODES
 from comity.lab.pictures import Arrow, Mark, Panel
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 SKEW = {1: 0, 2: 6, 3: -6}
 """By how much each wall clock is wrong. One event happens in each unit of time."""
@@ -29,7 +29,7 @@ class Stamped(NamedTuple):
 
 def talk(seed: int, length: int) -> list[Stamped]:
     """Nodes send and receive at random."""
-    stream = Stream(seed, "talk")
+    stream = SeededRng(seed, "talk")
     last = {node: Stamped(node, 0, LamportTime(0, node), VectorClock()) for node in NODES}
     mail: dict[int, list[int]] = {node: [] for node in NODES}
     events: list[Stamped] = []

@@ -12,7 +12,17 @@ from functools import partial
 from typing import NamedTuple, Self
 
 from comity.protocols.raft import RaftCore, RaftOptions
-from comity.replica import NEVER, Committed, CoreContext, Effects, EntryKind, Members, Recovered, Send, Stream
+from comity.replica import (
+    NEVER,
+    Committed,
+    CoreContext,
+    Effects,
+    EntryKind,
+    Members,
+    Recovered,
+    SeededRng,
+    Send,
+)
 from comity.replica.logged import MILLISECOND_NS
 
 NODES = (1, 2, 3)
@@ -126,7 +136,7 @@ class BenOr(Rounds):
 
     def coin(self) -> int:
         """A toss of this node's own coin."""
-        return Stream(self.seed, f"coin {self.node} {self.round}").below(2)
+        return SeededRng(self.seed, f"coin {self.node} {self.round}").below(2)
 
 
 class Deterministic(BenOr):
@@ -198,7 +208,7 @@ class Raft(RaftCore):
     break ties by the nodes' numbers.
     """
 
-    stream_type = Stream
+    stream_type = SeededRng
     OPTIONS = RaftOptions(pre_vote=False, quiet_ns=0, campaign_ns=RaftOptions().election_ns)
 
     def __init__(self, node: int, value: int, seed: int) -> None:
@@ -232,7 +242,7 @@ class Raft(RaftCore):
         return twin
 
 
-class _Least(Stream):
+class _Least(SeededRng):
     def between(self, low: int, high: int) -> int:
         return low
 

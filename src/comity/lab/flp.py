@@ -12,7 +12,7 @@ from comity.lab.adversary import Bivalent, look
 from comity.lab.cores import NODES, BenOr, ChandraToueg, Deterministic, FixedRaft, Raft, Rounds
 from comity.lab.pictures import BLUE, GREY, RED, Arrow, Mark, Panel
 from comity.lab.system import Event, Refuted, System
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.replica.logged import MILLISECOND_NS
 
 Adversary = Callable[[System], Event]
@@ -63,7 +63,7 @@ EXPERIMENTS = {
 
 def beginning(experiment: Experiment, seed: int) -> System:
     """Lemma 2: some inputs leave both values possible. The seed says in which order they are tried."""
-    for inputs in Stream(seed, "inputs").shuffled(list(itertools.product((0, 1), repeat=len(NODES)))):
+    for inputs in SeededRng(seed, "inputs").shuffled(list(itertools.product((0, 1), repeat=len(NODES)))):
         system = System(experiment.core, inputs, seed, even=issubclass(experiment.core, Raft))
         if len(look(_shown(system, experiment, seed), {})) == 2:
             return system
@@ -72,7 +72,7 @@ def beginning(experiment: Experiment, seed: int) -> System:
 
 def _shown(system: System, experiment: Experiment, seed: int) -> System:
     """What the adversary gets: all states and all messages, but no secret coin before it is tossed."""
-    return system.with_coins(Stream(seed, "guess").word()) if experiment.secret_coins else system.fork()
+    return system.with_coins(SeededRng(seed, "guess").word()) if experiment.secret_coins else system.fork()
 
 
 class Run:
@@ -81,7 +81,7 @@ class Run:
     def __init__(self, experiment: Experiment, seed: int, adversary: Adversary) -> None:
         self.experiment, self.seed, self.adversary = experiment, seed, adversary
         self.system = beginning(experiment, seed)
-        self.calm = Stream(seed, "calm").between(*experiment.calm) if experiment.calm else None
+        self.calm = SeededRng(seed, "calm").between(*experiment.calm) if experiment.calm else None
         self.schedule: list[Event] = []
         self.waiting = [(0, event) for event in self.system.pending]
         """The pending events, each with the step that caused it, the earliest first."""

@@ -6,7 +6,7 @@ Leases never overlap, and each worker resolves to write early in its own. The pa
 from __future__ import annotations
 
 from comity.lab.pictures import BLUE, GREY, RED, Arrow, Mark, Panel
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.world import World
 
 LEASE = 10
@@ -22,7 +22,7 @@ class Play:
         self.world, self.fencing = World(), fencing
         self.counter = self.highest = self.acknowledged = self.refused = 0
         self.panel = Panel("With fencing" if fencing else "Without fencing", [], [], LANES)
-        stream = Stream(seed, "pauses")
+        stream = SeededRng(seed, "pauses")
         for token in range(1, TURNS + 1):
             pause = stream.between(1, LEASE + 4) if stream.chance(0.3) else 0
             self.world.at((token - 1) * LEASE, self._begin, 1 if token % 2 else 3, token, pause)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from comity.lab.cores import NODES, Message, Raft, Rounds
-from comity.replica import NEVER, EntryKind, Stream
+from comity.replica import NEVER, EntryKind, SeededRng
 from comity.replica.logged import MILLISECOND_NS
 
 
@@ -50,7 +50,7 @@ class System:
     def __init__(self, core: type[Rounds | Raft], inputs: Sequence[int], seed: int, even: bool) -> None:
         self.inputs = inputs
         self.cores = {node: core(node, value, seed) for node, value in zip(NODES, inputs, strict=True)}
-        stream = Stream(seed, "links")
+        stream = SeededRng(seed, "links")
         self.links_ms = {(a, b): 1 if even else stream.between(1, 5) for a in NODES for b in NODES}
         """How long a message takes at least."""
         self.pending: list[Event] = []

@@ -38,6 +38,7 @@ from comity.replica.errors import (
     ReplicaError,
     UnusableRecord,
 )
+from comity.replica.guarantees import Guarantees
 from comity.replica.keyed import (
     CAUSAL,
     EVENTUAL,
@@ -66,9 +67,8 @@ from comity.replica.members import (
     decode_members,
     encode_members,
 )
-from comity.replica.promises import Promise
-from comity.replica.reach import within_reach
-from comity.replica.streams import Stream
+from comity.replica.rng import SeededRng
+from comity.replica.term_bound import within_reach
 from comity.replica.views import View
 
 __all__ = [
@@ -97,6 +97,7 @@ __all__ = [
     "Done",
     "Effects",
     "EntryKind",
+    "Guarantees",
     "IllegalTransition",
     "InvariantBroken",
     "KeyOperation",
@@ -108,7 +109,6 @@ __all__ = [
     "NodeId",
     "Operation",
     "Outcome",
-    "Promise",
     "PromoteMember",
     "Protocol",
     "ReadAt",
@@ -121,11 +121,11 @@ __all__ = [
     "ReplicaError",
     "Reply",
     "RequestId",
+    "SeededRng",
     "Send",
     "SnapshotChunk",
     "SnapshotRead",
     "SnapshotWrite",
-    "Stream",
     "TransferLeadership",
     "Unknown",
     "UnusableRecord",

@@ -31,9 +31,9 @@ from comity.replica.effects import (
     SnapshotChunk,
     SnapshotRead,
 )
+from comity.replica.guarantees import Guarantees
 from comity.replica.members import Members
-from comity.replica.promises import Promise
-from comity.replica.streams import Stream
+from comity.replica.rng import SeededRng
 from comity.replica.views import View
 
 NEVER = (1 << 63) - 1
@@ -68,7 +68,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     node: NodeId
     group: str
     members: Members
-    stream: Callable[[str], Stream]
+    stream: Callable[[str], SeededRng]
     note: Callable[..., None]
     view: View = View(0, ())
     wall_ms: Callable[[], int] = _no_clock
@@ -285,7 +285,7 @@ class Protocol(msgspec.Struct, frozen=True, kw_only=True):
     options: type[msgspec.Struct]
     codec: Codec
     build: Callable[[CoreContext, Any, Recovered], Core]
-    promise: Callable[[Any, int], Promise] | None = None
+    promise: Callable[[Any, int], Guarantees] | None = None
     views: bool = False
     members: bool = False
     chartered: bool = False

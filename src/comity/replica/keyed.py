@@ -16,7 +16,7 @@ import msgspec
 
 from comity.replica.core import NEVER, Codec, CoreContext
 from comity.replica.effects import Answered, Effects, NodeId, Refused, RequestId, Unknown
-from comity.replica.promises import Promise
+from comity.replica.guarantees import Guarantees
 from comity.replica.views import View
 
 LINEARIZABLE = "linearizable"
@@ -226,7 +226,7 @@ class KeyedProtocol(msgspec.Struct, frozen=True, kw_only=True):
     build: Callable[[CoreContext, Any, Cells, Any], KeyedCore]
     atomic: bool = True
     majority_settles: bool = False
-    promise: Callable[[Any, int], Promise] | None = None
+    promise: Callable[[Any, int], Guarantees] | None = None
     join_tokens: Callable[[bytes, bytes], bytes] | None = None
     """`KeyedCore.join_tokens` for nodes that have no core; without it they refuse a second token."""
     members: bool = True

@@ -69,7 +69,7 @@ def _table(name: str, table: object, source: str) -> dict[str, Any]:
 
 def wish(name: str, table: Mapping[str, Any], sources: Sequence[str]) -> KeyspaceSpec:
     """The keyspace of a table. Raises `SettingsError` for one that no cluster could have."""
-    from comity.protocols.outside import with_outside
+    from comity.protocols.plugins import with_outside
 
     asked = KeyspaceSpec(
         name=name,

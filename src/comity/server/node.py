@@ -16,7 +16,7 @@ import msgspec
 
 from comity.formats.errors import CorruptLog, CutLog
 from comity.node import Host, HostConfig, WriteAheadLog
-from comity.protocols.outside import with_outside
+from comity.protocols.plugins import with_outside
 from comity.replica import ReplicaError, UnusableRecord
 from comity.security.ciphers import Cipher
 from comity.server.audit import AuditLog

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from comity.placement.balancers import BALANCERS, Balancer
-from comity.replica.streams import Stream
+from comity.replica.rng import SeededRng
 from comity.simulator.world import World
 from comity.workers import spread
 
@@ -128,10 +128,10 @@ def serve(balancer: str, scene: str, seed: int = 0) -> Served:
     nodes = [_Node(world, number, SCENES[scene]) for number in range(NODES)]
     took: list[int] = []
     clients = [
-        _Client(world, nodes, BALANCERS[balancer](Stream(seed, f"client {number}").unit), took)
+        _Client(world, nodes, BALANCERS[balancer](SeededRng(seed, f"client {number}").unit), took)
         for number in range(CLIENTS)
     ]
-    draws = Stream(seed, "requests")
+    draws = SeededRng(seed, "requests")
     pause_ns = SERVICE_NS / (USUAL * NODES)
 
     def come() -> None:
@@ -176,7 +176,7 @@ def moved(balancer: str, seed: int = 0) -> float:
     few, more = ([_Seen(_Node(World(), number, SCENES["equal"])) for number in range(n)] for n in (3, 4))
     keys = [b"%d" % number for number in range(KEYS)]
     before, after = (
-        _placed(BALANCERS[balancer](Stream(seed, "moved").unit), nodes, keys) for nodes in (few, more)
+        _placed(BALANCERS[balancer](SeededRng(seed, "moved").unit), nodes, keys) for nodes in (few, more)
     )
     return sum(before[key] != after[key] for key in keys) / KEYS
 

@@ -13,7 +13,7 @@ from comity.node import Host
 from comity.protocols.byzantine import ByzantineOptions, signatures
 from comity.protocols.byzantine.charter import Charter, Replica
 from comity.protocols.byzantine.messages import Vote
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.liars import Liar
 from comity.simulator.settings import Case
 from comity.simulator.traitors import Traitor
@@ -36,7 +36,7 @@ def secret_of(who: int | str) -> bytes:
 
 def liar_of(case: Case, host: Host, control: bool) -> Liar:
     """Who stands between that host and the world."""
-    stream = Stream(case.seed, f"liar {host.config.node} {host.incarnation}")
+    stream = SeededRng(case.seed, f"liar {host.config.node} {host.incarnation}")
     if not host.chartered:
         return Liar(host, stream, case.lies, control)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from comity.replica.promises import Promise
+from comity.replica.guarantees import Guarantees
 from comity.simulator.balancers import Served
 from comity.simulator.failover import MACHINE, PROCESS, Gap
 from comity.simulator.measure import STEADY
@@ -47,7 +47,7 @@ class Axis(msgspec.Struct, frozen=True, kw_only=True):
         yield text(self.x + self.width / 2, bottom + 34, self.unit, "small", "middle")
 
 
-def pacelc(measured: Sequence[Measured], promises: Mapping[str, Promise], source: str = "") -> str:
+def pacelc(measured: Sequence[Measured], promises: Mapping[str, Guarantees], source: str = "") -> str:
     """One row a kind: latency without faults, what a partition leaves of each side, how stale reads are."""
     bottom = TOP + ROW * len(measured)
     latency = _logarithmic(LEFT, 300, 0.1, 3_000, "median latency per region (ms, log scale)")
@@ -90,7 +90,7 @@ def pacelc(measured: Sequence[Measured], promises: Mapping[str, Promise], source
 
 
 def _row(
-    each: Measured, promise: Promise | None, y: float, latency: Axis, served: Axis, stale: Axis
+    each: Measured, promise: Guarantees | None, y: float, latency: Axis, served: Axis, stale: Axis
 ) -> Iterable[Markup]:
     yield text(NAME_X, y + 22, each.kind, "head")
     words = each.level

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.faults import KINDS, fault_of
 from comity.simulator.generate import MEMBERSHIP
 from comity.simulator.lost_disk import episode
@@ -120,7 +120,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
 
 def _drawn(case: Case, allowed: frozenset[str]) -> Case:
     """A swarm as `faults.plan` draws it, but never an empty one. An upgrade stays as it is, or goes."""
-    stream = Stream(case.seed, "chosen faults")
+    stream = SeededRng(case.seed, "chosen faults")
     kinds = [kind for kind in possible(trial_of(case.protocol), case.nodes) if kind in allowed]
     upgrades = "upgrade" in kinds and case.settings.earlier
     kinds = [kind for kind in kinds if kind != "upgrade" and not (upgrades and kind in ("remove", "replace"))]

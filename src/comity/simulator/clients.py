@@ -9,7 +9,7 @@ from typing import Any
 import hiredis
 
 from comity.checkers import Recorder
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator import elements, transfers
 from comity.simulator.cluster import Cluster
 from comity.simulator.errors import ViolationFound
@@ -60,7 +60,7 @@ class SimulatedClient:
         self.recorder: Recorder = cluster.recorder
         self.plan = plan
         self.node = plan.node
-        self.stream = Stream(cluster.case.seed, f"client {plan.number}")
+        self.stream = SeededRng(cluster.case.seed, f"client {plan.number}")
         self.waiting: deque[Operation] = deque()
         self.sent: deque[Request] = deque()
         self.retries: dict[int, Request] = {}

@@ -2,7 +2,7 @@
 
 Node 1 coordinates; each of the others stands for a participant that does not crash, as a replicated group
 does not. Other clients want the same keys soon afterwards. In the classical protocol (`two_phase.classic`)
-they may have to wait until the coordinator is back; in ours (`TwoPhase`) the participants find out by
+they may have to wait until the coordinator is back; in ours (`CommitProtocol`) the participants find out by
 themselves.
 """
 
@@ -16,8 +16,8 @@ from typing import Any
 import msgspec
 
 from comity.checkers import History
-from comity.protocols.two_phase import Name, Request, Step, TwoPhase, classic
-from comity.replica import Stream
+from comity.protocols.two_phase import CommitProtocol, Name, Request, Step, classic
+from comity.replica import SeededRng
 from comity.simulator.errors import Violation
 from comity.simulator.recording import Asked, Frame, Recording, Reign
 from comity.simulator.settings import Case, Settings
@@ -71,7 +71,7 @@ class _Play:
     def __init__(self, protocol: str, seed: int) -> None:
         self.protocol, self.seed = protocol, seed
         self.world = World()
-        self.stream = Stream(seed, "commitment")
+        self.stream = SeededRng(seed, "commitment")
         self.frames: list[Frame] = []
         self.events: list[tuple[int, int, str]] = [(0, node, "boot") for node in range(1, NODES + 1)]
         self.locks: list[Reign] = []
@@ -244,7 +244,7 @@ class _Classic(_Play):
 class _Ours(_Play):
     def __init__(self, protocol: str, seed: int) -> None:
         super().__init__(protocol, seed)
-        self.cores = {node: TwoPhase(node, 1) for node in range(1, NODES + 1)}
+        self.cores = {node: CommitProtocol(node, 1) for node in range(1, NODES + 1)}
         """Each node sees to its own transactions, and to those that others have left."""
         self.ledgers = {node: TxnTable() for node in range(2, NODES + 1)}
         self.done: dict[int, bool] = {}
@@ -254,7 +254,7 @@ class _Ours(_Play):
         self._go_on(1)
 
     def back(self) -> None:
-        self.cores[1] = TwoPhase(1, 2)  # It remembers nothing, and nobody needs it to.
+        self.cores[1] = CommitProtocol(1, 2)  # It remembers nothing, and nobody needs it to.
 
     def outcomes(self) -> Iterable[bool | None]:
         return [self.done.get(node) for node in self.ledgers]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.node.runtime.turn import JournalWrite
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 SECTOR_BYTES = 512
 RESERVE_BYTES = 16 << 10
@@ -18,7 +18,7 @@ class Disk:
     a misdirected write; `damaged` names the files where that happened, which a node must refuse.
     """
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: SeededRng) -> None:
         self.files: dict[str, bytearray] = {}
         self.pending: JournalWrite | None = None
         self.full = False

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import hiredis
 
 from comity.formats import resp
-from comity.protocols.byzantine.asking import Asking
+from comity.protocols.byzantine.client import BftClient
 from comity.simulator.charters import charter_of, secret_of
 from comity.simulator.clients import MILLISECOND_NS, TIMEOUT_NS, Request, SimulatedClient
 from comity.simulator.cluster import Cluster
@@ -58,7 +58,7 @@ class Doubter(SimulatedClient):
 
     def __init__(self, cluster: Cluster, plan: Client) -> None:
         super().__init__(cluster, plan)
-        self.asking = Asking(charter_of(cluster.case), secret_of("client"), b"%d" % plan.number)
+        self.asking = BftClient(charter_of(cluster.case), secret_of("client"), b"%d" % plan.number)
         self.lines = [Line(cluster, node, self._hear) for node in cluster.processes]
         self.order = b""
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from comity.node.groups.router import KeyRouter
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Operation
 
@@ -73,7 +73,7 @@ something for a queue, and someone who waits for it; a script that counts."""
 NAMES = frozenset(kind for kind, _ in KINDS)
 
 
-def key_of(stream: Stream, kind: str) -> str:
+def key_of(stream: SeededRng, kind: str) -> str:
     """The key of an operation of that kind."""
     if kind in dict(QUEUE):
         return "queue0"
@@ -87,7 +87,7 @@ def type_of(key: str) -> str:
     return key.rpartition(":")[2][:-1]
 
 
-def drawn(stream: Stream, key: str) -> str:
+def drawn(stream: SeededRng, key: str) -> str:
     """A command, still without its key."""
     words = {"E": lambda: f"e{stream.below(40)}", "N": lambda: str(stream.below(9))}
     template = stream.pick(COMMANDS[type_of(key)])
@@ -111,7 +111,7 @@ class Elements:
         self._counted: set[tuple[str, int]] = set()
         """(key, number) that scripts have counted to."""
 
-    def commands(self, operation: Operation, stream: Stream) -> tuple[list[Words], Any]:
+    def commands(self, operation: Operation, stream: SeededRng) -> tuple[list[Words], Any]:
         """What is sent for an operation, and what `judge` wants to know again."""
         kind, key, value = operation.kind, operation.key, operation.value
         if kind == "sized":

@@ -17,7 +17,7 @@ from comity.protocols.engine.contract import (
     Space,
     Unavailable,
 )
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.world import World
 
 MILLISECOND_NS = 1_000_000
@@ -100,7 +100,7 @@ class Way:
 
     def __init__(self, world: World, seed: int) -> None:
         self.world, self.engine = world, SimulatedEngine()
-        stream = self.stream = Stream(seed, "engine")
+        stream = self.stream = SeededRng(seed, "engine")
         self.ways = [way for way in WAYS if stream.chance(0.6)] or ["slow"]
         self.often = stream.pick((0.003, 0.02, 0.06))
         self._down_ns = 0

@@ -12,7 +12,7 @@ from comity.node import Envelope, Host
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.log.replica import LogReplica
 from comity.protocols import load
-from comity.protocols.outside import read
+from comity.protocols.plugins import read
 from comity.replica import Codec, KeyedProtocol, Member, Protocol
 from comity.simulator.engine import Way
 from comity.simulator.errors import ViolationFound

@@ -11,7 +11,7 @@ from itertools import pairwise
 
 import msgspec
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.clients import encode
 from comity.simulator.measure import MILLISECOND_NS, Kind, Measuring, settings_for
 from comity.simulator.probes import OK, WRITE, Line, Sample
@@ -97,7 +97,7 @@ def hit(
         writer.write()
     cluster.pass_time(1_000)
     began_ns = cluster.world.now_ns
-    cluster.pass_time(500 + Stream(seed, "kill").below(200))
+    cluster.pass_time(500 + SeededRng(seed, "kill").below(200))
     killed_ns = cluster.world.now_ns
     if way == PROCESS:
         cluster.processes[victim].crash()

@@ -21,7 +21,7 @@ from comity.replica import (
     PromoteMember,
     RemoveMember,
     ReplaceMembers,
-    Stream,
+    SeededRng,
     TransferLeadership,
 )
 from comity.simulator import wrong_clocks
@@ -65,7 +65,7 @@ KINDS = (
 "upgrade", "downgrade", "finalize", "configure"."""
 
 
-def settings_of(stream: Stream, kinds: set[str]) -> Settings:
+def settings_of(stream: SeededRng, kinds: set[str]) -> Settings:
     """How this seed's world behaves throughout."""
 
     def some(name: str, value: float) -> float:
@@ -87,7 +87,7 @@ def settings_of(stream: Stream, kinds: set[str]) -> Settings:
     )
 
 
-def plan(stream: Stream, nodes: int, duration_ms: int) -> tuple[Settings, tuple[Fault, ...]]:
+def plan(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Settings, tuple[Fault, ...]]:
     """A swarm (Groce et al. 2012): a random part of all kinds of fault, at random strength."""
     world = ("loss", "duplicate", "reorder", "misdirect")
     chosen = {kind for kind in (*KINDS, *world) if stream.chance(0.4)}
@@ -105,7 +105,7 @@ def plan(stream: Stream, nodes: int, duration_ms: int) -> tuple[Settings, tuple[
     return settings, tuple(faults)
 
 
-def fault_of(stream: Stream, kind: str, nodes: int, at_ms: int) -> Fault:
+def fault_of(stream: SeededRng, kind: str, nodes: int, at_ms: int) -> Fault:
     """A fault of this kind, wherever and however strong."""
     node = 1 + stream.below(nodes)
     chosen: tuple[int, ...] = (node,)

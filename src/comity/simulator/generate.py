@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from comity.keyspaces.catalogue import ENGINE
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator import wrong_clocks
 from comity.simulator.charters import IDEAL
 from comity.simulator.faults import fault_of, plan
@@ -40,21 +40,21 @@ def case_of(
 ) -> Case:
     """The case of a seed; the same for ever. mixed: with an upgrade, as a fifth have anyway."""
     trial = trial_of(protocol)
-    settings, faults = plan(Stream(seed, "faults"), nodes, duration_ms)
-    faults = (*faults, *_reshapes(Stream(seed, "reshapes"), nodes, duration_ms)) if trial.kin else faults
+    settings, faults = plan(SeededRng(seed, "faults"), nodes, duration_ms)
+    faults = (*faults, *_reshapes(SeededRng(seed, "reshapes"), nodes, duration_ms)) if trial.kin else faults
     if not trial.chartered:
-        faults = (*faults, *wrong_clocks.planned(Stream(seed, "clocks"), nodes, duration_ms))
+        faults = (*faults, *wrong_clocks.planned(SeededRng(seed, "clocks"), nodes, duration_ms))
     if trial.prefix:
         faults = tuple(fault for fault in faults if fault.kind not in MEMBERSHIP)
-        replicas = Stream(seed, "replicas").pick((0, 0, 3)) if nodes > 3 else 0
+        replicas = SeededRng(seed, "replicas").pick((0, 0, 3)) if nodes > 3 else 0
         settings = msgspec.structs.replace(settings, groups=1, replicas=replicas)
-    versions = Stream(seed, "versions")
+    versions = SeededRng(seed, "versions")
     if (versions.chance(0.2) or mixed) and trial.replication != ENGINE:  # No earlier version has engines.
         settings, faults = upgraded(versions, settings, faults, nodes, duration_ms)
     faults = with_lost_disk(seed, faults, nodes, duration_ms)
-    remembered = Stream(seed, "remembered").pick((0, 0, 1, 2))
+    remembered = SeededRng(seed, "remembered").pick((0, 0, 1, 2))
     settings = msgspec.structs.replace(settings, remembered=remembered)
-    stream = Stream(seed, "workload")
+    stream = SeededRng(seed, "workload")
     clients = clients_of(stream, nodes, 8, trial)
     operations = operations_of(stream, clients, duration_ms, per_second, settings.groups, trial)
     if settings.replicas:
@@ -79,7 +79,7 @@ def case_of(
 def with_liars(case: Case, count: int, lies: tuple[str, ...] = ()) -> Case:
     """The same case, in which so many nodes tell these lies; some of all there are where none is named. Of a
     chartered keyspace one leads the control group in every second seed."""
-    stream, chartered = Stream(case.seed, "liars"), trial_of(case.protocol).chartered
+    stream, chartered = SeededRng(case.seed, "liars"), trial_of(case.protocol).chartered
     if count:
         known = list(TREASONS if chartered else LIES)
         lies = lies or tuple(lie for lie in known if stream.chance(0.5)) or (stream.pick(known),)
@@ -88,7 +88,7 @@ def with_liars(case: Case, count: int, lies: tuple[str, ...] = ()) -> Case:
     return besieged(case, usurped=count > 0 and case.seed % 2 == 1) if chartered else case
 
 
-def _reshapes(stream: Stream, nodes: int, duration_ms: int) -> tuple[Fault, ...]:
+def _reshapes(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...]:
     """In some worlds the keyspace gets other shards, or another protocol, again and again."""
     count = stream.pick((0, 0, 1, 3, 6)) if duration_ms > 1000 else 0
     times = sorted(500 + stream.below(duration_ms - 1000) for _ in range(count))
@@ -106,7 +106,7 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
     )
     if mutant.plan is not None:
         settings, faults = mutant.plan(
-            Stream(seed, f"mutant {mutant.name}"), mutant.nodes, mutant.duration_ms
+            SeededRng(seed, f"mutant {mutant.name}"), mutant.nodes, mutant.duration_ms
         )
         # Quick turns: what goes wrong between two of them is what these worlds are made for.
         settings = msgspec.structs.replace(settings, loop_us=QUICK_TURNS_US)

@@ -15,7 +15,7 @@ import msgspec
 
 from comity.node import Host, Turn
 from comity.node.runtime.messages import KIND_CORE
-from comity.replica import NodeId, Stream
+from comity.replica import NodeId, SeededRng
 
 LIES = {
     "withhold": "temporarily drop messages to some nodes",
@@ -44,7 +44,7 @@ def falsified(data: bytes) -> bytes:
 class Liar:
     """That of one host. control: whether it lies in the control group, or in all others."""
 
-    def __init__(self, host: Host, stream: Stream, lies: Collection[str], control: bool = False) -> None:
+    def __init__(self, host: Host, stream: SeededRng, lies: Collection[str], control: bool = False) -> None:
         self.host, self.stream, self.lies, self.control = host, stream, lies, control
         self.invented: list[Said] = []
         """What leaves with the next turn, beside what the host says."""

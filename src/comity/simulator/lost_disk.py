@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.cluster import Cluster
 from comity.simulator.disk import Disk
 from comity.simulator.process import Process
@@ -18,7 +18,7 @@ BEHIND_MS = 700
 LOST_MS = 2000
 
 
-def episode(stream: Stream, nodes: int, at_ms: int) -> tuple[Fault, ...]:
+def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
     """A minority misses writes. After the power failure it is up with the empty node, and the rest is down.
 
     These nodes would be a majority without the acknowledged writes, if the empty node counted.
@@ -36,7 +36,7 @@ def with_lost_disk(seed: int, faults: tuple[Fault, ...], nodes: int, duration_ms
     room_ms = duration_ms - BEHIND_MS - LOST_MS
     if seed % EVERY_SEEDS != FIRST_SEED or nodes < 3 or room_ms < 1000:
         return faults
-    stream = Stream(seed, "lost disk")
+    stream = SeededRng(seed, "lost disk")
     added = episode(stream, nodes, stream.between(500, room_ms))
     return tuple(sorted((*faults, *added), key=lambda fault: fault.at_ms))
 
@@ -55,7 +55,7 @@ def empty_disk(cluster: Cluster, fault: Fault) -> Callable[[], None] | None:
         process.crash()
     victim.volume.unmounted = (victim.volume.name, victim.disk, victim.engine)
     victim.volume.name = f"empty disk of {victim.number} in life {victim.life}"
-    victim.disk, victim.engine = Disk(Stream(cluster.case.seed, victim.volume.name)), MemoryEngine()
+    victim.disk, victim.engine = Disk(SeededRng(cluster.case.seed, victim.volume.name)), MemoryEngine()
     cluster.event(victim.number, "disk lost")
     for process in processes:
         if process.number not in fault.nodes[1:]:

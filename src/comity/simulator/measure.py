@@ -18,7 +18,7 @@ from comity.keyspaces.catalogue import Catalogue
 from comity.node import NodeLimits
 from comity.protocols import load
 from comity.replica import KeyedProtocol, Protocol
-from comity.replica.promises import Promise
+from comity.replica.guarantees import Guarantees
 from comity.simulator.cluster import Cluster
 from comity.simulator.probes import OK, READ, SILENT, WRITE, Key, Probes, Sample
 from comity.simulator.settings import Case, Settings
@@ -51,7 +51,7 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
         """Raises `KeyError` where there is none of the name."""
         return load()[self.replication]
 
-    def promise(self, replicas: int) -> Promise | None:
+    def promise(self, replicas: int) -> Guarantees | None:
         """What `comity explain` says of it; None where its protocol says nothing."""
         protocol = self.protocol
         if protocol.promise is None:

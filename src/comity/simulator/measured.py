@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
-from comity.replica.promises import NO, SOME, YES, Promise
+from comity.replica.guarantees import NO, SOME, YES, Guarantees
 from comity.simulator.measure import PARTITION, STEADY, Observation, Plan, Ruler, Run
 from comity.simulator.probes import OK, READ, SILENT, WRITE
 
@@ -220,7 +220,7 @@ def _first_answer(runs: Iterable[Run], cut: Callable[[Observation], bool]) -> fl
 # -- agreement
 
 
-def agrees(measured: Measured, promise: Promise) -> list[str]:
+def agrees(measured: Measured, promise: Guarantees) -> list[str]:
     """What was measured otherwise than promised, each in a sentence; empty where they agree."""
     found = [
         *_round_trips(measured, promise),
@@ -231,7 +231,7 @@ def agrees(measured: Measured, promise: Promise) -> list[str]:
     return [f"{measured.kind}, {measured.level}, {measured.topology}: {each}" for each in found]
 
 
-def _round_trips(measured: Measured, promise: Promise) -> Iterable[str]:
+def _round_trips(measured: Measured, promise: Guarantees) -> Iterable[str]:
     service = promise.at(measured.level)
     for what, promised, counted in (
         ("read", service.read_round_trips, measured.ruler.reads),
@@ -249,7 +249,7 @@ def _round_trips(measured: Measured, promise: Promise) -> Iterable[str]:
             yield f"without faults only {figures.available:.1%} of the {what} succeeded"
 
 
-def _sides(measured: Measured, promise: Promise) -> Iterable[str]:
+def _sides(measured: Measured, promise: Guarantees) -> Iterable[str]:
     for name, side, claim in (
         (MINORITY, measured.minority, promise.on_minority),
         (MAJORITY, measured.majority, promise.on_majority),
@@ -286,7 +286,7 @@ def _refusals(measured: Measured) -> Iterable[str]:
             )
 
 
-def _data(measured: Measured, promise: Promise) -> Iterable[str]:
+def _data(measured: Measured, promise: Guarantees) -> Iterable[str]:
     service = promise.at(measured.level)
     places = (
         ("without faults", measured.steady),

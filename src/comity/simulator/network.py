@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from comity.node.runtime.turn import Envelope
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.settings import Delay, DelayKind, Settings
 from comity.simulator.timing import Timing
 from comity.simulator.world import World
@@ -76,7 +76,7 @@ class Link:
         "wanted",
     )
 
-    def __init__(self, source: int, target: int, latency_ns: int, stream: Stream) -> None:
+    def __init__(self, source: int, target: int, latency_ns: int, stream: SeededRng) -> None:
         self.source = source
         self.target = target
         self.latency_ns = latency_ns
@@ -119,11 +119,11 @@ class Network:
         number = process.number
         for other in self.processes:
             for pair in ((number, other), (other, number)):
-                stream = Stream(self._seed, f"link {pair[0]} {pair[1]}")
+                stream = SeededRng(self._seed, f"link {pair[0]} {pair[1]}")
                 self.links[pair] = Link(*pair, self._latency_ns(pair, stream), stream)
         self.processes[number] = process
 
-    def _latency_ns(self, pair: tuple[int, int], stream: Stream) -> int:
+    def _latency_ns(self, pair: tuple[int, int], stream: SeededRng) -> int:
         table = self.settings.latencies_us
         if table:
             return table[pair[0] - 1][pair[1] - 1] * MICROSECOND_NS

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.protocols.outside import UnusableProtocol, blamed, read
+from comity.protocols.plugins import UnusableProtocol, blamed, read
 from comity.replica import LINEARIZABLE, KeyedProtocol, Protocol
-from comity.replica.trials import Drawn, Trial
+from comity.replica.sim_profiles import DiagramStyle, SimProfile
 from comity.simulator import mutants, trials
 from comity.simulator.mutants import Mutant
 from comity.simulator.mutants.mutation import replacements_of
@@ -32,8 +32,8 @@ def include(source: str) -> Included:
         return Included()
     outside = read(source)
     name = outside.protocol.name
-    outside.declared("DRAWN", Drawn, "trials")  # A mistake shows now, and not after a campaign.
-    declared = outside.declared("TRIALS", Trial, "trials")
+    outside.declared("DRAWN", DiagramStyle, "trials")  # A mistake shows now, and not after a campaign.
+    declared = outside.declared("TRIALS", SimProfile, "trials")
     bugs = outside.declared("MUTANTS", Mutant, "mutants")
     with blamed(source):
         filled = (
@@ -58,10 +58,10 @@ def include(source: str) -> Included:
     return Included(tuple(tried), tuple(bug.name for bug in bugs))
 
 
-def _default_trial(protocol: Protocol | KeyedProtocol) -> Trial:
+def _default_trial(protocol: Protocol | KeyedProtocol) -> SimProfile:
     """Return the trial of a protocol that declares none.
 
     Linearizable registers need only a majority of current replicas, so their replicas need not converge.
     """
-    linearizable = trials.filled(protocol, Trial()).level == LINEARIZABLE
-    return Trial(converges=not (isinstance(protocol, KeyedProtocol) and linearizable))
+    linearizable = trials.filled(protocol, SimProfile()).level == LINEARIZABLE
+    return SimProfile(converges=not (isinstance(protocol, KeyedProtocol) and linearizable))

@@ -15,7 +15,7 @@ from comity.node import Host, HostConfig, JournalWrite, KeyspaceConfig, NodeLimi
 from comity.node.runtime.turn import Envelope, Job, Turn
 from comity.placement import NOWHERE, Machine
 from comity.protocols.byzantine.charter import write_charters
-from comity.replica import InvariantBroken, Stream
+from comity.replica import InvariantBroken, SeededRng
 from comity.simulator.charters import charter_of, liar_of, secret_of
 from comity.simulator.clock import NodeClock
 from comity.simulator.disk import RESERVE_BYTES, Disk
@@ -74,7 +74,7 @@ class Process:
         self.case = environment.case
         self.number = number
         seed = self.case.seed
-        self.stream = Stream(seed, f"process {number}")
+        self.stream = SeededRng(seed, f"process {number}")
         settings = self.case.settings
         most = settings.drift_ppm
         drift = (
@@ -83,7 +83,7 @@ class Process:
             else self.stream.pick((-most, 0, most))
         )
         self.clock = NodeClock(0, self.stream.below(10**12), WALL_START_MS + self.stream.below(200), drift)
-        self.disk = Disk(Stream(seed, f"disk {number}"))
+        self.disk = Disk(SeededRng(seed, f"disk {number}"))
         self.engine = MemoryEngine()
         self.volume = Volume(self.case, number)
         self.host: Host | None = None

@@ -10,7 +10,7 @@ import msgspec
 from comity.checkers import History
 from comity.node import Envelope
 from comity.node.groups.base import GroupHandle
-from comity.replica.trials import Drawn
+from comity.replica.sim_profiles import DiagramStyle
 from comity.simulator.clients import Request, SimulatedClient
 from comity.simulator.cluster import Cluster
 from comity.simulator.generate import run_case
@@ -22,12 +22,12 @@ from comity.simulator.story import command_of
 FORWARD = "forward"
 
 DRAWN = (
-    Drawn("vote", "#c2255c", ("vote",)),
-    Drawn("snapshot", "#7048e8", ("snapshot",)),
-    Drawn("append", "#1c7ed6", ("append",)),
-    Drawn(FORWARD, "#e8590c", ("forward", "decline", "relay")),
-    Drawn("read", "#0ca678", ("read",)),
-    Drawn("heartbeat", "#adb5bd", ("heartbeat",)),
+    DiagramStyle("vote", "#c2255c", ("vote",)),
+    DiagramStyle("snapshot", "#7048e8", ("snapshot",)),
+    DiagramStyle("append", "#1c7ed6", ("append",)),
+    DiagramStyle(FORWARD, "#e8590c", ("forward", "decline", "relay")),
+    DiagramStyle("read", "#0ca678", ("read",)),
+    DiagramStyle("heartbeat", "#adb5bd", ("heartbeat",)),
 )
 """Messages that no protocol says how to draw, by words in their names, the most telling first. A frame with
 several messages counts as the first of these that it carries."""
@@ -235,7 +235,7 @@ class _Watch:
             fitting = [word for word in words if word in name.lower()]
             self._kinds[name] = words[max(fitting, key=len)] if fitting else name
             if not fitting:
-                self.drawn.insert(-1, Drawn(name, COLOURS[len(self.drawn) % len(COLOURS)], ()))
+                self.drawn.insert(-1, DiagramStyle(name, COLOURS[len(self.drawn) % len(COLOURS)], ()))
         return self._kinds[name]
 
     def _follow(self, node: int, group: GroupHandle) -> None:

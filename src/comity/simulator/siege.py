@@ -12,7 +12,7 @@ from comity.keyspaces.catalogue import Catalogue, GroupSpec
 from comity.node import Host
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.protocols.byzantine.messages import AMENDMENT
-from comity.replica import RemoveMember, Stream, TransferLeadership, View
+from comity.replica import RemoveMember, SeededRng, TransferLeadership, View
 from comity.simulator.charters import secret_of
 from comity.simulator.clients import PLAIN, SimulatedClient
 from comity.simulator.doubters import Doubter
@@ -33,7 +33,7 @@ DAY_MS = 86_400_000
 def besieged(case: Case, usurped: bool) -> Case:
     """A case made fit. No disk is lost, for that would be one liar more. usurped: whether a liar comes to
     lead the control group; stock clients can be locked out then, so all clients doubt."""
-    stream = Stream(case.seed, "siege")
+    stream = SeededRng(case.seed, "siege")
     clients = tuple(
         Client(number=each.number, node=each.node, doubts=True) if usurped or each.number % 4 == 1 else each
         for each in case.clients

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from comity.protocols.outside import describe_error
+from comity.protocols.plugins import describe_error
 from comity.replica import Core, KeyedCore, KeyedProtocol, Protocol
 from comity.simulator.cluster import Cluster
 from comity.simulator.errors import ViolationFound

@@ -13,7 +13,7 @@ from comity.formats import resp
 from comity.formats.snapshots import decode_chunk, encode_chunk
 from comity.node import Host
 from comity.protocols.byzantine import messages, signatures
-from comity.protocols.byzantine.asking import Order, Testimony
+from comity.protocols.byzantine.client import SignedReply, SignedRequest
 from comity.protocols.byzantine.messages import (
     NIL,
     PRECOMMIT,
@@ -27,7 +27,7 @@ from comity.protocols.byzantine.messages import (
     encode,
 )
 from comity.protocols.byzantine.signatures import digest_of
-from comity.replica import NodeId, Stream
+from comity.replica import NodeId, SeededRng
 from comity.simulator.liars import LIES, REMEMBERED, Liar, falsified
 from comity.store.batches import encode_batch, encode_proposal
 
@@ -47,7 +47,7 @@ class Traitor(Liar):
     def __init__(
         self,
         host: Host,
-        stream: Stream,
+        stream: SeededRng,
         lies: Collection[str],
         secrets: Mapping[NodeId, bytes],
         elsewhere: Callable[[Vote], list[tuple[NodeId, bytes]]] = lambda _: [],
@@ -106,7 +106,7 @@ class Traitor(Liar):
     def _proposals(self, peer: NodeId, proposal: Proposal) -> list[Any]:
         block, vote = messages.read_block(proposal.block), proposal.vote
         assert block is not None
-        draw = Stream(vote.height, f"round {vote.round}")  # The same for all peers.
+        draw = SeededRng(vote.height, f"round {vote.round}")  # The same for all peers.
         if self.does("replay") and self._requests:
             block = replace(block, requests=[self._requests[0], *block.requests[:8]])
         if self.does("forge") and draw.chance(0.3):
@@ -128,7 +128,7 @@ class Traitor(Liar):
         core, secret, wipe = self.core, self.core.context.secret, [[b"FLUSHALL"]]
         batch = encode_proposal(0, [encode_batch(core.node, height, 1, 0, 2, wipe)])
         seized = replace(core.charter, version=core.charter.version + 1, clients={}).signed(secret)
-        order = encode(Order(height, height - 1, 2, wipe))
+        order = encode(SignedRequest(height, height - 1, 2, wipe))
         requests = [
             *[Request(messages.ORDER, 0, key, b"", order) for key in core.charter.clients.values()][:1],
             Request(messages.BATCHES, core.node, core.key, b"", batch),
@@ -194,7 +194,7 @@ class Traitor(Liar):
         chunk = self._chunk(*asked)
         return chunk and replace(chunk, data=_other_state(chunk.data))
 
-    def _testify(self, testimony: Testimony) -> bytes:
+    def _testify(self, testimony: SignedReply) -> bytes:
         secret = self.core.context.secret
         before, self._answer = self._answer, testimony.signed(secret)
         if not self.does("answer"):

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.trials import NAME
 
@@ -27,7 +27,7 @@ return redis.call('INCRBY', KEYS[2], ARGV[1])
 Words = tuple[str | int, ...]
 
 
-def drawn(stream: Stream, kind: str, number: int) -> str:
+def drawn(stream: SeededRng, kind: str, number: int) -> str:
     """What a transaction does, as text: a list of [key, value], where no value means that it is read."""
     if kind == "lists":
         steps = [

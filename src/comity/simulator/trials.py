@@ -12,10 +12,10 @@ import msgspec
 
 from comity.keyspaces.options import is_chartered
 from comity.protocols import beside, load
-from comity.protocols.outside import read
+from comity.protocols.plugins import read
 from comity.replica import KeyedProtocol, Protocol
-from comity.replica.trials import OVERWRITES, UPDATES, Drawn
-from comity.replica.trials import Trial as Declared
+from comity.replica.sim_profiles import OVERWRITES, UPDATES, DiagramStyle
+from comity.replica.sim_profiles import SimProfile as Declared
 
 NAME = "t"
 """Of the keyspace under trial."""
@@ -42,10 +42,10 @@ class Trial(Declared, frozen=True, kw_only=True):
         return not self.registers
 
     @property
-    def drawn(self) -> tuple[Drawn, ...]:
+    def drawn(self) -> tuple[DiagramStyle, ...]:
         """How its protocol wants its messages drawn."""
         if self.source:
-            return read(self.source).declared("DRAWN", Drawn, "trials")
+            return read(self.source).declared("DRAWN", DiagramStyle, "trials")
         return getattr(beside("trials").get(self.replication), "DRAWN", ())
 
     def create(self, name: str = NAME, options: dict[str, Any] | None = None, replicas: int = 0) -> list[str]:

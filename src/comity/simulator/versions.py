@@ -10,7 +10,7 @@ import msgspec
 
 from comity.formats.versions import READ, WITH_ELEMENTS, WITH_REVISIONS, Formats
 from comity.keyspaces.catalogue import Reader
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Fault, Settings
 from comity.store import layout
@@ -47,7 +47,7 @@ def check_readable(engine: Engine, formats: Formats, node: int) -> None:
 
 
 def upgraded(
-    stream: Stream, settings: Settings, faults: tuple[Fault, ...], nodes: int, duration_ms: int
+    stream: SeededRng, settings: Settings, faults: tuple[Fault, ...], nodes: int, duration_ms: int
 ) -> tuple[Settings, tuple[Fault, ...]]:
     """The same world, where all nodes begin with the version before and one after the other gets the newest.
 

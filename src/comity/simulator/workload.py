@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator import elements, transfers
 from comity.simulator.settings import Client, Operation
 from comity.simulator.trials import Trial
@@ -14,7 +14,7 @@ LONG_BYTES = 5000
 LONG_EVERY = 7
 
 
-def clients_of(stream: Stream, nodes: int, count: int, trial: Trial) -> tuple[Client, ...]:
+def clients_of(stream: SeededRng, nodes: int, count: int, trial: Trial) -> tuple[Client, ...]:
     """Most of the strongest level, some of each weaker one."""
     clients = []
     weaker = tuple(dict.fromkeys(level for level in trial.levels if level != trial.levels[0]))
@@ -35,7 +35,7 @@ def clients_of(stream: Stream, nodes: int, count: int, trial: Trial) -> tuple[Cl
 
 
 def operations_of(
-    stream: Stream,
+    stream: SeededRng,
     clients: tuple[Client, ...],
     duration_ms: int,
     per_second: int,
@@ -66,7 +66,7 @@ def operations_of(
     return tuple(operations)
 
 
-def _value(stream: Stream, kind: str, key: str, number: int, trial: Trial) -> str:
+def _value(stream: SeededRng, kind: str, key: str, number: int, trial: Trial) -> str:
     """What is written: another value each time; or a command on a value with elements."""
     if kind in transfers.NAMES:
         return transfers.drawn(stream, kind, number)
@@ -80,7 +80,7 @@ def _padding(number: int, trial: Trial) -> str:
     return "." * LONG_BYTES if not trial.log and number % LONG_EVERY == 0 else ""
 
 
-def _kind(stream: Stream, client: Client, groups: int, trial: Trial) -> tuple[str, str]:
+def _kind(stream: SeededRng, client: Client, groups: int, trial: Trial) -> tuple[str, str]:
     if not trial.log:
         return _kind_of_registers(stream, client, trial)
     if trial.transactions and client.level == "linearizable" and stream.chance(0.8):
@@ -114,7 +114,7 @@ def _kind(stream: Stream, client: Client, groups: int, trial: Trial) -> tuple[st
     return kind, f"{prefix}{'{pair}' if kind in ('pair', 'both') else 'ttl'}{stream.below(2)}"
 
 
-def _kind_of_registers(stream: Stream, client: Client, trial: Trial) -> tuple[str, str]:
+def _kind_of_registers(stream: SeededRng, client: Client, trial: Trial) -> tuple[str, str]:
     if client.level != "linearizable":
         if trial.level == "causal" and not trial.special and stream.chance(0.15):
             return "elements", elements.key_of(stream, "elements")
@@ -140,7 +140,7 @@ def _kind_of_registers(stream: Stream, client: Client, trial: Trial) -> tuple[st
     return _weighted(stream, trial.registers), f"register{stream.below(trial.keys)}"
 
 
-def _weighted(stream: Stream, kinds: tuple[tuple[str, int], ...]) -> str:
+def _weighted(stream: SeededRng, kinds: tuple[tuple[str, int], ...]) -> str:
     draw = stream.below(sum(weight for _, weight in kinds))
     for kind, weight in kinds:
         if draw < weight:

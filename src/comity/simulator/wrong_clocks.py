@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.cluster import Cluster
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Case, Fault
@@ -15,7 +15,7 @@ PROBE_KEY, PROBE_TTL_MS = "clock-probe", 200
 PROBE_STEPS = 250
 
 
-def planned(stream: Stream, nodes: int, duration_ms: int) -> tuple[Fault, ...]:
+def planned(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...]:
     """Return a seed's clock faults. Each kind occurs in a quarter of the seeds."""
     return tuple(
         Fault(

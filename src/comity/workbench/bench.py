@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from comity.checkers import NEMESIS, Event, EventType
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench import faults
 from comity.workbench.clients import FINAL_ATTEMPTS, Clients
 from comity.workbench.messages import Body, Message, Misbehaved, line_of, nonsense, printable
@@ -37,7 +37,7 @@ class Bench:
         self.settings, self.workload = settings, workload
         self.clients = Clients(settings, workload)
         self.network = Network(settings, [GREETER, *self.clients.all])
-        self.services = {name: kind(Stream(settings.seed, name)) for name, kind in SERVICES.items()}
+        self.services = {name: kind(SeededRng(settings.seed, name)) for name, kind in SERVICES.items()}
         self.now_ns = 0
         self.done = False
         self.orders: list[tuple[str, str]] = []

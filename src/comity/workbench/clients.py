@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from comity.checkers import Event, EventType, HistoryBuilder, freeze
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.messages import (
     DEFINITE,
     OVERHEAD_BYTES,
@@ -64,7 +64,7 @@ class Clients:
         self.all: dict[str, Client] = {}
         for number in range(settings.clients or 2 * settings.nodes):
             node = settings.names[number % settings.nodes]
-            self._add(node, workload.requests(node, Stream(settings.seed, f"client {number}")), False)
+            self._add(node, workload.requests(node, SeededRng(settings.seed, f"client {number}")), False)
         self.unfinished = settings.names if workload.settles else []
         """The nodes that have not answered all their final requests."""
         for node in self.unfinished:
@@ -73,7 +73,7 @@ class Clients:
         self.waiting: dict[str, tuple[Request, int]] = {}
         """Client -> its request and when that times out; the earliest first."""
         self._next_ns = NEVER
-        self._stream = Stream(settings.seed, "pace")
+        self._stream = SeededRng(settings.seed, "pace")
 
     def _add(self, node: str, script: Script, final: bool) -> None:
         name = f"c{len(self.all) + 1}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.settings import Fault, Settings
 
 
@@ -13,7 +13,7 @@ def plan(settings: Settings) -> Iterator[Fault]:
     yield from settings.schedule
     if not settings.faults:
         return
-    stream = Stream(settings.seed, "faults")
+    stream = SeededRng(settings.seed, "faults")
     kinds = stream.shuffled(settings.faults)
     turns = max(len(kinds), round(settings.seconds / settings.fault_seconds / 2))
     length = settings.seconds / turns

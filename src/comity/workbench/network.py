@@ -12,7 +12,7 @@ from heapq import heappop, heappush
 
 import msgspec
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.messages import (
     OVERHEAD_BYTES,
     UNREADABLE,
@@ -38,7 +38,7 @@ class Link(msgspec.Struct):
     """nodes, clients or services."""
     latency_ns: float
     lossy: bool
-    stream: Stream
+    stream: SeededRng
     """Its own, so that the fate of its nth message does not depend on other links."""
     sent: int = 0
 
@@ -140,7 +140,7 @@ class Network:
         ends = {message.sender, message.receiver}
         kind = "nodes" if ends <= self.inboxes.keys() else "services" if ends & SERVICES.keys() else "clients"
         far = kind != "clients" and len(ends) == 2
-        stream = Stream(self.settings.seed, f"{message.sender} to {message.receiver}")
+        stream = SeededRng(self.settings.seed, f"{message.sender} to {message.receiver}")
         return Link(kind, far * self.settings.latency_ms * 1e6, far and kind == "nodes", stream)
 
     def _unknown(self, message: Message, field: str) -> Misbehaved:

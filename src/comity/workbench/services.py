@@ -6,7 +6,7 @@ from collections import deque
 
 import msgspec
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.messages import (
     MALFORMED,
     NO_SUCH_KEY,
@@ -45,7 +45,7 @@ def _applied(body: Body, value: bytes | None) -> tuple[Body, bytes | None]:
 class Service:
     """Answers each request at once."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
         self.held_bytes = 0
         self.fields = {"read": ["key"], "write": ["key", "value"], "cas": ["key", "from", "to"]}
@@ -77,7 +77,7 @@ class Service:
 class Sequential(Service):
     """A request that changes nothing may be served by any recent state since its client's last one."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: SeededRng) -> None:
         super().__init__(stream)
         self.version = 0
         self.seen: dict[str, int] = {}
@@ -101,7 +101,7 @@ class Sequential(Service):
 class LastWriteWins(Service):
     """Any replica answers, alone. Writes spread after a while, and that with the later stamp stays."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: SeededRng) -> None:
         super().__init__(stream)
         self.ahead_ns = [stream.below(SPREAD_NS) for _ in range(REPLICAS)]
         self.stamps: dict[bytes, int] = {}
@@ -126,7 +126,7 @@ class LastWriteWins(Service):
 class Timestamps(Service):
     """Each number is higher than all before it."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: SeededRng) -> None:
         super().__init__(stream)
         self.fields = {"ts": []}
         self.last = -1

@@ -7,13 +7,13 @@ from math import log
 
 import msgspec
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.topologies import TOPOLOGIES
 
 FAULTS = {"partition": "heal", "kill": "restart", "pause": "resume"}
 """A kind of fault -> what ends it."""
 CLOCKS = ("real", "virtual")
-DISTRIBUTIONS: dict[str, Callable[[Stream], float]] = {
+DISTRIBUTIONS: dict[str, Callable[[SeededRng], float]] = {
     "constant": lambda _: 1.0,
     "uniform": lambda stream: 2 * stream.unit(),
     "exponential": lambda stream: -log(1 - stream.unit()),

@@ -11,7 +11,7 @@ import h11
 import msgspec
 from tests.attacks.fuzz.changes import Changes
 
-from comity.replica import AddMember, PromoteMember, RemoveMember, ReplaceMembers, Stream
+from comity.replica import AddMember, PromoteMember, RemoveMember, ReplaceMembers, SeededRng
 from comity.server.admin import _operation
 
 PATHS = ("/health", "/status", "/metrics", "/members", "/", "/%00", "/status?x=1")
@@ -42,7 +42,7 @@ def is_followed(body: bytes) -> bool:
 
 def conversations(seed: int) -> Iterator[list[bytes]]:
     """Each is what one connection sends, piece by piece."""
-    stream = Stream(seed, "admin port")
+    stream = SeededRng(seed, "admin port")
     changes = Changes(stream)
     while True:
         order: Any = stream.pick(ORDERS)

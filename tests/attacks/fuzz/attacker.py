@@ -15,7 +15,7 @@ from tests.integration.nodes import ServedNode
 from comity.formats.errors import FrameError
 from comity.formats.handshake import Hello
 from comity.formats.versions import READ
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 PORTS = {"redis": ("redis",), "peer": ("stranger", "member"), "admin": ("admin",)}
 """Who attacks each port."""
@@ -67,7 +67,7 @@ class Member(Attacker):
     ) -> None:
         super().__init__(lambda node: node.peer, iter(()), nodes[:-1])
         self.sender = nodes[-1]
-        self.lies = peer_port.Lies(Stream(seed, "member"), keyspaces)
+        self.lies = peer_port.Lies(SeededRng(seed, "member"), keyspaces)
         self.links: dict[int, socket.socket] = {}
         self.numbers: peer_port.Numbers = {}
         self.numbers_due_s = 0.0

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 ENDS = (0, 1 << 7, 1 << 16, 1 << 31, 1 << 32, 1 << 62, 1 << 63)
 EDGES = (-(1 << 63), *(end + step for end in ENDS for step in (-1, 0, 1)), (1 << 64) - 1)
@@ -20,7 +20,7 @@ SHORT = 200
 class Changes:
     """Changes drawn from a stream: the same for the same seed."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
         self.numbers: Sequence[int] = EDGES
         """What a number may become."""

@@ -34,8 +34,8 @@ from comity.keyspaces.catalogue import FIRST_NUMBER
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope
 from comity.protocols import load
-from comity.protocols.primary_backup.reigns import reign_of
-from comity.replica import Stream
+from comity.protocols.primary_backup.terms import reign_of
+from comity.replica import SeededRng
 from comity.simulator.generate import case_of
 from comity.simulator.simulation import Simulation
 
@@ -75,7 +75,7 @@ def recorded(protocol: str) -> tuple[tuple[int, bytes], ...]:
 class Lies:
     """Frames of a member. keyspaces: (name, number, protocol)."""
 
-    def __init__(self, stream: Stream, keyspaces: Sequence[tuple[str, int, str]]) -> None:
+    def __init__(self, stream: SeededRng, keyspaces: Sequence[tuple[str, int, str]]) -> None:
         self.stream = stream
         self.changes = Changes(stream)
         self.keyspaces = keyspaces
@@ -118,7 +118,7 @@ class Lies:
 
 def strangers(seed: int, nodes: int) -> Iterator[list[bytes]]:
     """What somebody without the key says, piece by piece: a handshake that goes wrong, then frames."""
-    stream = Stream(seed, "strangers")
+    stream = SeededRng(seed, "strangers")
     changes = Changes(stream)
     lies = Lies(stream, [("default", 0, "raft")])
     while True:

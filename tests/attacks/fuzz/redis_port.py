@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from tests.attacks.fuzz.changes import EDGES, Changes
 from tests.attacks.fuzz.load import KEYSPACES
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.store.command_table import TABLE
 from comity.store.syntax import Argument, parse
 
@@ -35,7 +35,7 @@ WORDS = (
 class Commands:
     """Commands as the reference has them."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
         self.all = [
             (command.title.split(), parse(command.syntax))
@@ -81,7 +81,7 @@ def encoded(words: list[bytes]) -> bytes:
 
 def conversations(seed: int) -> Iterator[list[bytes]]:
     """Each is what one connection sends, piece by piece."""
-    stream = Stream(seed, "redis port")
+    stream = SeededRng(seed, "redis port")
     changes, commands = Changes(stream), Commands(stream)
     while True:
         requests = []

@@ -15,7 +15,7 @@ from comity.detectors import (
     Transition,
 )
 from comity.detectors.messages import Heartbeat, Ping
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 SECOND = 1_000_000_000
 
@@ -37,7 +37,7 @@ def beat(
 
 
 def test_a_silent_member_is_suspected_then_dead_at_the_limits() -> None:
-    detector = HeartbeatDetector(1, (1, 2), Stream(1, "node 1"))
+    detector = HeartbeatDetector(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     last_ns = beat(detector, 2, 1, 5, SECOND)
     detector.wake(last_ns + 2_500_000_000 - 1)
@@ -53,7 +53,7 @@ def test_a_silent_member_is_suspected_then_dead_at_the_limits() -> None:
 
 @both
 def test_the_deadline_is_never_later_than_the_next_change(make: Make) -> None:
-    detector = make(1, (1, 2, 3), Stream(3, "node 1"))
+    detector = make(1, (1, 2, 3), SeededRng(3, "node 1"))
     detector.start(0)
     last_ns = beat(detector, 2, 1, 5, SECOND)
     beat(detector, 3, 1, 2, last_ns)
@@ -70,7 +70,7 @@ def test_the_deadline_is_never_later_than_the_next_change(make: Make) -> None:
 
 @both
 def test_a_dead_member_that_is_heard_again_is_alive(make: Make) -> None:
-    detector = make(1, (1, 2), Stream(1, "node 1"))
+    detector = make(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     detector.wake(60 * SECOND)
     assert detector.state(2) is Status.DEAD
@@ -83,7 +83,7 @@ def test_a_dead_member_that_is_heard_again_is_alive(make: Make) -> None:
 
 @both
 def test_other_traffic_ends_a_silence(make: Make) -> None:
-    detector = make(1, (1, 2), Stream(1, "node 1"))
+    detector = make(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     for second in range(1, 100):
         detector.heard(second * SECOND, 2)
@@ -95,7 +95,7 @@ def test_other_traffic_ends_a_silence(make: Make) -> None:
 
 @both
 def test_old_and_repeated_heartbeats_say_nothing(make: Make) -> None:
-    detector = make(1, (1, 2), Stream(1, "node 1"))
+    detector = make(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     detector.receive(SECOND, 2, Heartbeat(1, 7))
     before = detector.level(2 * SECOND, 2)
@@ -107,7 +107,7 @@ def test_old_and_repeated_heartbeats_say_nothing(make: Make) -> None:
 
 @both
 def test_what_a_peer_may_not_send_is_dropped(make: Make) -> None:
-    detector = make(1, (1, 2), Stream(1, "node 1"))
+    detector = make(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     for sender, message in ((9, Heartbeat(0, 1)), (2, Ping(1)), (2, None), (1, Heartbeat(0, 1))):
         detector.receive(0, sender, message)
@@ -117,7 +117,7 @@ def test_what_a_peer_may_not_send_is_dropped(make: Make) -> None:
 
 @both
 def test_everyone_is_sent_one_heartbeat_each_interval_and_none_for_time_slept(make: Make) -> None:
-    detector = make(1, (1, 2, 3), Stream(1, "node 1"))
+    detector = make(1, (1, 2, 3), SeededRng(1, "node 1"))
     detector.start(0)
     sent: list[tuple[int, int]] = []
     while len(sent) < 10:
@@ -136,7 +136,7 @@ def test_everyone_is_sent_one_heartbeat_each_interval_and_none_for_time_slept(ma
 
 @both
 def test_members_come_and_go(make: Make) -> None:
-    detector = make(1, (1, 2), Stream(1, "node 1"))
+    detector = make(1, (1, 2), SeededRng(1, "node 1"))
     detector.start(0)
     detector.view(SECOND, (1, 3, 4))
     assert detector.members == (3, 4)
@@ -151,7 +151,7 @@ def test_members_come_and_go(make: Make) -> None:
 
 
 def test_more_members_than_allowed_are_refused() -> None:
-    detector = HeartbeatDetector(1, (1, 2), Stream(1, "node 1"), HeartbeatOptions(max_members=1))
+    detector = HeartbeatDetector(1, (1, 2), SeededRng(1, "node 1"), HeartbeatOptions(max_members=1))
     detector.start(0)
     with pytest.raises(ValueError, match="raise max_members"):
         detector.admit(0, 3)

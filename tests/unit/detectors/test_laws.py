@@ -22,7 +22,7 @@ from comity.detectors.dissemination import News, size, times_to_send
 from comity.detectors.membership import overrides
 from comity.detectors.messages import Ack, Heartbeat, Message, Nack, Ping, PingRequest
 from comity.detectors.suspicion import timeout
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 nodes = st.integers(1, 6)
 updates = st.builds(Update, nodes, st.sampled_from([0, 1, 2]), st.integers(0, 3), nodes)
@@ -45,7 +45,7 @@ def test_tables_that_saw_the_same_news_are_equal_in_whatever_order_it_came(
     shuffled = list(news)
     order.shuffle(shuffled)  # type: ignore[attr-defined]
     for each in (news, shuffled):
-        swim = Swim(1, range(1, 7), Stream(1, "node 1"))
+        swim = Swim(1, range(1, 7), SeededRng(1, "node 1"))
         swim.start(0)
         for update in each:
             if update.node != 1:
@@ -121,7 +121,7 @@ def test_other_bytes_are_refused(bad: object) -> None:
 
 
 def made(kind: str) -> Detector:
-    members, stream = (1, 2, 3, 4), Stream(7, "node 1")
+    members, stream = (1, 2, 3, 4), SeededRng(7, "node 1")
     if kind == "heartbeat":
         return HeartbeatDetector(1, members, stream)
     if kind == "phi":

@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 from comity.detectors import PhiDetector, PhiOptions, Status, phi_of
 from comity.detectors.messages import Heartbeat
 from comity.detectors.phi import MILLIONTHS, Window, deviations_of
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 SECOND = 1_000_000_000
 
 
 def phi_detector(options: PhiOptions | None = None) -> PhiDetector:
-    detector = PhiDetector(1, (1, 2), Stream(1, "node 1"), options)
+    detector = PhiDetector(1, (1, 2), SeededRng(1, "node 1"), options)
     detector.start(0)
     return detector
 
@@ -79,7 +79,7 @@ def test_before_the_first_heartbeats_the_interval_is_guessed() -> None:
 def test_limits_follow_the_network() -> None:
     """What the detector is for: the same settings wait longer where heartbeats come irregularly."""
     regular, irregular = phi_detector(), phi_detector()
-    stream = Stream(5, "jitter")
+    stream = SeededRng(5, "jitter")
     for sequence in range(1, 200):
         regular.receive(sequence * SECOND, 2, Heartbeat(0, sequence))
         late_ns = stream.below(2 * SECOND)

@@ -9,7 +9,7 @@ import pytest
 
 from comity.detectors import PLAIN_SWIM, Status, Swim, SwimOptions, Transition, Update
 from comity.detectors.messages import MAX_INCARNATION, Ack, Heartbeat, Nack, Ping, PingRequest
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 SECOND = 1_000_000_000
 MS = 1_000_000
@@ -20,7 +20,7 @@ class Alone:
     """One member of a group whose others are the test."""
 
     def __init__(self, members: int = 6, options: SwimOptions | None = None, seed: int = 1) -> None:
-        self.swim = Swim(1, range(1, members + 1), Stream(seed, "node 1"), options)
+        self.swim = Swim(1, range(1, members + 1), SeededRng(seed, "node 1"), options)
         self.swim.start(0)
         self.now_ns = 0
 

@@ -10,14 +10,14 @@ import pytest
 
 from comity.explorer import Unexplorable
 from comity.explorer.fingerprint import Fingerprints
-from comity.replica import Record, Stream
+from comity.replica import Record, SeededRng
 
 
 def holders(number: int) -> list[object]:
     circle = SimpleNamespace(number=number)
     circle.itself = circle
     plain = [[number], (number,), {number}, {0: number}, deque([number]), OrderedDict(a=number)]
-    calls = [lambda: number, partial(max, number), [number].append, Stream(number, "").word]
+    calls = [lambda: number, partial(max, number), [number].append, SeededRng(number, "").word]
     return [*plain, *calls, circle, bytearray([number]), Record(number, b"")]
 
 

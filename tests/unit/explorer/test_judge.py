@@ -18,7 +18,7 @@ from comity.explorer.checker import (
     Operation,
     Violation,
 )
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 TYPES = {ASKED: EventType.INVOKE, ANSWERED: EventType.OK, REFUSED: EventType.FAIL, UNKNOWN: EventType.INFO}
 
@@ -26,7 +26,7 @@ TYPES = {ASKED: EventType.INVOKE, ANSWERED: EventType.OK, REFUSED: EventType.FAI
 def test_the_judge_and_the_checker_call_the_same_histories_linearizable() -> None:
     broken = 0
     for seed in range(300):
-        stream, history, judge, valid = Stream(seed, "history"), HistoryBuilder(), Judge(), True
+        stream, history, judge, valid = SeededRng(seed, "history"), HistoryBuilder(), Judge(), True
         begun: dict[int, Operation] = {}
         for number in stream.shuffled([1, 2, 3, 4, 5] * 2):
             stage = stream.pick([*[ANSWERED] * 4, REFUSED, UNKNOWN]) if number in begun else ASKED

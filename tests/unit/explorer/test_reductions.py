@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from comity.explorer import Bounds, Model, Node, Turn, Violation, explore
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 NODES = (Node(1), Node(2), Node(3))
 DEPTH = 5
@@ -17,7 +17,7 @@ DEPTH = 5
 
 @cache
 def dice(seed: int, *question: object) -> list[int]:
-    stream = Stream(seed, repr(question))
+    stream = SeededRng(seed, repr(question))
     return [stream.below(12) for _ in range(5)]
 
 
@@ -105,7 +105,7 @@ def compare(seed: int, depth: int) -> None:
         model = Random(seed)
         explore(model, depth=depth, symmetry=symmetry)
         assert not expected.keys() - model.met, seed
-    for sight in Stream(seed, "sights").shuffled([each for each in expected if each])[:2]:
+    for sight in SeededRng(seed, "sights").shuffled([each for each in expected if each])[:2]:
         result = explore(Random(seed, sight), depth=depth)
         assert (result.verdict, len(result.counterexample)) == ("broken", expected[sight]), seed
 

@@ -18,7 +18,7 @@ from comity.replica import (
     Member,
     Members,
     Refused,
-    Stream,
+    SeededRng,
     View,
 )
 from comity.store.semantics import Semantics
@@ -59,7 +59,7 @@ def accepted(name: str, options: dict[str, Any]) -> tuple[str, ...]:
         node=1,
         group="carts",
         members=Members(voters=NODES, known=tuple(Member(node) for node in NODES)),
-        stream=lambda label: Stream(1, label),
+        stream=lambda label: SeededRng(1, label),
         note=lambda *_, **__: None,
         view=View(1, NODES),
         wall_ms=lambda: 1_700_000_000_000,

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from comity.keyspaces.options import LEVELS
 from comity.protocols import load
-from comity.protocols.chain.promise import write_round_trips
+from comity.protocols.chain.guarantees import write_round_trips
 from comity.protocols.paxos.core import LEVELS as PAXOS_LEVELS
 from comity.protocols.quorum import quorum_promise, quorums_of
-from comity.replica import Promise
-from comity.replica.promises import ANYWHERE, PLACES, spelled
+from comity.replica import Guarantees
+from comity.replica.guarantees import ANYWHERE, PLACES, spelled
 
 PROTOCOLS = load()
 VARIANTS: list[tuple[str, dict[str, Any]]] = [
@@ -40,13 +40,13 @@ VARIANTS: list[tuple[str, dict[str, Any]]] = [
 ]
 
 
-def promise(name: str, options: dict[str, Any], replicas: int) -> Promise:
+def promise(name: str, options: dict[str, Any], replicas: int) -> Guarantees:
     protocol = PROTOCOLS[name]
     assert protocol.promise is not None
     return protocol.promise(msgspec.convert(options, protocol.options), replicas)
 
 
-def every_promise(check: Callable[[Promise, int], None]) -> Callable[[str, dict[str, Any]], None]:
+def every_promise(check: Callable[[Guarantees, int], None]) -> Callable[[str, dict[str, Any]], None]:
     """Of every kind, with one replica to seven."""
 
     def checked(name: str, options: dict[str, Any]) -> None:
@@ -67,7 +67,7 @@ def test_every_promise_is_checked_below() -> None:
 
 
 @every_promise
-def test_a_level_is_given_or_refused_with_a_reason_and_never_both(made: Promise, replicas: int) -> None:
+def test_a_level_is_given_or_refused_with_a_reason_and_never_both(made: Guarantees, replicas: int) -> None:
     assert not set(made.levels) & set(made.refusals)
     assert {*made.levels, *made.refusals} == set(LEVELS)
     assert list(made.levels) == [level for level in LEVELS if level in made.levels], "the strongest first"
@@ -76,7 +76,7 @@ def test_a_level_is_given_or_refused_with_a_reason_and_never_both(made: Promise,
 
 
 @every_promise
-def test_what_refuses_names_only_protocols_that_can(made: Promise, replicas: int) -> None:
+def test_what_refuses_names_only_protocols_that_can(made: Guarantees, replicas: int) -> None:
     for level, reason in made.refusals.items():
         for name in ("raft", "paxos", "chain", "gossip"):
             if name in reason.rpartition(";")[2]:
@@ -84,7 +84,7 @@ def test_what_refuses_names_only_protocols_that_can(made: Promise, replicas: int
 
 
 @every_promise
-def test_every_number_is_possible(made: Promise, replicas: int) -> None:
+def test_every_number_is_possible(made: Guarantees, replicas: int) -> None:
     held = made.holders or replicas
     assert 1 <= held <= replicas
     assert 0 <= made.crash_faults < replicas
@@ -103,7 +103,7 @@ def test_every_number_is_possible(made: Promise, replicas: int) -> None:
 
 
 @every_promise
-def test_where_it_is_linearizable_quorums_meet_or_a_lease_stands_in(made: Promise, replicas: int) -> None:
+def test_where_it_is_linearizable_quorums_meet_or_a_lease_stands_in(made: Guarantees, replicas: int) -> None:
     if made.levels[0] != "linearizable":
         return
     held = made.holders or replicas
@@ -117,7 +117,7 @@ def test_where_it_is_linearizable_quorums_meet_or_a_lease_stands_in(made: Promis
 
 @every_promise
 def test_what_is_linearizable_is_refused_without_a_majority_and_served_with_one(
-    made: Promise, replicas: int
+    made: Guarantees, replicas: int
 ) -> None:
     if made.levels[0] != "linearizable" or made.holders not in (0, replicas):
         return
@@ -135,7 +135,9 @@ def test_what_is_linearizable_is_refused_without_a_majority_and_served_with_one(
 
 
 @every_promise
-def test_weaker_levels_cost_no_more_and_are_served_in_no_fewer_places(made: Promise, replicas: int) -> None:
+def test_weaker_levels_cost_no_more_and_are_served_in_no_fewer_places(
+    made: Guarantees, replicas: int
+) -> None:
     first = made.at(made.levels[0])
     for level in made.levels:
         service = made.at(level)
@@ -149,7 +151,7 @@ def test_weaker_levels_cost_no_more_and_are_served_in_no_fewer_places(made: Prom
 
 
 @every_promise
-def test_as_many_crashes_as_are_tolerated_leave_the_quorums(made: Promise, replicas: int) -> None:
+def test_as_many_crashes_as_are_tolerated_leave_the_quorums(made: Guarantees, replicas: int) -> None:
     if made.control_group:  # who has crashed is left out of the view
         assert made.crash_faults == replicas - 1
         return

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.keyspaces.world import World
 
 from comity.protocols import load
-from comity.replica import KeyedProtocol, Promise
+from comity.replica import Guarantees, KeyedProtocol
 
 KINDS: list[tuple[str, dict[str, Any]]] = [
     ("raft", {}),
@@ -35,7 +35,7 @@ kinds = pytest.mark.parametrize(
 )
 
 
-def promise(name: str, options: dict[str, Any], replicas: int) -> Promise:
+def promise(name: str, options: dict[str, Any], replicas: int) -> Guarantees:
     protocol = load()[name]
     assert protocol.promise is not None
     return protocol.promise(msgspec.convert(options, protocol.options), replicas)

@@ -24,7 +24,7 @@ from comity.replica import (
     Outcome,
     ReadAt,
     Recovered,
-    Stream,
+    SeededRng,
     View,
 )
 from comity.store.semantics import Semantics
@@ -98,7 +98,7 @@ class World:
             node=number,
             group="carts",
             members=Members(voters=numbers, known=tuple(Member(node) for node in numbers)),
-            stream=lambda label: Stream(7, f"{number} {label}"),
+            stream=lambda label: SeededRng(7, f"{number} {label}"),
             note=lambda *_, **__: None,
             view=View(1, numbers),
             wall_ms=lambda: START_MS + self.now_ns // MS,

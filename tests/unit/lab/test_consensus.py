@@ -9,13 +9,13 @@ from comity.lab.adversary import Bivalent, Witnesses
 from comity.lab.cores import NODES, BenOr, ChandraToueg, Deterministic, Message, Raft, Rounds
 from comity.lab.flp import EXPERIMENTS, PATIENCE, Run, replay
 from comity.lab.system import Event, Refuted, System
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 
 def crash_one(core: type[Rounds | Raft], seeds: int) -> None:
     """Any order; then a node crashes, and some of what it has sent is lost. The others must decide."""
     for seed in range(seeds):
-        stream = Stream(seed, "order")
+        stream = SeededRng(seed, "order")
         system = System(core, [stream.below(2) for _ in NODES], seed, even=False)
         for _ in range(stream.below(40)):
             if system.pending:

@@ -11,8 +11,8 @@ from tests.unit.node.small_cluster import Cluster
 
 from comity.node import HostConfig, NodeLimits
 from comity.node.groups.log.byzantine import ByzantineReplica
-from comity.protocols.byzantine.asking import Asking
 from comity.protocols.byzantine.charter import Charter, Replica, write_charters
+from comity.protocols.byzantine.client import BftClient
 from comity.protocols.byzantine.signatures import key_of
 from comity.simulator.charters import SMALL, secret_of
 
@@ -47,8 +47,8 @@ class Chartered(Cluster):
     def log(self, node: int) -> ByzantineReplica:
         return self.hosts[node].chartered[0]
 
-    def session(self, name: bytes, secret: bytes = CLIENT) -> Asking:
-        return Asking(self.versions[-1], secret, name)
+    def session(self, name: bytes, secret: bytes = CLIENT) -> BftClient:
+        return BftClient(self.versions[-1], secret, name)
 
     def amend(self, **fields: Any) -> bytes:
         """Sign the next version, as COMITY.CHARTER takes it."""
@@ -58,7 +58,7 @@ class Chartered(Cluster):
         self.asking.charter = self.versions[-1]
         return msgspec.json.encode(self.versions[-1])
 
-    def order(self, *commands: str, asking: Asking | None = None) -> bytes | None:
+    def order(self, *commands: str, asking: BftClient | None = None) -> bytes | None:
         """What enough replicas answer."""
         asking = asking or self.asking
         words = tuple(asking.order([each.encode().split() for each in commands]))

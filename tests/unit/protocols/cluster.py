@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, ClassVar, Generic, TypeVar
 
-from comity.replica import NEVER, Codec, CoreContext, Effects, Member, Members, Outcome, Stream, View
+from comity.replica import NEVER, Codec, CoreContext, Effects, Member, Members, Outcome, SeededRng, View
 
 MS = 1_000_000
 SECOND = 1000 * MS
@@ -77,7 +77,7 @@ class Cluster(Generic[C]):
     ) -> None:
         numbers = tuple(range(1, nodes + 1) if isinstance(nodes, int) else nodes)
         self.seed = seed
-        self.random = Stream(seed, "cluster")
+        self.random = SeededRng(seed, "cluster")
         self.options = options or self.usual
         self.faults = faults or self.faults
         self.now_ns = SECOND
@@ -121,7 +121,7 @@ class Cluster(Generic[C]):
             node=number,
             group="test",
             members=Members(voters=(), known=tuple(Member(node, f"host{node}:1") for node in range(1, 10))),
-            stream=lambda label: Stream(self.seed, f"{number} {life} {label}"),
+            stream=lambda label: SeededRng(self.seed, f"{number} {life} {label}"),
             note=lambda *_, **__: None,
             view=self.view_at_start(number),
             wall_ms=lambda: EPOCH_MS + self.now_ns // MS + node.clock_ms,

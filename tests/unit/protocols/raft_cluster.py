@@ -26,8 +26,8 @@ from comity.replica import (
     Outcome,
     ReadAt,
     Record,
+    SeededRng,
     SnapshotRead,
-    Stream,
     encode_members,
 )
 from comity.replica.logged import entry_record
@@ -112,8 +112,8 @@ class Cluster:
         return node
 
     def _build(self, number: int, disk: Store, lives: int, members: Members | None = None) -> RaftCore:
-        def stream(label: str) -> Stream:
-            return Stream(self.seed, f"{number}/{lives}/{label}")
+        def stream(label: str) -> SeededRng:
+            return SeededRng(self.seed, f"{number}/{lives}/{label}")
 
         def note(event: str, **fields: Any) -> None:
             self.notes.append((number, event, fields))

@@ -42,8 +42,8 @@ from comity.replica import (
     ReadAt,
     Recovered,
     Refused,
+    SeededRng,
     SnapshotRead,
-    Stream,
     TransferLeadership,
     UnusableRecord,
     decode_members,
@@ -105,7 +105,7 @@ def test_a_member_list_on_disk_that_cannot_be_read_stops_the_replica() -> None:
         node=1,
         group="g",
         members=members_of([1]),
-        stream=lambda label: Stream(1, label),
+        stream=lambda label: SeededRng(1, label),
         note=lambda *args, **fields: None,
     )
     with pytest.raises(UnusableRecord, match="membership"):

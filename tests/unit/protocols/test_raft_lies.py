@@ -26,7 +26,7 @@ from comity.protocols.raft.messages import (
     VoteReply,
 )
 from comity.replica import AddMember, Member, Members
-from comity.replica.reach import EARLIEST_MS
+from comity.replica.term_bound import EARLIEST_MS
 
 LAST = (1 << 63) - 1
 """The highest number a message can hold."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.replica import SnapshotChunk
 from comity.replica.logged import PROBE, SNAPSHOT, Progress
-from comity.replica.logged.pace import LEAST_BYTES, MOST_BYTES, Pace
+from comity.replica.logged.flow_control import LEAST_BYTES, MOST_BYTES, CatchUpWindow
 
 MS = 1_000_000
 
@@ -42,7 +42,7 @@ def test_what_is_large_is_waited_for_longer_before_it_is_sent_again() -> None:
 
 
 def test_what_a_follower_has_missed_comes_in_portions_that_it_answers_soon() -> None:
-    pace = Pace()
+    pace = CatchUpWindow()
     for _ in range(20):
         pace.answered(50 * MS)  # It is far away, which is no reason to send it less.
     assert pace.bytes == MOST_BYTES

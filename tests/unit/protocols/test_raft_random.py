@@ -17,7 +17,7 @@ from comity.replica import (
     PromoteMember,
     RemoveMember,
     ReplaceMembers,
-    Stream,
+    SeededRng,
     TransferLeadership,
 )
 
@@ -26,7 +26,7 @@ SEEDS = 200
 BATCH = 20
 
 
-def options_of(stream: Stream) -> RaftOptions:
+def options_of(stream: SeededRng) -> RaftOptions:
     return RaftOptions(
         pre_vote=stream.chance(0.8),
         check_quorum=True,
@@ -45,7 +45,7 @@ class Storm:
     """One run: what may happen next, drawn from the seed."""
 
     def __init__(self, seed: int) -> None:
-        self.stream = Stream(seed, "storm")
+        self.stream = SeededRng(seed, "storm")
         stream = self.stream
         size = stream.pick([1, 2, 3, 3, 3, 4, 5])
         self.cluster = Cluster(size, options=options_of(stream), seed=seed)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.replica.reach import EARLIEST_MS, NEAR, within_reach
+from comity.replica.term_bound import EARLIEST_MS, NEAR, within_reach
 
 NOW_MS = 1_767_225_600_000
 """The first second of 2026."""

@@ -3,14 +3,14 @@ from __future__ import annotations
 import pytest
 
 from comity.node.runtime.turn import JournalWrite
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.disk import Disk
 
 DATA = bytes(range(1, 256)) * 8
 
 
 def disk_with(seed: int, durable: bytes = b"durable") -> Disk:
-    disk = Disk(Stream(seed, "disk"))
+    disk = Disk(SeededRng(seed, "disk"))
     disk.begin(JournalWrite(1, "a", durable, True))
     disk.complete()
     return disk
@@ -60,7 +60,7 @@ def test_rot_and_misdirected_writes_are_remembered_as_damage() -> None:
     assert disk.crash(misdirect=True) == "misdirected"
     assert disk.damaged == {"a"}
     assert len(disk.files["a"]) == len(b"durable")
-    assert not Disk(Stream(1, "disk")).rot(), "an empty disk has nothing to rot"
+    assert not Disk(SeededRng(1, "disk")).rot(), "an empty disk has nothing to rot"
 
 
 def test_a_cut_takes_something_that_was_durable() -> None:
@@ -72,7 +72,7 @@ def test_a_cut_takes_something_that_was_durable() -> None:
         assert b"durable".startswith(bytes(disk.files["a"]))
         assert len(disk.files["a"]) < len(b"durable")
         assert (disk.damaged, disk.written) == ({"a"}, 1)
-    assert not Disk(Stream(1, "disk")).cut()
+    assert not Disk(SeededRng(1, "disk")).cut()
 
 
 def test_rot_strikes_what_was_durable_not_what_a_crash_left_of_a_write_nobody_was_told_of() -> None:

@@ -17,7 +17,7 @@ from types import CodeType, ModuleType
 import pytest
 
 import comity
-from comity.protocols.outside import read
+from comity.protocols.plugins import read
 from comity.simulator import mutants
 from comity.simulator.mutants import MUTANTS, Mutant, inserted
 from comity.simulator.mutants.mutation import StaleTargetError, always, replaced, replacements_of

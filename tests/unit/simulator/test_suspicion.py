@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from comity.replica import Stream, View
+from comity.replica import SeededRng, View
 from comity.simulator.generate import QUICK_TURNS_US, case_of
 from comity.simulator.recording import record
 from comity.simulator.settings import Case, Fault, Settings
@@ -77,7 +77,7 @@ def test_sessions_go_on_at_other_nodes_and_nothing_that_was_counted_is_missing()
 @pytest.mark.parametrize("seed", [12, 15])
 def test_an_async_replica_that_was_away_goes_on_though_what_it_had_answered_is_lost(seed: int) -> None:
     """It gets a snapshot, and cannot compare: its next batches must not wait for those that are gone."""
-    stream = Stream(seed, "real stragglers")
+    stream = SeededRng(seed, "real stragglers")
     nodes = stream.pick((3, 3, 4, 5))
     faults, at_ms = [], 300
     while at_ms < 3800:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench import Fault, Settings, Unusable
 from comity.workbench.faults import cut_links, plan
 from comity.workbench.messages import line_of
@@ -61,7 +61,7 @@ def test_topologies_have_their_links_and_degrees() -> None:
 
 @pytest.mark.parametrize("name", ["lin-kv", "seq-kv", "lww-kv"])
 def test_a_store_creates_compares_and_refuses_as_the_protocol_says(name: str) -> None:
-    service = SERVICES[name](Stream(0, name))
+    service = SERVICES[name](SeededRng(0, name))
     cas = {"type": "cas", "key": [1], "from": {"a": 1, "b": 2}, "to": {"b": 2, "a": 1}}
     bodies: list[Any] = [
         cas,
@@ -76,7 +76,7 @@ def test_a_store_creates_compares_and_refuses_as_the_protocol_says(name: str) ->
 
 
 def test_timestamps_grow_whoever_asks() -> None:
-    service = SERVICES["lin-tso"](Stream(0, ""))
+    service = SERVICES["lin-tso"](SeededRng(0, ""))
     assert [service.answer(0, node, {"type": "ts"})["ts"] for node in ("n0", "n1", "n0")] == [0, 1, 2]
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from comity.checkers import NEMESIS, Event, EventType, History, freeze
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench import WORKLOADS, Bounds, Result, Settings, report
 from comity.workbench.bench import Bench
 from comity.workbench.messages import Body, Misbehaved, line_of
@@ -25,7 +25,7 @@ class Store:
 
     def __init__(self, workload: str, service: str = "lin-kv") -> None:
         self.workload = workload
-        self.registers = SERVICES[service](Stream(0, "store"))
+        self.registers = SERVICES[service](SeededRng(0, "store"))
         self.lists: dict[Any, list[Any]] = defaultdict(list)
         self.committed: dict[str, int] = {}
 
@@ -84,7 +84,7 @@ def played(workload: str, answer: Callable[[str, Body], Body | None], **options:
 
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_a_right_store_passes_though_requests_and_answers_are_lost(workload: str) -> None:
-    store, stream = Store(workload), Stream(0, "losses")
+    store, stream = Store(workload), SeededRng(0, "losses")
 
     def answer(node: str, body: Body) -> Body | None:
         if stream.chance(0.1):

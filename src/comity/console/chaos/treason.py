@@ -15,7 +15,7 @@ from comity.console.chaos.cluster import Cluster
 from comity.console.charter import double_votes, founded, standings
 from comity.console.main import main
 from comity.node import Host, Turn
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.traitors import TREASONS, Traitor
 
 VAULT = "vault"
@@ -62,7 +62,7 @@ class Treason:
 @cache
 def _traitor(host: Host) -> Traitor:
     return Traitor(
-        host, Stream(os.getpid(), "traitor"), TREASONS, {host.config.node: host.config.signing_key}
+        host, SeededRng(os.getpid(), "traitor"), TREASONS, {host.config.node: host.config.signing_key}
     )
 
 
@@ -70,7 +70,7 @@ def _betray() -> None:
     honest = Host.turn
 
     def turn(host: Host) -> Turn:
-        mood, traitor = Stream(host.context.now_ns // MOOD_NS, "mood"), _traitor(host)
+        mood, traitor = SeededRng(host.context.now_ns // MOOD_NS, "mood"), _traitor(host)
         traitor.lies = {"answer", *(lie for lie in TREASONS if mood.chance(0.4))} - {"desert"}
         return traitor.twist(honest(host))
 

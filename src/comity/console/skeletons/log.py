@@ -11,7 +11,7 @@ import msgspec
 
 from comity import replica
 from comity.replica import Accepted, Committed, EntryKind, ReadAt, Record, Refused, Reply, Send
-from comity.replica.trials import Drawn, Trial
+from comity.replica.sim_profiles import DiagramStyle, SimProfile
 from comity.simulator.mutants import Mutant, plans
 
 TICK_NS = 50_000_000
@@ -151,9 +151,12 @@ PROTOCOL = replica.Protocol(
     build=Replica,
 )
 
-TRIALS = (Trial(spares=False),)  # Remove `spares` once it tolerates a lost replica.
+TRIALS = (SimProfile(spares=False),)  # Remove `spares` once it tolerates a lost replica.
 
-DRAWN = (Drawn("entry", "#1c7ed6", ("Entry", "Stored")), Drawn("commit", "#adb5bd", ("Commit",)))
+DRAWN = (
+    DiagramStyle("entry", "#1c7ed6", ("Entry", "Stored")),
+    DiagramStyle("commit", "#adb5bd", ("Commit",)),
+)
 
 MUTANTS = (
     Mutant(

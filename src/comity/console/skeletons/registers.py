@@ -12,8 +12,8 @@ import msgspec
 from comity import replica
 from comity.replica import Answered, KeyOperation, Send, Unknown, View
 from comity.replica.registers.core import RegisterCore
-from comity.replica.registers.disk import CLIENT
-from comity.replica.trials import Drawn, Trial
+from comity.replica.registers.durability import CLIENT
+from comity.replica.sim_profiles import DiagramStyle, SimProfile
 from comity.simulator.mutants import Mutant, plans
 
 RETRY_NS = 50_000_000
@@ -173,9 +173,9 @@ PROTOCOL = replica.KeyedProtocol(
     members=False,
 )
 
-TRIALS = (Trial(converges=False, spares=False),)  # Remove `spares` once it tolerates a lost replica.
+TRIALS = (SimProfile(converges=False, spares=False),)  # Remove `spares` once it tolerates a lost replica.
 
-DRAWN = (Drawn("ask", "#d6336c", ("Ask",)), Drawn("answer", "#4263eb", ("Answer",)))
+DRAWN = (DiagramStyle("ask", "#d6336c", ("Ask",)), DiagramStyle("answer", "#4263eb", ("Answer",)))
 
 MUTANTS = (
     Mutant(

@@ -7,7 +7,7 @@ from typing import Any
 from comity.checkers import Event, EventType, History, Limits, Status, check_history
 from comity.course.network import DUPLICATES, STOPS, Network
 from comity.course.run import Flaw, Task, show
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 WRITERS = "writers"
 
@@ -33,7 +33,7 @@ class Register(Network):
         self.events: list[Event] = []
         super().start()
 
-    def request(self, node: int, dice: Stream, sign: str = "") -> None:
+    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
         if node in self.open:
             for name in dice.shuffled([name for name in self.flying if node in name[1:3]][-4:]):
                 self.do("deliver", name)

@@ -7,7 +7,7 @@ from typing import Any
 from comity.course.network import DUPLICATES, LOSS, STOPS, Network
 from comity.course.run import Flaw, Task, show
 from comity.course.seats import Reply
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 TICKS = 10
 
@@ -20,7 +20,7 @@ class Broadcast(Network):
         self.seen: list[set[str]] = [set() for _ in self.nodes]
         super().start()
 
-    def request(self, node: int, dice: Stream, sign: str = "") -> None:
+    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
         if LOSS in self.hazards and dice.chance(0.25):
             self.do("tick", node)
         else:

@@ -8,12 +8,12 @@ from __future__ import annotations
 from typing import Any
 
 from comity.course.run import Flaw, Run, Step, Task, show
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 LIES: tuple[tuple[int | None, ...], ...] = ((0,), (1,), (None,), (0, 1), (0, 1, None))
 
 
-def _dealt(nodes: list[int], bits: tuple[int | None, ...], dice: Stream) -> dict[int, int | None]:
+def _dealt(nodes: list[int], bits: tuple[int | None, ...], dice: SeededRng) -> dict[int, int | None]:
     """The bits, spread evenly over the nodes: camps of one size are the hardest to unite."""
     return dict(zip(nodes, dice.shuffled((dice.shuffled(bits) * len(nodes))[: len(nodes)]), strict=True))
 
@@ -29,7 +29,7 @@ class Generals(Run):
         """What the loyal nodes begin with."""
         self.lies: dict[tuple[int, int], dict[int, int | None]] = {}
 
-    def attack(self, dice: Stream) -> None:
+    def attack(self, dice: SeededRng) -> None:
         suspects = self.nodes[: dice.pick((self.most, self.most, self.most + 1, len(self.nodes)))]
         traitors = dice.shuffled(suspects)[: self.most]
         loyal = [node for node in self.nodes if node not in traitors]

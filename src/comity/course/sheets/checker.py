@@ -7,7 +7,7 @@ from typing import Any
 
 from comity.checkers import REFUSED, CasRegister, Event, EventType, History, Limits, Status, check_history
 from comity.course.run import Flaw, Run, Step, Task, show
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 CAS, UNKNOWN, LONG = "cas", "unknown", "long"
 STALE, EARLY, FORGETS, ROLLS_BACK = "reads old values", "answers too early", "drops writes", "rolls back"
@@ -42,7 +42,7 @@ class Histories(Run):
         self.operations: list[tuple[int, dict[str, Any]]] = []
         super().start()
 
-    def attack(self, dice: Stream) -> None:
+    def attack(self, dice: SeededRng) -> None:
         swaps, long = CAS in self.hazards, LONG in self.hazards
         mutant = dice.pick(("", STALE, EARLY, FORGETS, ROLLS_BACK, *(BLIND, SHY) * swaps))
         free, planned = dict.fromkeys(self.nodes, 0), []

@@ -6,7 +6,7 @@ from typing import Any
 
 from comity.course.gossip import Gossip
 from comity.course.run import Flaw, Step, Task, same, show
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 
 class Clock(Gossip):
@@ -19,7 +19,7 @@ class Clock(Gossip):
         self.stamps: dict[int, Any] = {}
         super().start()
 
-    def update(self, dice: Stream) -> tuple[Any, ...]:
+    def update(self, dice: SeededRng) -> tuple[Any, ...]:
         return ("local",)
 
 
@@ -73,7 +73,7 @@ class Cuts(Vector):
 
     def finish(self) -> None:
         lanes = [[each for each in self.stamps if self.steps[each].node == node] for node in self.nodes]
-        dice = Stream(0, "cuts")
+        dice = SeededRng(0, "cuts")
         for _ in range(20 if all(lanes) else 0):
             cut = [dice.pick(lane) for lane in lanes]
             inside = {each for lane, last in zip(lanes, cut, strict=True) for each in lane if each <= last}

@@ -6,7 +6,7 @@ from typing import Any
 
 from comity.course.network import DUPLICATES, LOSS, RESTARTS, STOPS, Network
 from comity.course.run import Flaw, Task, show
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 TICKS = 5
 
@@ -22,10 +22,10 @@ class Commit(Network):
         self.excused = False
         super().start()
 
-    def victims(self, dice: Stream) -> list[int]:
+    def victims(self, dice: SeededRng) -> list[int]:
         return [0]
 
-    def request(self, node: int, dice: Stream, sign: str = "") -> None:
+    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
         if (silent := [each for each in self.nodes[1:] if each not in self.votes]) and dice.chance(0.7):
             self.do("vote", dice.pick(silent), dice.chance(0.9))
         elif LOSS in self.hazards:

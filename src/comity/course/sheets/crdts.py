@@ -7,7 +7,7 @@ from typing import Any
 
 from comity.course.gossip import Gossip
 from comity.course.run import Flaw, Task, same, show
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 
 class Replicas(Gossip):
@@ -38,7 +38,7 @@ class Counter(Replicas):
 
     entry, state_bytes, length = "Counter", 120, 80
 
-    def update(self, dice: Stream) -> tuple[Any, ...]:
+    def update(self, dice: SeededRng) -> tuple[Any, ...]:
         return "add", dice.between(-99, 99)
 
     def due(self, node: int) -> Any:
@@ -50,7 +50,7 @@ class Register(Replicas):
 
     entry = "Register"
 
-    def update(self, dice: Stream) -> tuple[Any, ...]:
+    def update(self, dice: SeededRng) -> tuple[Any, ...]:
         return "write", dice.pick(("red", "green", "blue", "black", "white"))
 
     def due(self, node: int) -> Any:
@@ -63,7 +63,7 @@ class Set(Replicas):
 
     entry = "Set"
 
-    def update(self, dice: Stream) -> tuple[Any, ...]:
+    def update(self, dice: SeededRng) -> tuple[Any, ...]:
         return dice.pick(("add", "remove")), dice.pick(("milk", "tea"))
 
     def due(self, node: int) -> Any:

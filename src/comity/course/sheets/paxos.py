@@ -6,7 +6,7 @@ from typing import Any
 
 from comity.course.network import DUPLICATES, LOSS, RESTARTS, STOPS, Network
 from comity.course.run import Flaw, Task, show
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 
 class Consensus(Network):
@@ -30,7 +30,7 @@ class Consensus(Network):
         self.decided: dict[int, tuple[str, int]] = {}
         super().start()
 
-    def request(self, node: int, dice: Stream, sign: str = "") -> None:
+    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
         self.do("propose", node, self.fresh(dice))
 
     def propose(self, node: int, value: str) -> None:

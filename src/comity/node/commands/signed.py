@@ -13,10 +13,10 @@ from comity.node.clients.connection import NOBODY, CommandGroup, Connection
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.node.groups.log.signed_requests import FORGED
-from comity.protocols.byzantine.asking import COMMAND, REQUEST
 from comity.protocols.byzantine.charter import amended
+from comity.protocols.byzantine.client import COMMAND, REQUEST
+from comity.protocols.byzantine.mempool import is_allowed
 from comity.protocols.byzantine.messages import AMENDMENT, ORDER, read
-from comity.protocols.byzantine.pool import is_allowed
 from comity.store.commands.arguments import arity_error
 from comity.store.errors import CommandError
 

@@ -37,7 +37,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeReport, Position, decode
 from comity.placement import NOWHERE
-from comity.replica import NEVER, Members, Stream, View
+from comity.replica import NEVER, Members, SeededRng, View
 
 STEP_NS = 100 * MILLISECOND_NS
 PATIENCE_NS = 5 * STEP_NS
@@ -170,7 +170,7 @@ class Controller:
         self.balancing.forget()
         self._members = None
         self.gray = GrayFailures()
-        stream = Stream(self.seed, f"{self.context.node}/{self.context.incarnation}/governor")
+        stream = SeededRng(self.seed, f"{self.context.node}/{self.context.incarnation}/governor")
         self.detector = PhiDetector(self.context.node, (), stream, PHI)
         self.detector.start(now_ns)
 

@@ -27,7 +27,7 @@ from comity.node.runtime.config import HostConfig, KeyspaceConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.storage.wal import WriteAheadLog
 from comity.protocols.byzantine.charter import read_charters
-from comity.replica import CoreContext, KeyedProtocol, Members, Protocol, Recovered, Stream, View
+from comity.replica import CoreContext, KeyedProtocol, Members, Protocol, Recovered, SeededRng, View
 from comity.store import layout
 from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.engines import Engine
@@ -260,8 +260,8 @@ class ReplicaFactory:
     def _surroundings(self, name: str, members: Members, view: View) -> CoreContext:
         context = self.context
 
-        def stream(label: str) -> Stream:
-            return Stream(self.seed, f"{context.node}/{context.incarnation}/{name}/{label}")
+        def stream(label: str) -> SeededRng:
+            return SeededRng(self.seed, f"{context.node}/{context.incarnation}/{name}/{label}")
 
         def note(event: str, **fields: object) -> None:
             context.note(event, group=name, **fields)

@@ -27,7 +27,7 @@ from comity.node.runtime.errors import HELD, INDETERMINATE, OVERLOADED
 from comity.node.runtime.spans import ActiveSpan
 from comity.node.txn.model import Txn, TxnBatch, TxnParticipant
 from comity.node.txn.wait_queue import QueuedTxn, TxnWaitQueue
-from comity.protocols.two_phase import Decided, Name, Request, Step, TwoPhase
+from comity.protocols.two_phase import CommitProtocol, Decided, Name, Request, Step
 from comity.replica import LINEARIZABLE, NEVER
 from comity.store.commands import migration, two_phase
 from comity.store.commands.once_parts import encode_part
@@ -76,7 +76,7 @@ class TxnCoordinator(Commands):
 
     gone: Callable[[int], bool]
     """Whether there was such a group, and is none any more."""
-    core: TwoPhase = field(init=False)
+    core: CommitProtocol = field(init=False)
     waits: bool = False
     """Whether the next turn has something to do here."""
     _ready: list[Txn] = field(default_factory=list)
@@ -93,7 +93,7 @@ class TxnCoordinator(Commands):
     _turns: TxnWaitQueue = field(init=False)
 
     def __post_init__(self) -> None:
-        self.core = TwoPhase(self.context.node, self.context.incarnation)
+        self.core = CommitProtocol(self.context.node, self.context.incarnation)
         self._turns = TxnWaitQueue(self._ledgers)
 
     def _ledgers(self) -> list[TxnTable]:

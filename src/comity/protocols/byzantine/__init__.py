@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from comity.protocols.byzantine.core import ByzantineCore
+from comity.protocols.byzantine.guarantees import promise
 from comity.protocols.byzantine.messages import CODEC
 from comity.protocols.byzantine.options import ByzantineOptions
-from comity.protocols.byzantine.promise import promise
 from comity.replica import Protocol
 
 __all__ = ["PROTOCOL", "ByzantineCore", "ByzantineOptions"]

@@ -9,11 +9,11 @@ from typing import Any, Literal
 import msgspec
 
 from comity.protocols.byzantine import messages, signatures
+from comity.protocols.byzantine.block_store import Base, BlockStore
+from comity.protocols.byzantine.catch_up import CatchUp, Said
 from comity.protocols.byzantine.charter import Charter, read_charters
-from comity.protocols.byzantine.checkpoints import TERM, Borrower, Lender
 from comity.protocols.byzantine.height import Height
-from comity.protocols.byzantine.laggards import Laggards, Said
-from comity.protocols.byzantine.ledger import Base, Ledger
+from comity.protocols.byzantine.mempool import Mempool, is_allowed
 from comity.protocols.byzantine.messages import (
     NIL,
     PRECOMMIT,
@@ -28,8 +28,8 @@ from comity.protocols.byzantine.messages import (
     is_genuine,
 )
 from comity.protocols.byzantine.options import ByzantineOptions
-from comity.protocols.byzantine.pool import Pool, is_allowed
 from comity.protocols.byzantine.signatures import digest_of
+from comity.protocols.byzantine.state_transfer import TERM, StateTransferClient, StateTransferServer
 from comity.replica import (
     NEVER,
     REASON_OVERLOADED,
@@ -70,14 +70,14 @@ class ByzantineCore(Core):
         self.identity = self.versions[0].identity
         self.key = signatures.key_of(context.secret) if context.secret else b""
         self.stream = context.stream("byzantine")
-        self.ledger = Ledger(self.versions[0])
+        self.ledger = BlockStore(self.versions[0])
         self.height = self.ledger.recover(recovered.records)
         self.delivered = recovered.applied
         """The state may be ahead of the ledger: such heights are decided again, and not applied again."""
-        self.pool = Pool(options.block_bytes)
-        self.laggards = Laggards(self.ledger, lambda: self.effects)
-        self.lender = Lender(self.node, context.secret, options, lambda: self.effects)
-        self.borrower = Borrower(options, self.stream, lambda: self.effects)
+        self.pool = Mempool(options.block_bytes)
+        self.laggards = CatchUp(self.ledger, lambda: self.effects)
+        self.lender = StateTransferServer(self.node, context.secret, options, lambda: self.effects)
+        self.borrower = StateTransferClient(options, self.stream, lambda: self.effects)
         self.undurable: deque[tuple[int, Vote]] = deque()
         """Own votes, which count once so many records are durable."""
         self.barriers: dict[bytes, RequestId] = {}
@@ -471,11 +471,11 @@ class ByzantineCore(Core):
         )
 
     def snapshot_chunk(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
-        """See `Lender`."""
+        """See `StateTransferServer`."""
         self.lender.read(now_ns, request, chunk)
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """See `Borrower`."""
+        """See `StateTransferClient`."""
         self.borrower.staged(now_ns)
 
     def snapshot_refused(self, now_ns: int) -> None:

@@ -4,9 +4,9 @@
 from __future__ import annotations
 
 from comity.protocols.chain.core import ChainCore
+from comity.protocols.chain.guarantees import promise
 from comity.protocols.chain.messages import CODEC
 from comity.protocols.chain.options import ChainOptions
-from comity.protocols.chain.promise import promise
 from comity.replica import Protocol
 
 __all__ = ["PROTOCOL", "ChainCore", "ChainOptions"]

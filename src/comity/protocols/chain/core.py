@@ -19,8 +19,8 @@ from comity.protocols.chain.messages import (
     SnapshotReply,
 )
 from comity.protocols.chain.options import ChainOptions
-from comity.protocols.chain.place import OUT, Chain, flaw_of_view, place_of
-from comity.protocols.chain.reads import Questions
+from comity.protocols.chain.position import OUT, Chain, flaw_of_view, place_of
+from comity.protocols.chain.reads import VersionQueries
 from comity.protocols.chain.records import counted_record, recover, view_record
 from comity.replica import (
     NEVER,
@@ -44,11 +44,11 @@ from comity.replica.logged import (
     NOOP,
     REPLICATE,
     Entry,
-    Followers,
     Handler,
     IncomingSnapshot,
     LoggedCore,
     Progress,
+    Replicator,
     flaw_of,
     flaw_of_snapshot,
 )
@@ -73,8 +73,8 @@ class ChainCore(LoggedCore):
         self.chain.count(durable.counted)
         self.log.matched = self.recovered_match()
         self.leases = Leases(context, options, self.chain, self.log, self.fresh)
-        self.questions = Questions(self.chain, options, context.stream("chain.reads").word() >> 3)
-        self.followers = Followers(
+        self.questions = VersionQueries(self.chain, options, context.stream("chain.reads").word() >> 3)
+        self.followers = Replicator(
             context.node, self.log, options, Append, InstallSnapshot, options.silent_ns
         )
         self.incoming = IncomingSnapshot(self.disk, SnapshotReply)

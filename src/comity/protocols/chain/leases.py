@@ -16,7 +16,7 @@ from collections import deque
 
 from comity.protocols.chain.messages import Echo, Heartbeat
 from comity.protocols.chain.options import LEASE, ChainOptions
-from comity.protocols.chain.place import Chain
+from comity.protocols.chain.position import Chain
 from comity.replica import NEVER, CoreContext, NodeId, View
 from comity.replica.logged import LONG_AGO_NS, DurableLog, next_on_grid
 

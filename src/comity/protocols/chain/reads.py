@@ -12,7 +12,7 @@ import msgspec
 
 from comity.protocols.chain.messages import ReadIndex, ReadIndexReply
 from comity.protocols.chain.options import ChainOptions
-from comity.protocols.chain.place import OUT, Chain
+from comity.protocols.chain.position import OUT, Chain
 from comity.replica import NEVER, REASON_NO_LEADER, NodeId, ReadAt, Refused, Reply, RequestId
 
 
@@ -25,7 +25,7 @@ class Waiting(msgspec.Struct, frozen=True):
     deadline_ns: int
 
 
-class Questions:
+class VersionQueries:
     """What other replicas are asked about reads, and what they answered."""
 
     def __init__(self, chain: Chain, options: ChainOptions, number: int) -> None:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import msgspec
 
 from comity.replica import NodeId, Record, Recovered, View
-from comity.replica.logged import Appended, Base, Natural, Replay
+from comity.replica.logged import Appended, Base, LogRecovery, Natural
 
 
 class Adopted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
@@ -44,12 +44,12 @@ class Durable(msgspec.Struct):
 
     view: View
     counted: tuple[NodeId, ...]
-    replay: Replay
+    replay: LogRecovery
 
 
 def recover(recovered: Recovered) -> Durable:
     """Read records back and fit the log to the durable state machine. Raises `UnusableRecord`."""
-    view, counted, replay = View(0, ()), Counted(0, ()), Replay()
+    view, counted, replay = View(0, ()), Counted(0, ()), LogRecovery()
     for body in replay.read(recovered, decode, "a chain"):
         if isinstance(body, Counted):
             counted = body

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from comity.protocols.engine.core import EngineCore
+from comity.protocols.engine.guarantees import promise
 from comity.protocols.engine.options import EngineOptions
-from comity.protocols.engine.promise import promise
 from comity.replica import Codec, KeyedProtocol
 
 PROTOCOL = KeyedProtocol(

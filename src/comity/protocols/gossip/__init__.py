@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from comity.protocols.gossip.core import GossipCore
+from comity.protocols.gossip.guarantees import promise
 from comity.protocols.gossip.messages import CODEC
 from comity.protocols.gossip.options import GossipOptions
-from comity.protocols.gossip.promise import promise
 from comity.protocols.gossip.vectors import joined_tokens
 from comity.replica import KeyedProtocol
 

@@ -13,11 +13,11 @@ from comity.protocols.gossip.membership import Membership, Peer
 from comity.protocols.gossip.messages import Batch, Gossip
 from comity.protocols.gossip.messages import Cells as Part
 from comity.protocols.gossip.options import GossipOptions
+from comity.protocols.gossip.pending_acks import PendingAcks, Turn
 from comity.protocols.gossip.records import BOOKKEEPING, Bookkeeping, decode_bookkeeping, encode
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.transfer import IncomingState
-from comity.protocols.gossip.turns import Turn, Turns
 from comity.protocols.gossip.vectors import Counts, covers, decode_token, joined_tokens, merged
 from comity.replica import (
     CAUSAL,
@@ -74,7 +74,7 @@ class GossipCore(RegisterCore):
         self.vector = book.vector
         """What has been delivered here."""
         self.clock = Clock(context, book.stamp, options.max_drift_ns, self.report)
-        self.turns = Turns(self.disk, book.vector)
+        self.turns = PendingAcks(self.disk, book.vector)
         self.states = States(self.disk, self.turns, semantics)
         self.logs = DeltaLogs(book, self.disk, self.states)
         self.buffer = Buffer(options.max_buffer_bytes)

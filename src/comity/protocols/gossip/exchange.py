@@ -16,7 +16,7 @@ from comity.protocols.gossip.messages import Batch, Cells, Gossip
 from comity.protocols.gossip.options import GossipOptions
 from comity.protocols.gossip.transfer import IncomingState
 from comity.protocols.gossip.vectors import merged, pairs
-from comity.replica import NEVER, NodeId, Stream
+from comity.replica import NEVER, NodeId, SeededRng
 
 
 class Exchange:
@@ -25,7 +25,7 @@ class Exchange:
     def __init__(
         self,
         options: GossipOptions,
-        random: Stream,
+        random: SeededRng,
         membership: Membership,
         logs: DeltaLogs,
         buffer: Buffer,

@@ -11,7 +11,7 @@ from comity.protocols.gossip.records import Bookkeeping, Logged, decode_logged, 
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.vectors import Counts
 from comity.replica import NEVER, NodeId
-from comity.replica.registers import Disk
+from comity.replica.registers import DurabilityTracker
 
 
 class Held:
@@ -69,7 +69,7 @@ class DeltaLog:
 class DeltaLogs:
     """The logs of all origins. What `book.vector` counts of an origin is where its log ends."""
 
-    def __init__(self, book: Bookkeeping, disk: Disk, states: States) -> None:
+    def __init__(self, book: Bookkeeping, disk: DurabilityTracker, states: States) -> None:
         self.book = book
         self.disk = disk
         self.states = states

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 
 from comity.protocols.gossip.messages import Batch
-from comity.protocols.gossip.turns import Turns
+from comity.protocols.gossip.pending_acks import PendingAcks
 from comity.replica import LatticeSemantics
-from comity.replica.registers import CLIENT, Disk
+from comity.replica.registers import CLIENT, DurabilityTracker
 
 SCAN_LIMIT = 20_000
 """Cells looked at for one message, whatever they hold."""
@@ -16,7 +16,7 @@ SCAN_LIMIT = 20_000
 class States:
     """What this replica holds of each key. Removals can be forgotten of a key that no kept delta names."""
 
-    def __init__(self, disk: Disk, turns: Turns, semantics: LatticeSemantics) -> None:
+    def __init__(self, disk: DurabilityTracker, turns: PendingAcks, semantics: LatticeSemantics) -> None:
         self.disk = disk
         self.cells = disk.cells
         self.turns = turns

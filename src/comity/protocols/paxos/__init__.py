@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from comity.protocols.paxos.acceptor import Acceptance, Acceptor
 from comity.protocols.paxos.core import PaxosCore
+from comity.protocols.paxos.guarantees import promise
 from comity.protocols.paxos.learner import Learner
 from comity.protocols.paxos.messages import CODEC
 from comity.protocols.paxos.options import PaxosOptions
-from comity.protocols.paxos.promise import promise
 from comity.protocols.paxos.proposer import Proposer, decree
 from comity.protocols.paxos.tokens import joined
 from comity.replica import KeyedProtocol

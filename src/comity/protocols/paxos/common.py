@@ -8,11 +8,11 @@ import msgspec
 
 from comity.protocols.paxos.ballots import Counter
 from comity.protocols.paxos.options import PaxosOptions
-from comity.protocols.paxos.quorums import Electorate
+from comity.protocols.paxos.quorums import QuorumConfig
+from comity.protocols.paxos.rtt import Pace
 from comity.protocols.paxos.timers import Timers
-from comity.protocols.paxos.trips import Pace
 from comity.replica import CoreContext, NodeId, View, within_reach
-from comity.replica.registers import Disk, Report
+from comity.replica.registers import DurabilityTracker, Report
 
 BALLOTS_PER_MS = 1000
 """More than a replica draws."""
@@ -36,7 +36,7 @@ class Common:
         self,
         context: CoreContext,
         options: PaxosOptions,
-        disk: Disk,
+        disk: DurabilityTracker,
         report: Report,
     ) -> None:
         self.context = context
@@ -45,7 +45,7 @@ class Common:
         self.disk = disk
         self.report = report
         self.counter = Counter(self.first_counter(self.number(RESERVED)), options.reserve_ballots)
-        self.electorate = Electorate(context.node, disk.recovered(VIEW, _view, View(0, ())))
+        self.electorate = QuorumConfig(context.node, disk.recovered(VIEW, _view, View(0, ())))
         self.electorate.wiping = self.number(WIPING)
         self.timers = Timers()
         self.pace = Pace(options, self.electorate)

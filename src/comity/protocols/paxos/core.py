@@ -9,10 +9,8 @@ from collections.abc import Callable, Mapping
 from collections.abc import Collection as Nodes
 from typing import Any
 
-from comity.protocols.paxos.accepting import Acceptors
-from comity.protocols.paxos.collecting import Collection, Collector, CollectTimer, SweepTimer
+from comity.protocols.paxos.acceptor_table import AcceptorTable
 from comity.protocols.paxos.common import VIEW, Common, encode
-from comity.protocols.paxos.mail import Answerer, LearnTimer, Mail
 from comity.protocols.paxos.messages import (
     Accept,
     Accepted,
@@ -32,13 +30,15 @@ from comity.protocols.paxos.messages import (
     Survey,
     Surveyed,
 )
-from comity.protocols.paxos.moving import Move, Mover, Wiper
 from comity.protocols.paxos.options import PaxosOptions
-from comity.protocols.paxos.proposing import Proposers
+from comity.protocols.paxos.outbox import Answerer, LearnTimer, Outbox
+from comity.protocols.paxos.proposer_table import ProposerTable
 from comity.protocols.paxos.reading import Reading, Reads
+from comity.protocols.paxos.reconfiguration import Move, Reconfigurer, Wiper
 from comity.protocols.paxos.registers import decode_register
 from comity.protocols.paxos.slots import Pending, Slot
 from comity.protocols.paxos.tokens import joined
+from comity.protocols.paxos.tombstone_gc import Collection, CollectTimer, SweepTimer, TombstoneCollector
 from comity.replica import (
     CAUSAL,
     EVENTUAL,
@@ -83,11 +83,13 @@ class PaxosCore(RegisterCore):
         common = self.common = Common(context, options, self.disk, self.report)
         self.electorate = common.electorate
         answerers: dict[type, Answerer] = {}
-        self.acceptors = Acceptors(common)
-        self.mail = Mail(common, self.effects, answerers)
-        self.collector = Collector(common, self.acceptors, self.mail)
-        self.mover = Mover(common, self.mail)
-        self.proposers = Proposers(common, self.acceptors, self.mail, self.collector, self.mover, semantics)
+        self.acceptors = AcceptorTable(common)
+        self.mail = Outbox(common, self.effects, answerers)
+        self.collector = TombstoneCollector(common, self.acceptors, self.mail)
+        self.mover = Reconfigurer(common, self.mail)
+        self.proposers = ProposerTable(
+            common, self.acceptors, self.mail, self.collector, self.mover, semantics
+        )
         self.reads = Reads(self.proposers)
         self.behind = 0
         """The highest epoch heard of that is not in force here."""

@@ -22,7 +22,7 @@ def is_quorum(view: View, nodes: Collection[NodeId]) -> bool:
     return majority(view.nodes, nodes) and (not view.outgoing or majority(view.outgoing, nodes))
 
 
-class Electorate:
+class QuorumConfig:
     """The replicas that accept and propose in the view in force."""
 
     def __init__(self, node: NodeId, view: View) -> None:

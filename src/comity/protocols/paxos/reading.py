@@ -14,7 +14,7 @@ from __future__ import annotations
 from comity.protocols.paxos.ballots import NONE, Ballot
 from comity.protocols.paxos.learner import Watcher
 from comity.protocols.paxos.messages import Peek, Peeked
-from comity.protocols.paxos.proposing import Proposers
+from comity.protocols.paxos.proposer_table import ProposerTable
 from comity.protocols.paxos.registers import decode_register, readable
 from comity.protocols.paxos.slots import Pending
 from comity.protocols.paxos.timers import Timed
@@ -50,7 +50,7 @@ class Reading(Timed):
 class Reads:
     """The reads of this node's clients, as far as no round is needed."""
 
-    def __init__(self, proposers: Proposers) -> None:
+    def __init__(self, proposers: ProposerTable) -> None:
         self.proposers = proposers
         self.options = proposers.options
         self.common = proposers.common

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from comity.protocols.primary_backup.core import PrimaryBackupCore
+from comity.protocols.primary_backup.guarantees import promise
 from comity.protocols.primary_backup.messages import CODEC
 from comity.protocols.primary_backup.options import PrimaryBackupOptions
-from comity.protocols.primary_backup.promise import promise
 from comity.replica import Protocol
 
 __all__ = ["PROTOCOL", "PrimaryBackupCore", "PrimaryBackupOptions"]

@@ -8,10 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from comity.protocols.primary_backup.adopted import OUTSIDE, PRIMARY, Adopted
 from comity.protocols.primary_backup.histories import IncomingHistory
 from comity.protocols.primary_backup.joining import Joining
-from comity.protocols.primary_backup.leases import Promises
+from comity.protocols.primary_backup.leases import Leases
 from comity.protocols.primary_backup.loss import Losses
 from comity.protocols.primary_backup.messages import (
     Append,
@@ -32,7 +31,8 @@ from comity.protocols.primary_backup.records import (
     replaced_record,
     replacing_record,
 )
-from comity.protocols.primary_backup.reigns import MAX_EPOCH, epoch_of, start_of
+from comity.protocols.primary_backup.terms import MAX_EPOCH, epoch_of, start_of
+from comity.protocols.primary_backup.view_state import OUTSIDE, PRIMARY, ViewState
 from comity.replica import (
     NEVER,
     REASON_NO_LEADER,
@@ -54,13 +54,13 @@ from comity.replica.logged import (
     NOOP,
     REPLICATE,
     SNAPSHOT,
-    AskedReads,
     Entry,
-    Followers,
     Handler,
+    HeartbeatRounds,
     LoggedCore,
     Progress,
-    Rounds,
+    ReadIndexClient,
+    Replicator,
     flaw_of,
     flaw_of_snapshot,
     next_on_grid,
@@ -84,13 +84,13 @@ class PrimaryBackupCore(LoggedCore):
         self.options = options
         log, disk = self.log, self.disk
         self.role = OUTSIDE
-        self.adopted = Adopted(context.node, context.members.known, durable, disk)
+        self.adopted = ViewState(context.node, context.members.known, durable, disk)
         self.incoming: IncomingHistory = IncomingHistory(log, self.adopted, options, context.note)
-        self.followers = Followers(context.node, log, options, Append, InstallSnapshot, options.silent_ns)
-        self.rounds = Rounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)
+        self.followers = Replicator(context.node, log, options, Append, InstallSnapshot, options.silent_ns)
+        self.rounds = HeartbeatRounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)
         number = context.stream("primary_backup.reads").word() >> 3
-        self.asked = AskedReads(disk, ReadIndex, number, options.retry_ns, options.read_expiry_ns)
-        self.promises = Promises(options)
+        self.asked = ReadIndexClient(disk, ReadIndex, number, options.retry_ns, options.read_expiry_ns)
+        self.promises = Leases(options)
         self.losses = Losses(options, log)
         self.joining = Joining(options, self.adopted, self.followers, self.losses)
         self.told_commit = 0

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from comity.protocols.primary_backup.adopted import Adopted
 from comity.protocols.primary_backup.messages import Append, AppendReply, InstallSnapshot, SnapshotReply
 from comity.protocols.primary_backup.options import PrimaryBackupOptions
 from comity.protocols.primary_backup.records import replacing_record
+from comity.protocols.primary_backup.view_state import ViewState
 from comity.replica import SnapshotChunk, SnapshotWrite
 from comity.replica.logged import Arriving, DurableLog, IncomingSnapshot
 
@@ -22,7 +22,7 @@ class IncomingHistory(IncomingSnapshot):
     """The entries or the snapshot that a replica receives, and whether what was applied here is given up."""
 
     def __init__(
-        self, log: DurableLog, adopted: Adopted, options: PrimaryBackupOptions, note: Callable[..., None]
+        self, log: DurableLog, adopted: ViewState, options: PrimaryBackupOptions, note: Callable[..., None]
     ) -> None:
         super().__init__(log.disk, SnapshotReply)
         self.log, self.adopted, self.note = log, adopted, note

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from comity.protocols.primary_backup.adopted import Adopted
 from comity.protocols.primary_backup.loss import Losses
 from comity.protocols.primary_backup.options import PrimaryBackupOptions
+from comity.protocols.primary_backup.view_state import ViewState
 from comity.replica import NodeId
-from comity.replica.logged import REPLICATE, Followers, Progress
+from comity.replica.logged import REPLICATE, Progress, Replicator
 
 
 class Joining:
     """The replicas that a primary waits for, and the joining ones that it declares caught up."""
 
     def __init__(
-        self, options: PrimaryBackupOptions, adopted: Adopted, followers: Followers, losses: Losses
+        self, options: PrimaryBackupOptions, adopted: ViewState, followers: Replicator, losses: Losses
     ) -> None:
         self.options, self.adopted, self.followers, self.losses = options, adopted, followers, losses
         self.log = followers.log

@@ -12,7 +12,7 @@ from comity.replica.logged import LONG_AGO_NS
 MAX_PROMISES = 64
 
 
-class Promises:
+class Leases:
     """What this replica has promised, kept across views and restarts."""
 
     def __init__(self, options: PrimaryBackupOptions) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.protocols.primary_backup.reigns import epoch_of
+from comity.protocols.primary_backup.terms import epoch_of
 from comity.replica import Record, Recovered, UnusableRecord, View
-from comity.replica.logged import Appended, Base, Entry, Natural, Replay
+from comity.replica.logged import Appended, Base, Entry, LogRecovery, Natural
 
 Nodes = tuple[Natural, ...]
 
@@ -63,7 +63,7 @@ class Durable(msgspec.Struct):
     """0 where no view was ever adopted."""
     view: View
     counted: tuple[int, ...]
-    replay: Replay
+    replay: LogRecovery
 
 
 def recover(recovered: Recovered) -> Durable:
@@ -87,7 +87,7 @@ def recover(recovered: Recovered) -> Durable:
     return Durable(reign, view, hard_state.counted, replay)
 
 
-class _Replay(Replay):
+class _Replay(LogRecovery):
     """With the one thing that takes a log back."""
 
     replacing: tuple[int, int] | None = None

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from comity.protocols.quorum.arithmetic import Promise, Quorums, quorum_promise, quorums_of
 from comity.protocols.quorum.core import QuorumCore
+from comity.protocols.quorum.guarantees import promise
 from comity.protocols.quorum.messages import CODEC
 from comity.protocols.quorum.options import QuorumOptions
 from comity.protocols.quorum.placement import preference
-from comity.protocols.quorum.promise import promise
 from comity.replica import KeyedProtocol
 
 __all__ = [

@@ -19,11 +19,11 @@ from typing import Any
 
 import msgspec
 
+from comity.protocols.quorum.anti_entropy import AntiEntropy
 from comity.protocols.quorum.arithmetic import SIBLINGS, Quorums, lowered, quorum_promise
-from comity.protocols.quorum.copies import Copies
 from comity.protocols.quorum.handoff import Handoff
 from comity.protocols.quorum.hints import Hints
-from comity.protocols.quorum.mail import Mail
+from comity.protocols.quorum.local_store import LocalStore
 from comity.protocols.quorum.messages import (
     MAX_ITEMS,
     Agreed,
@@ -42,11 +42,11 @@ from comity.protocols.quorum.messages import (
     Turn,
 )
 from comity.protocols.quorum.options import QuorumOptions
+from comity.protocols.quorum.outbox import Mail
 from comity.protocols.quorum.phases import NOT_BEGUN, Part, Pending, Phase, Phases
 from comity.protocols.quorum.placement import Placement
 from comity.protocols.quorum.repairs import Repair, Repairs
-from comity.protocols.quorum.rounds import Rounds
-from comity.protocols.quorum.stamps import Stamps
+from comity.protocols.quorum.timestamps import TimestampAllocator
 from comity.protocols.quorum.versions import MAX_STAMP, NOTHING, Copy, Siblings, decode_copy, encode_copy
 from comity.replica import (
     EVENTUAL,
@@ -100,12 +100,12 @@ class QuorumCore(RegisterCore):
         self.options = options
         self.semantics = semantics
         self.placement = Placement(self.recovered_view(), options.n, options.r, options.w)
-        self.stamps = Stamps(context.wall_ms, self.disk)
-        self.copies = Copies(self.node, options, self.disk, self.placement, self.stamps, self.report)
+        self.stamps = TimestampAllocator(context.wall_ms, self.disk)
+        self.copies = LocalStore(self.node, options, self.disk, self.placement, self.stamps, self.report)
         self.mail = Mail(self.effects, self.placement, self.stamps, options.sync_bytes)
         self.hints = Hints(self.copies)
         self.handoff = Handoff(self.copies, self.hints, self.mail)
-        self.rounds = Rounds(context.stream("quorum rounds"), self.copies, self.handoff, self.mail)
+        self.rounds = AntiEntropy(context.stream("quorum rounds"), self.copies, self.handoff, self.mail)
         self.phases = Phases(options, self.report)
         self.repairs = Repairs(self.copies)
         self.own: deque[tuple[int, int, bytes | None, bool]] = deque()

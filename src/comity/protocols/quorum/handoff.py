@@ -11,10 +11,10 @@ from itertools import islice
 
 import msgspec
 
-from comity.protocols.quorum.copies import Copies
 from comity.protocols.quorum.hints import Hints
-from comity.protocols.quorum.mail import Mail
+from comity.protocols.quorum.local_store import LocalStore
 from comity.protocols.quorum.messages import Ping, Store
+from comity.protocols.quorum.outbox import Mail
 from comity.protocols.quorum.versions import encode_copy
 from comity.replica import NEVER, NodeId
 
@@ -33,7 +33,7 @@ class Handover(msgspec.Struct, frozen=True, gc=False):
 class Handoff:
     """The nodes that are suspected, and the copies on their way to where they belong."""
 
-    def __init__(self, copies: Copies, hints: Hints, mail: Mail) -> None:
+    def __init__(self, copies: LocalStore, hints: Hints, mail: Mail) -> None:
         self.copies = copies
         self.hints = hints
         self.mail = mail

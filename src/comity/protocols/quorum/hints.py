@@ -7,7 +7,7 @@ from itertools import islice
 
 import msgspec
 
-from comity.protocols.quorum.copies import Copies
+from comity.protocols.quorum.local_store import LocalStore
 from comity.protocols.quorum.versions import NOTHING, Copy, decode_copy, encode_copy
 from comity.replica import NodeId
 
@@ -35,7 +35,7 @@ def hint_key(target: NodeId, key: bytes) -> bytes:
 class Hints:
     """The hints that this replica holds."""
 
-    def __init__(self, copies: Copies) -> None:
+    def __init__(self, copies: LocalStore) -> None:
         self.copies = copies
         self.options = copies.options
         self.disk = copies.disk

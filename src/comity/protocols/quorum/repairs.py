@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from comity.protocols.quorum.copies import Copies
+from comity.protocols.quorum.local_store import LocalStore
 from comity.protocols.quorum.phases import Phase
 from comity.protocols.quorum.versions import Copy
 from comity.replica import NodeId
@@ -34,7 +34,7 @@ class Finished(msgspec.Struct):
 class Repairs:
     """Reads that were answered and are still looked at."""
 
-    def __init__(self, copies: Copies) -> None:
+    def __init__(self, copies: LocalStore) -> None:
         self.copies = copies
         self.options = copies.options
         self.finished: OrderedDict[int, Finished] = OrderedDict()

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from comity.protocols.raft.core import RaftCore
+from comity.protocols.raft.guarantees import promise
 from comity.protocols.raft.messages import CODEC
 from comity.protocols.raft.options import RaftOptions
-from comity.protocols.raft.promise import promise
 from comity.replica import Protocol
 
 __all__ = ["PROTOCOL", "RaftCore", "RaftOptions"]

@@ -8,10 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from comity.protocols.raft.changes import Changes
+from comity.protocols.raft.conf_change import ConfChanges
 from comity.protocols.raft.configurations import Change, Configurations, describe, left
 from comity.protocols.raft.elections import CANDIDATE, FOLLOWER, LEADER, Elections
-from comity.protocols.raft.handover import Handover
 from comity.protocols.raft.messages import (
     ANSWERS,
     Append,
@@ -29,8 +28,9 @@ from comity.protocols.raft.messages import (
     VoteReply,
 )
 from comity.protocols.raft.options import RaftOptions
-from comity.protocols.raft.quiet import Quiet
+from comity.protocols.raft.quiescence import Quiescence
 from comity.protocols.raft.records import hard_state_record, recover
+from comity.protocols.raft.transfer import LeadershipTransfer
 from comity.replica import (
     NEVER,
     REASON_BUSY,
@@ -57,14 +57,14 @@ from comity.replica.logged import (
     MEMBERS,
     NOOP,
     REPLICATE,
-    AskedReads,
     Entry,
-    Followers,
     Handler,
+    HeartbeatRounds,
     IncomingSnapshot,
     LoggedCore,
     Progress,
-    Rounds,
+    ReadIndexClient,
+    Replicator,
     flaw_of,
     flaw_of_snapshot,
     next_on_grid,
@@ -91,16 +91,16 @@ class RaftCore(LoggedCore):
         self.elections = Elections(context, options, durable, log, self.configurations, self.incoming)
         self.standing = self.elections.standing()
         """The role, leader and term that this core has acted on."""
-        self.followers = Followers(
+        self.followers = Replicator(
             context.node, log, options, Append, InstallSnapshot, options.election_max_ns
         )
         self.followers.members = encode_members(context.members)
-        self.rounds = Rounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)
+        self.rounds = HeartbeatRounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)
         number = context.stream("raft.reads").word() >> 3
-        self.asked = AskedReads(disk, ReadIndex, number, options.retry_ns, options.election_ns)
-        self.changes = Changes(options, self.configurations, self.followers)
-        self.handover = Handover(self.followers, options.election_ns)
-        self.quiet = Quiet(context, self.configurations, self.elections, self.followers, self.rounds)
+        self.asked = ReadIndexClient(disk, ReadIndex, number, options.retry_ns, options.election_ns)
+        self.changes = ConfChanges(options, self.configurations, self.followers)
+        self.handover = LeadershipTransfer(self.followers, options.election_ns)
+        self.quiet = Quiescence(context, self.configurations, self.elections, self.followers, self.rounds)
         self.acknowledgement_due = False
         """As a follower: whether an Append of this turn is to be answered, once for all of them."""
         self.first_index = 0

@@ -57,7 +57,7 @@ TRANSITIONS: dict[Role, dict[Role, str]] = {
 """from -> {to: why} (figure 4, with the pre-vote of thesis 9.6). `Elections.become` refuses all others."""
 
 
-class Standing(NamedTuple):
+class SoftState(NamedTuple):
     """Where a replica stands in its group."""
 
     role: Role
@@ -116,9 +116,9 @@ class Elections:
         self.votes: dict[NodeId, bool] = {}
         self.bars_votes_until_ns = LONG_AGO_NS
 
-    def standing(self) -> Standing:
+    def standing(self) -> SoftState:
         """Role, leader and term as they are now."""
-        return Standing(self.role, self.leader, self.term)
+        return SoftState(self.role, self.leader, self.term)
 
     # -- timers
 

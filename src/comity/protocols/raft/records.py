@@ -6,7 +6,7 @@ from __future__ import annotations
 import msgspec
 
 from comity.replica import Record, Recovered
-from comity.replica.logged import Appended, Base, Natural, Replay
+from comity.replica.logged import Appended, Base, LogRecovery, Natural
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
@@ -31,7 +31,7 @@ class Durable(msgspec.Struct):
 
     term: int
     vote: int
-    replay: Replay
+    replay: LogRecovery
     recorded_term: int
     """The term that the records name. Where `term` is another, that must be written before anything else
     is."""
@@ -39,7 +39,7 @@ class Durable(msgspec.Struct):
 
 def recover(recovered: Recovered) -> Durable:
     """Read records back and fit the log to the durable state machine. Raises `UnusableRecord`."""
-    hard_state, replay = HardState(0, 0), Replay()
+    hard_state, replay = HardState(0, 0), LogRecovery()
     for body in replay.read(recovered, decode, "raft"):
         hard_state = body
     term, last_term = hard_state.term, max(replay.log.last_term, recovered.applied_term)

@@ -21,7 +21,7 @@ QUIET_NS = 500 * MILLISECOND_NS
 """So often participants are told what they may forget, where they do not hear it with something else."""
 
 
-class Affair:
+class TxnState:
     """One transaction, as far as whoever sees to it knows."""
 
     __slots__ = (
@@ -59,13 +59,13 @@ class Affair:
         return [participant for participant in self.participants if participant not in answered]
 
 
-class TwoPhase:
+class CommitProtocol:
     """The transactions that one node sees to. Its own it numbers; others' it only brings to an end."""
 
     def __init__(self, node: int, incarnation: int) -> None:
         self.node = node
         self.incarnation = incarnation
-        self.affairs: dict[Name, Affair] = {}
+        self.affairs: dict[Name, TxnState] = {}
         self.requests: list[Request] = []
         self.decided: list[Decided] = []
         self._number = 0
@@ -85,7 +85,7 @@ class TwoPhase:
         self._number += 1
         self._live[self._number] = None
         name = (self.node, self.incarnation, self._number)
-        self._start(name, Affair(participants, own=True, in_turn=in_turn))
+        self._start(name, TxnState(participants, own=True, in_turn=in_turn))
         return name
 
     def resolve(self, name: Name, participants: Sequence[int], committed: bool | None = None) -> None:
@@ -93,7 +93,7 @@ class TwoPhase:
         known, and have all of them know."""
         if name in self.affairs:
             return
-        affair = Affair(participants, own=False)
+        affair = TxnState(participants, own=False)
         self._start(name, affair)
         if committed is not None:
             self._decide(name, affair, committed)
@@ -106,7 +106,7 @@ class TwoPhase:
             affair.waits.clear()
             self._ask(name, affair)
 
-    def _start(self, name: Name, affair: Affair) -> None:
+    def _start(self, name: Name, affair: TxnState) -> None:
         self.affairs[name] = affair
         self._ask(name, affair)
 
@@ -189,23 +189,23 @@ class TwoPhase:
         """All own transactions up to this number are over."""
         return next(iter(self._live), self._number + 1) - 1
 
-    def _request(self, name: Name, affair: Affair, participant: int) -> Request:
+    def _request(self, name: Name, affair: TxnState, participant: int) -> Request:
         floor = 0
         if affair.own:
             floor = self._owed[participant] = self.floor
         return Request(name, participant, affair.step, bool(affair.committed), floor)
 
-    def _ask(self, name: Name, affair: Affair) -> None:
+    def _ask(self, name: Name, affair: TxnState) -> None:
         asked = affair.missing[:1] if affair.in_turn and affair.committed is None else affair.missing
         self.requests += [self._request(name, affair, participant) for participant in asked]
 
-    def _decide(self, name: Name, affair: Affair, committed: bool) -> None:
+    def _decide(self, name: Name, affair: TxnState, committed: bool) -> None:
         affair.committed, affair.step = committed, Step.DECIDE
         affair.waits.clear()
         self.decided.append(Decided(name, committed))
         self._ask(name, affair)
 
-    def _end(self, now_ns: int, name: Name, affair: Affair) -> None:
+    def _end(self, now_ns: int, name: Name, affair: TxnState) -> None:
         del self.affairs[name]
         if affair.own:
             del self._live[name[2]]

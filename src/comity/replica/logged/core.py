@@ -9,11 +9,11 @@ from typing import Any, ClassVar
 
 from comity.replica.core import Core, CoreContext, Recovered
 from comity.replica.effects import NodeId, Outcome, Record, Reply, RequestId, SnapshotChunk, SnapshotRead
-from comity.replica.logged.disk import Disk, History
+from comity.replica.logged.durability import DebugTrail, DurabilityTracker
 from comity.replica.logged.durable import DurableLog
-from comity.replica.logged.followers import Followers
 from comity.replica.logged.options import LogOptions
-from comity.replica.logged.replay import Replay, entry_records
+from comity.replica.logged.recovery import LogRecovery, entry_records
+from comity.replica.logged.replicator import Replicator
 from comity.replica.logged.snapshots import IncomingSnapshot
 
 Handler = Callable[[int, NodeId, Any], None]
@@ -27,17 +27,17 @@ class LoggedCore(Core):
     """Its name, for people."""
     log_type: ClassVar[type[DurableLog]] = DurableLog
     options: LogOptions
-    followers: Followers
+    followers: Replicator
     incoming: IncomingSnapshot
 
-    def __init__(self, context: CoreContext, recovered: Recovered, replay: Replay) -> None:
+    def __init__(self, context: CoreContext, recovered: Recovered, replay: LogRecovery) -> None:
         super().__init__()
         self.context = context
         self.node: NodeId = context.node
         self.fresh = not recovered.records and not recovered.applied
         """Whether this replica has no earlier life that could have promised anything."""
-        self.history = History(f"{self.protocol} replica {context.node} of {context.group}")
-        self.disk = Disk(self.effects, self.history)
+        self.history = DebugTrail(f"{self.protocol} replica {context.node} of {context.group}")
+        self.disk = DurabilityTracker(self.effects, self.history)
         self.log = self.log_type(replay.log, recovered.applied, replay.recorded[0], self.disk)
         self.recorded_base = replay.recorded
         self.dropped: dict[str, int] = {}

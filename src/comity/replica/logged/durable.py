@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import deque
 
 from comity.replica.effects import Committed, Record
-from comity.replica.logged.disk import Disk
+from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.log import ENTRY_OVERHEAD_BYTES, Log, size_of
 from comity.replica.logged.messages import Entry
-from comity.replica.logged.replay import base_record, entry_record
+from comity.replica.logged.recovery import base_record, entry_record
 
 
 class DurableLog(Log):
@@ -25,7 +25,7 @@ class DurableLog(Log):
         "unsynced_bases",
     )
 
-    def __init__(self, recovered: Log, applied: int, recorded_base: int, disk: Disk) -> None:
+    def __init__(self, recovered: Log, applied: int, recorded_base: int, disk: DurabilityTracker) -> None:
         super().__init__(recovered.base, recovered.base_term)
         self.entries, self.size_bytes = recovered.entries, recovered.size_bytes
         self.last, self.last_term = recovered.last, recovered.last_term

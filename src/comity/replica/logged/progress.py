@@ -12,7 +12,7 @@ import enum
 from collections import deque
 
 from comity.replica.effects import NodeId
-from comity.replica.logged.pace import Pace
+from comity.replica.logged.flow_control import CatchUpWindow
 from comity.replica.logged.snapshots import Transfer
 
 
@@ -79,7 +79,7 @@ class Progress:
         """In PROBE, whether an Append is out."""
         self.probe_bytes = 0
         """Its size."""
-        self.pace = Pace()
+        self.pace = CatchUpWindow()
         self.transfer: Transfer | None = None
         self.round = 0
         """The last round of heartbeats that it answered."""

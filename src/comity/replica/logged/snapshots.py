@@ -12,7 +12,7 @@ from collections.abc import Callable
 import msgspec
 
 from comity.replica.effects import NodeId, SnapshotChunk, SnapshotRead, SnapshotWrite
-from comity.replica.logged.disk import Disk
+from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.messages import InstallSnapshot, SnapshotReply
 
 BACK_OFF = 8
@@ -108,7 +108,7 @@ class Arriving(msgspec.Struct):
 class IncomingSnapshot:
     """The receiving end: which chunk comes next, what the host has not staged yet, what it is installing."""
 
-    def __init__(self, disk: Disk, reply: Callable[..., SnapshotReply]) -> None:
+    def __init__(self, disk: DurabilityTracker, reply: Callable[..., SnapshotReply]) -> None:
         self.disk = disk
         self.reply = reply
         self.arriving: Arriving | None = None

@@ -9,8 +9,8 @@ from typing import Any, ClassVar
 from comity.replica.core import CoreContext
 from comity.replica.effects import Effects, NodeId, Outcome, Reply, RequestId
 from comity.replica.keyed import Cells, KeyedCore
-from comity.replica.registers.disk import Disk
-from comity.replica.registers.early import Early
+from comity.replica.registers.durability import DurabilityTracker
+from comity.replica.registers.future_view import FutureViewBuffer
 from comity.replica.registers.report import Report
 
 Handler = Callable[[int, NodeId, Any], None]
@@ -28,8 +28,8 @@ class RegisterCore(KeyedCore):
         self.context = context
         self.node: NodeId = context.node
         self.report = Report(self.protocol, context)
-        self.disk = Disk(cells, self.report)
-        self.early = Early()
+        self.disk = DurabilityTracker(cells, self.report)
+        self.early = FutureViewBuffer()
 
     def take(self, now_ns: int) -> Effects:
         """Hand over the effects of this turn. The parts share the object, so they go on with it, emptied."""

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from comity.detectors import CODEC
-from comity.replica import NEVER, NodeId, Stream
+from comity.replica import NEVER, NodeId, SeededRng
 from comity.simulator.detection.scenarios import Contender, Fates, Luck, Scenario, after
 from comity.simulator.detection.world import Seen, handled
 
@@ -34,7 +34,7 @@ class Links:
 
     def watch(self, observer: NodeId, subjects: Sequence[NodeId]) -> list[Seen]:
         """What one node comes to hold of some others."""
-        detector = self.contender.build(observer, subjects, Stream(self.seed, f"node {observer}"))
+        detector = self.contender.build(observer, subjects, SeededRng(self.seed, f"node {observer}"))
         pauses = self.fates.pauses(observer)
         end_ns = min(self.duration_ns, self.fates.crashes.get(observer, NEVER) - 1)
         arrivals = self._arrivals(observer, subjects, end_ns)
@@ -73,7 +73,7 @@ class Links:
     def _departures(self, node: NodeId) -> list[tuple[int, Any]]:
         """Of the real detector, with one member in place of all: what it sends does not depend on them."""
         other = 1 if node != 1 else 2
-        detector = self.contender.build(node, (other,), Stream(self.seed, f"node {node}"))
+        detector = self.contender.build(node, (other,), SeededRng(self.seed, f"node {node}"))
         detector.start(0)
         pauses, blocks = self.fates.pauses(node), self.fates.blocks(node)
         end_ns = min(self.duration_ns, self.fates.crashes.get(node, NEVER) - 1)

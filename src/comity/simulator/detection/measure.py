@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from comity.detectors import Status
-from comity.replica import NodeId, Stream
+from comity.replica import NodeId, SeededRng
 from comity.simulator.detection.links import Links
 from comity.simulator.detection.scenarios import (
     CONTENDERS,
@@ -219,7 +219,7 @@ def mistakes(
 def _sampled(links: Links, scenario: Scenario, seed: int) -> tuple[list[Seen], float, int]:
     """A random sample of links: what was seen on them, how many links each stands for, and how many
     observers were simulated."""
-    stream = Stream(seed, f"sample {scenario.name} {links.nodes}")
+    stream = SeededRng(seed, f"sample {scenario.name} {links.nodes}")
     well = list(range(2 if scenario.slow else 1, links.nodes + 1))
     observers = sorted(stream.shuffled(well)[:OBSERVERS])
     seen: list[Seen] = []

@@ -14,7 +14,7 @@ from comity.detectors import (
     PhiDetector,
     Swim,
 )
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 MILLISECOND_NS = 1_000_000
 SECOND_NS = 1000 * MILLISECOND_NS
@@ -48,7 +48,7 @@ SLOW = Scenario(name="slow", slow=True)
 FALSE = (LOSS, PAUSES, SLOW)
 """Where nobody crashes, so that every death is false."""
 
-Build = Callable[[int, Sequence[int], Stream], Detector]
+Build = Callable[[int, Sequence[int], SeededRng], Detector]
 """(node, members, stream) -> its detector."""
 
 
@@ -89,7 +89,7 @@ class Fates:
         self._none: Windows = ([], [])
         self._pauses: dict[int, Windows] = {}
         self._blocks: dict[int, Windows] = {}
-        stream = Stream(seed, f"{scenario.name} fates {nodes}")
+        stream = SeededRng(seed, f"{scenario.name} fates {nodes}")
         if scenario.crash_share:
             count = max(1, min(nodes - 2, int(nodes * scenario.crash_share)))
             for victim in stream.shuffled(list(range(1, nodes + 1)))[:count]:
@@ -112,7 +112,7 @@ class Fates:
         return self._blocks.get(node, self._none)
 
 
-def _pauses(stream: Stream, duration_ns: int, scenario: Scenario) -> Windows:
+def _pauses(stream: SeededRng, duration_ns: int, scenario: Scenario) -> Windows:
     """One may begin at every tenth of a second, as likely at any, so that short runs see no fewer."""
     begins: list[int] = []
     ends: list[int] = []
@@ -128,7 +128,7 @@ def _pauses(stream: Stream, duration_ns: int, scenario: Scenario) -> Windows:
     return begins, ends
 
 
-def _blocks(stream: Stream, duration_ns: int, scenario: Scenario) -> Windows:
+def _blocks(stream: SeededRng, duration_ns: int, scenario: Scenario) -> Windows:
     begins: list[int] = []
     ends: list[int] = []
     at_ns = stream.between(*scenario.open_ns)
@@ -145,7 +145,7 @@ class Luck:
     others are simulated; or for each sender, which is cheaper where all are simulated anyway."""
 
     def __init__(self, scenario: Scenario, seed: int, *, by_link: bool) -> None:
-        self._streams: dict[int, Stream] = {}
+        self._streams: dict[int, SeededRng] = {}
         self._seed = seed
         self._by_link = by_link
         self._loss = scenario.loss
@@ -157,7 +157,7 @@ class Luck:
         key = source << 32 | target if self._by_link else source
         stream = self._streams.get(key)
         if stream is None:
-            stream = self._streams[key] = Stream(self._seed, f"luck {key}")
+            stream = self._streams[key] = SeededRng(self._seed, f"luck {key}")
         if self._loss and stream.unit() < self._loss:
             return None
         return self._least_ns + stream.below(self._spread)

@@ -7,7 +7,7 @@ import heapq
 import msgspec
 
 from comity.detectors import CODEC, Detector, Status
-from comity.replica import NEVER, NodeId, Stream
+from comity.replica import NEVER, NodeId, SeededRng
 from comity.simulator.detection.scenarios import Contender, Fates, Luck, Scenario, after
 
 
@@ -54,7 +54,7 @@ class World:
         self.audit = audit
         everyone = tuple(range(1, nodes + 1))
         self.detectors: dict[NodeId, Detector] = {
-            node: contender.build(node, everyone, Stream(seed, f"node {node}")) for node in everyone
+            node: contender.build(node, everyone, SeededRng(seed, f"node {node}")) for node in everyone
         }
         self.run = Run([])
         self._ends_ns = {node: self.fates.crashes.get(node, NEVER) for node in everyone}

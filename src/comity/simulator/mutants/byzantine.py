@@ -8,12 +8,12 @@ import msgspec
 from msgspec.structs import replace
 
 from comity.keyspaces.catalogue import Catalogue
-from comity.protocols.byzantine import ByzantineCore, ledger, messages, pool
-from comity.protocols.byzantine.asking import Asking
+from comity.protocols.byzantine import ByzantineCore, block_store, mempool, messages
 from comity.protocols.byzantine.charter import Charter
-from comity.protocols.byzantine.checkpoints import Borrower
+from comity.protocols.byzantine.client import BftClient
 from comity.protocols.byzantine.height import Height
 from comity.protocols.byzantine.messages import Vote, is_genuine
+from comity.protocols.byzantine.state_transfer import StateTransferClient
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
 from comity.simulator.mutants.plans import Plan, often, world
 from comity.simulator.settings import Settings
@@ -82,7 +82,7 @@ MUTANTS = (
     mutant("votes-before-durable", "sends votes before they are durable", ONCE,
            (ByzantineCore, "announce", ByzantineCore.broadcast), "delay", CRASHES),
     mutant("forgets-votes", "ignores its stored votes and lock on restart", ONCE,
-           (ledger.Ledger, "resume", always(None)), "delay", CRASHES),
+           (block_store.BlockStore, "resume", always(None)), "delay", CRASHES),
     mutant("counts-twice", "counts duplicate votes from one replica", QUORUMS,
            (Height, "is_quorum", count_repeated), "forge"),
     mutant("small-quorum", "treats f+1 votes as a quorum", QUORUMS,
@@ -102,19 +102,19 @@ MUTANTS = (
     mutant("checks-no-signature", "does not verify the signatures in a certificate", BOUND,
            (Charter, "witnessed", always(True)), "forge"),
     mutant("takes-any-request", "votes for requests that no client has signed", VALID,
-           (pool.Pool, "is_sound", always(True)), "forge"),
+           (mempool.Mempool, "is_sound", always(True)), "forge"),
     mutant("takes-any-time", "votes for a block with a future timestamp", VALID,
            (ByzantineCore, "is_valid", valid_at_any_time), "forge"),
     mutant("answers-not-compared", "a client counts replies without comparing them", WITNESSES,
-           (Asking, "witnesses", lambda asking, digest: len(asking.said)), "answer"),
+           (BftClient, "witnesses", lambda asking, digest: len(asking.said)), "answer"),
     mutant("answers-to-anything", "a client counts replies to an earlier request", WITNESSES,
-           (Asking, "is_about_this", always(True)), "answer"),
+           (BftClient, "is_about_this", always(True)), "answer"),
     mutant("snapshot-from-one", "installs a snapshot that only one replica offers", WITNESSES,
-           (Borrower, "are_enough", always(True)), "snapshot", ABSENCES),
+           (StateTransferClient, "are_enough", always(True)), "snapshot", ABSENCES),
     mutant("chunks-not-compared", "does not verify snapshot chunks against the signed hashes", WITNESSES,
-           (Borrower, "is_next", always(True)), "snapshot", ABSENCES),
+           (StateTransferClient, "is_next", always(True)), "snapshot", ABSENCES),
     mutant("amended-by-anybody", "accepts a charter amendment signed by a replica", CHARTER,
-           (ledger, "amended", amended_by_anybody), "forge"),
+           (block_store, "amended", amended_by_anybody), "forge"),
     mutant("obeys-the-catalogue", "takes its membership from the metadata group", CHARTER,
            (Catalogue, "names_group", always(False)), "delay"),
 )

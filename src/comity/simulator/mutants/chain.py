@@ -8,9 +8,9 @@ from functools import partial
 from comity.protocols.chain import ChainCore
 from comity.protocols.chain.leases import Leases
 from comity.protocols.chain.messages import Heartbeat
-from comity.protocols.chain.place import Chain
+from comity.protocols.chain.position import Chain
 from comity.protocols.chain.records import view_record
-from comity.replica import NodeId, Stream, View
+from comity.replica import NodeId, SeededRng, View
 from comity.replica.logged import LONG_AGO_NS, Progress
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
@@ -63,7 +63,7 @@ def write_first_view(self: Chain) -> None:
     self.disk.effects.write[-1] = view_record(View(1, (1, 2, 3)))
 
 
-def _late_promise(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _late_promise(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     node = 1 + stream.below(nodes)
     for other in range(1, nodes + 1):
         if other != node:
@@ -78,7 +78,7 @@ late_promises = world(
 """Whoever is cut off goes on hearing what was sent to it long before."""
 
 
-def _forget(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _forget(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     node = 1 + stream.below(nodes)
     yield Fault(at_ms=at_ms, kind="banish", nodes=(node,), duration_ms=2500)
     for other in range(1, nodes + 1):
@@ -91,7 +91,7 @@ forgetful = world(quick(options={**LONG_LEASE, "lease_ns": 3000 * MS}), Course(3
 """While one is cut off the others crash, and are back at once."""
 
 
-def _split_off(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _split_off(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     pair = tuple(sorted(stream.shuffled(list(range(1, nodes + 1)))[:2]))
     return (Fault(at_ms=at_ms, kind=kind, nodes=pair, duration_ms=1200) for kind in ("split", "suspect"))
 
@@ -100,7 +100,7 @@ split_off = world(quick(options={"reads": "confirm"}), Course(1800, 2100, _split
 """Two are cut off together, and left out of the view."""
 
 
-def unheard(stream: Stream, nodes: int, duration_ms: int) -> World:
+def unheard(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """Only the tail knows of a commit; all but a new node are left out before anybody hears of it."""
     at_ms = 1200 + stream.below(400)
     lost_ms = at_ms + 50 + stream.below(300)

@@ -7,7 +7,7 @@ from typing import Any
 
 from comity.protocols.engine.contract import ANY, ERASED, MARKS, EngineError, Row, Space, Unavailable
 from comity.protocols.engine.core import EngineCore
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.engine import SimulatedEngine
 from comity.simulator.faults import fault_of
 from comity.simulator.mutants.mutation import Mutant, Replacement
@@ -42,7 +42,7 @@ def failed_for_certain(self: EngineCore, keys: list[bytes], error: EngineError) 
     _failed(self, keys, Unavailable(str(error)) if type(error) is EngineError else error)
 
 
-def _unaware(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _unaware(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     yield Fault(at_ms=at_ms, kind="isolate", nodes=(1 + stream.below(nodes),), duration_ms=2000)
     yield fault_of(stream, "reshape", nodes, at_ms + stream.between(1, 400))
 

@@ -8,12 +8,12 @@ from functools import partial
 from comity.protocols.gossip import GossipCore
 from comity.protocols.gossip.membership import Membership
 from comity.protocols.gossip.messages import Batch, Gossip
+from comity.protocols.gossip.pending_acks import Turn
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.transfer import IncomingState
-from comity.protocols.gossip.turns import Turn
 from comity.protocols.gossip.vectors import Counts
-from comity.replica import NodeId, RequestId, Send, Stream
+from comity.replica import NodeId, RequestId, SeededRng, Send
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import MS, Course, bad_links, often, world
 from comity.simulator.settings import Fault, Settings
@@ -88,7 +88,7 @@ absences = world(Settings(loss=0.05, options=TINY_LOGS), often("isolate crash sp
 """Nodes away for longer than deltas are kept."""
 
 
-def _leave_and_return(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _leave_and_return(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     everyone = tuple(range(1, nodes + 1))
     leaver = stream.pick(everyone)
     yield Fault(at_ms=at_ms, kind="alter", nodes=tuple(node for node in everyone if node != leaver))

@@ -13,7 +13,7 @@ from comity.keyspaces.migrations import SEALED
 from comity.node.control.migration.log_source import LogSource
 from comity.node.control.migration.worker import MigrationWorker
 from comity.node.groups.log.writes import WritePipeline
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.faults import fault_of
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import Course, often, world
@@ -94,7 +94,7 @@ def find_by_sequence(self: Receipts, sequence: int, scope: int, digest: bytes) -
     return _find_receipt(self, sequence, scope, digest) or next(inherited, None)
 
 
-def _interrupted(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _interrupted(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     down_ms = at_ms + stream.between(45, 90)
     return (
         fault_of(stream, "reshape", nodes, at_ms),
@@ -106,7 +106,7 @@ interruptions = world(Settings(fsync_us=(1_000, 8_000)), Course(1000, 1500, _int
 """Keys begin to move, and before that is over all nodes crash, to be back at once."""
 
 
-def _unaware(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _unaware(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     away = fault_of(stream, "isolate", nodes, at_ms)
     return (
         msgspec.structs.replace(away, duration_ms=stream.pick((500, 700, 900))),
@@ -118,7 +118,7 @@ absences = world(Settings(jitter_us=1000), Course(900, 1500, _unaware))
 """Keys move while a node is cut off, which then goes on with what its clients had asked."""
 
 
-def _crossed(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _crossed(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     soon_ms = at_ms + stream.between(5, 30)
     return fault_of(stream, "found", nodes, at_ms), fault_of(stream, "reshape", nodes, soon_ms)
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 from functools import partial
 
 from comity.protocols.paxos import Acceptor, PaxosCore
-from comity.protocols.paxos.accepting import Acceptors
+from comity.protocols.paxos.acceptor_table import AcceptorTable
 from comity.protocols.paxos.ballots import Ballot
 from comity.protocols.paxos.common import Common
-from comity.protocols.paxos.mail import Mail
+from comity.protocols.paxos.outbox import Outbox
 from comity.protocols.paxos.proposer import Proposer
-from comity.protocols.paxos.proposing import Proposers
-from comity.protocols.paxos.quorums import Electorate, majority
+from comity.protocols.paxos.proposer_table import ProposerTable
+from comity.protocols.paxos.quorums import QuorumConfig, majority
 from comity.protocols.paxos.reading import Reading, Reads
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
@@ -32,7 +32,7 @@ mutant = partial(
 )
 
 
-def base_of_first(self: Proposers, proposer: Proposer) -> bytes | None:
+def base_of_first(self: ProposerTable, proposer: Proposer) -> bytes | None:
     """The value of the promise that came first."""
     return next(iter(proposer.promises.values()))[1]
 
@@ -75,7 +75,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-answers-before-sync",
         wrong="an acceptor replies before its promise or accept is durable",
         rule="an acceptor remembers its replies across crashes (Paxos Made Simple, 2.5)",
-        replacements=((Mail, "answer_lane", lambda mail: mail.effects.send),),
+        replacements=((Outbox, "answer_lane", lambda mail: mail.effects.send),),
         plan=power_cuts,
         trial="paxos",
         per_second=150,
@@ -84,7 +84,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-own-answer-before-sync",
         wrong="a proposer counts its own acceptor before the accept is durable",
         rule="a value is chosen once a majority has durably accepted it (Paxos Made Simple, 2.2, 2.5)",
-        replacements=((Mail, "own_count", always(True)),),
+        replacements=((Outbox, "own_count", always(True)),),
         plan=plans.relays,
         per_second=150,
     ),
@@ -109,14 +109,14 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-builds-on-any-value",
         wrong="a proposer uses the first value it receives",
         rule="P2c: use the value with the highest ballot in a quorum (Paxos Made Simple, 2.2)",
-        replacements=((Proposers, "base_of", base_of_first),),
+        replacements=((ProposerTable, "base_of", base_of_first),),
         plan=plans.lossy,
     ),
     mutant(
         name="paxos-accepted-by-one",
         wrong="a value counts as chosen after one accept",
         rule="a value is chosen once a majority has accepted it (Paxos Made Simple, 2.2)",
-        replacements=((Proposers, "accept_quorum", lambda proposers, nodes: len(nodes) > 0),),
+        replacements=((ProposerTable, "accept_quorum", lambda proposers, nodes: len(nodes) > 0),),
         plan=plans.lossy,
     ),
     mutant(
@@ -125,7 +125,7 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="phase 1 is skipped only if the last accept carried the promise (CASPaxos, 2.2.1)",
         replacements=(
             (Acceptor, "promise_after", lambda acceptor, ballot, following: ballot),
-            (Proposers, "may_cache", always(True)),
+            (ProposerTable, "may_cache", always(True)),
         ),
         plan=plans.lossy,
     ),
@@ -133,7 +133,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-applies-again",
         wrong="a change from a failed round is retried although it took effect",
         rule="each change applies once, even if another proposer completes it (CASPaxos, 2.2)",
-        replacements=((Proposers, "reply_in", always(None)),),
+        replacements=((ProposerTable, "reply_in", always(None)),),
         plan=plans.lossy,
         trial="paxos",
     ),
@@ -171,7 +171,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-removes-at-majority",
         wrong="a tombstone is removed once a majority holds it",
         rule="every acceptor holds a tombstone before it is removed (CASPaxos, 3.1, step 2a)",
-        replacements=((Electorate, "has_everyone", Electorate.has_quorum),),
+        replacements=((QuorumConfig, "has_everyone", QuorumConfig.has_quorum),),
         plan=removals,
         trial="paxos-removals",
         per_second=150,
@@ -180,7 +180,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-removes-without-floor",
         wrong="an acceptor accepts delayed messages for a removed register",
         rule="messages from before a removal are rejected (CASPaxos, 3.1, step 2b)",
-        replacements=((Acceptors, "floor_after", lambda acceptors, ballot: acceptors.floor),),
+        replacements=((AcceptorTable, "floor_after", lambda acceptors, ballot: acceptors.floor),),
         plan=removals,
         trial="paxos-removals",
         per_second=150,
@@ -189,7 +189,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-removes-whatever-is-there",
         wrong="a register is removed although its tombstone was overwritten",
         rule="a register is removed only while it holds the tombstone (CASPaxos, 3.1, step 2d)",
-        replacements=((Acceptors, "may_erase", always(True)),),
+        replacements=((AcceptorTable, "may_erase", always(True)),),
         plan=removals,
         trial="paxos-removals",
         per_second=150,
@@ -198,7 +198,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-removes-undecided",
         wrong="a tombstone is removed while a proposer has an undecided change to the key",
         rule="proposers advance past a tombstone before it is removed (CASPaxos, 3.1, step 2b)",
-        replacements=((Proposers, "decided", always(True)),),
+        replacements=((ProposerTable, "decided", always(True)),),
         plan=removals,
         trial="paxos-removals",
         per_second=150,
@@ -208,7 +208,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="during a membership change, a majority of the new nodes alone decides",
         rule="both memberships must form quorums until all registers are copied (CASPaxos, 2.3)",
         replacements=(
-            (Electorate, "has_quorum", lambda electorate, nodes: majority(electorate.view.nodes, nodes)),
+            (QuorumConfig, "has_quorum", lambda electorate, nodes: majority(electorate.view.nodes, nodes)),
         ),
         plan=plans.moves,
         nodes=5,
@@ -236,7 +236,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-keeps-promises-over-moves",
         wrong="promises from the old membership are used in the new one",
         rule="a promise counts only in the membership that gave it (CASPaxos, 2.3)",
-        replacements=((Proposers, "forget_promises", always(None)),),
+        replacements=((ProposerTable, "forget_promises", always(None)),),
         plan=plans.moves,
         nodes=5,
         unaudited=None,

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.faults import fault_of
 from comity.simulator.settings import Fault, Settings
 
@@ -19,9 +19,9 @@ QUIET_MS = 300
 """Before the first fault, and after the last one."""
 
 World = tuple[Settings, tuple[Fault, ...]]
-Plan = Callable[[Stream, int, int], World]
+Plan = Callable[[SeededRng, int, int], World]
 """(stream, nodes, duration in ms) -> the world and its faults."""
-Episode = Callable[[Stream, int, int], Iterable[Fault]]
+Episode = Callable[[SeededRng, int, int], Iterable[Fault]]
 """(stream, nodes, when it begins in ms) -> the faults of one episode."""
 
 
@@ -36,7 +36,7 @@ class Course(NamedTuple):
 def often(kinds: str, every_ms: int, *lasting_ms: int) -> Course:
     """Faults of these kinds at any time, so far apart on average, each as long as one of these."""
 
-    def episode(stream: Stream, nodes: int, at_ms: int) -> tuple[Fault, ...]:
+    def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
         fault = fault_of(stream, stream.pick(kinds.split()), nodes, at_ms)
         return (msgspec.structs.replace(fault, duration_ms=stream.pick(lasting_ms)),)
 
@@ -46,7 +46,7 @@ def often(kinds: str, every_ms: int, *lasting_ms: int) -> Course:
 def world(settings: Settings, *courses: Course) -> Plan:
     """A world in which all this goes on at the same time."""
 
-    def planned(stream: Stream, nodes: int, duration_ms: int) -> World:
+    def planned(stream: SeededRng, nodes: int, duration_ms: int) -> World:
         faults: list[Fault] = []
         for course in courses:
             at_ms = QUIET_MS
@@ -95,7 +95,7 @@ misheard = world(bad_links(), often("suspect suspect banish depose crash slow-li
 """The same over bad links."""
 
 
-def _bounce(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _bounce(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     node = 1 + stream.below(nodes)
     yield Fault(at_ms=at_ms, kind="crash", nodes=(node,), duration_ms=stream.pick((3, 20)))
     if stream.chance(0.6):
@@ -124,7 +124,7 @@ lossy = world(bad_links(), STRAYING)
 """Bad links; now and then a node is cut off."""
 
 
-def _relay(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _relay(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     slow, cut, behind = stream.shuffled([1, 2, 3])
     return (
         Fault(at_ms=at_ms, kind="slow-disk", nodes=(slow,), duration_ms=250, amount=300),

@@ -7,14 +7,14 @@ from functools import partial
 from typing import Any
 
 from comity.protocols.primary_backup import PrimaryBackupCore
-from comity.protocols.primary_backup.adopted import Adopted
 from comity.protocols.primary_backup.histories import IncomingHistory
 from comity.protocols.primary_backup.joining import Joining
 from comity.protocols.primary_backup.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 from comity.protocols.primary_backup.options import LEASE
 from comity.protocols.primary_backup.records import hard_state_record
-from comity.protocols.primary_backup.reigns import reign_of
-from comity.replica import NodeId, Stream, View
+from comity.protocols.primary_backup.terms import reign_of
+from comity.protocols.primary_backup.view_state import ViewState
+from comity.replica import NodeId, SeededRng, View
 from comity.replica.logged import LONG_AGO_NS
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
@@ -32,7 +32,7 @@ mutant = partial(
     per_second=100,
 )
 
-_admits, _write = PrimaryBackupCore.admits, Adopted.write
+_admits, _write = PrimaryBackupCore.admits, ViewState.write
 
 
 def acknowledge_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, message: Any) -> bool:
@@ -58,7 +58,7 @@ def match_of_majority(self: PrimaryBackupCore) -> int:
     return matches[len(matches) // 2]
 
 
-def write_first_nodes(self: Adopted) -> None:
+def write_first_nodes(self: ViewState) -> None:
     """The epoch is written down with the nodes of epoch 1.
 
     An epoch forgotten altogether harms nobody: with entries of it the log is refused at the next start, and
@@ -80,7 +80,7 @@ def take_back(self: IncomingHistory, message: Append, index: int) -> None:
         self.log.give_up(self.log.commit + 1)
 
 
-def _relapse(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _relapse(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     lasting = 300 + stream.below(300)
     crash_ms = at_ms + lasting + 20 - stream.below(150)
     return (
@@ -108,7 +108,7 @@ hearsay = world(Settings(jitter_us=100, replicas=3), often("mislead", 600, 500))
 hear that it was left out."""
 
 
-def _abandon(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _abandon(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     cut_ms = at_ms + stream.between(150, 600)
     left_ms = cut_ms + stream.between(50, 400)
     return (
@@ -175,14 +175,14 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-starts-not-numbered",
         wrong="a restarted primary reuses the entry numbers of its epoch",
         rule="each ballot belongs to one run of one primary (Vertical Paxos, 2009)",
-        replacements=((Adopted, "next_reign", lambda adopted: reign_of(adopted.epoch, 1)),),
+        replacements=((ViewState, "next_reign", lambda adopted: reign_of(adopted.epoch, 1)),),
         plan=plans.bounces,
     ),
     mutant(
         name="primary-backup-view-not-persisted",
         wrong="a replica forgets the members of its view when it crashes",
         rule="a view is durable before any message is sent in it (Vertical Paxos, 2009)",
-        replacements=((Adopted, "write", write_first_nodes),),
+        replacements=((ViewState, "write", write_first_nodes),),
         plan=relapses,
         per_second=150,
     ),

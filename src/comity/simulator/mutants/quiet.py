@@ -7,8 +7,8 @@ from functools import partial
 
 from comity.protocols.raft import RaftCore
 from comity.protocols.raft.elections import LEADER
-from comity.protocols.raft.quiet import Quiet
-from comity.replica import Stream
+from comity.protocols.raft.quiescence import Quiescence
+from comity.replica import SeededRng
 from comity.replica.logged import LONG_AGO_NS
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import MS, Course, World, often, quick, world
@@ -16,29 +16,29 @@ from comity.simulator.settings import Fault, Settings
 
 mutant = partial(Mutant, unaudited=RaftCore, nodes=3, duration_ms=8_000, per_second=12, trial="raft-quiet")
 
-_end, _serves_at_once = Quiet.end, RaftCore.serves_at_once
+_end, _serves_at_once = Quiescence.end, RaftCore.serves_at_once
 
 
-def wake_leaders_alone(self: Quiet, now_ns: int, vouched: bool = True) -> None:
+def wake_leaders_alone(self: Quiescence, now_ns: int, vouched: bool = True) -> None:
     """Nothing wakes a follower."""
     if self.elections.role is LEADER:
         _end(self, now_ns, vouched)
 
 
-def forget_the_round(self: Quiet, now_ns: int, vouched: bool = True) -> None:
+def forget_the_round(self: Quiescence, now_ns: int, vouched: bool = True) -> None:
     """A follower whose leader falls silent forgets when it last took part in a round."""
     if self.on and not vouched:
         self.elections.contact_ns = LONG_AGO_NS
     _end(self, now_ns, vouched)
 
 
-def losses(stream: Stream, nodes: int, duration_ms: int) -> World:
+def losses(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """One node is gone for good."""
     rot = Fault(at_ms=duration_ms // 2 + stream.below(500), kind="rot", nodes=(1 + stream.below(nodes),))
     return Settings(), (rot,)
 
 
-def _stand_still(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _stand_still(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     node = (1 + stream.below(nodes),)
     return (
         Fault(at_ms=at_ms, kind="isolate", nodes=node, duration_ms=1_700),
@@ -56,7 +56,7 @@ long_leases = world(
 """Leaders cut off whose leases last longer than it takes to notice."""
 
 
-def blinks(stream: Stream, nodes: int, duration_ms: int) -> World:
+def blinks(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """A node cut off for less time than it takes to hold it silent, while the last commands come."""
     last = Fault(at_ms=duration_ms - 120, kind="isolate", nodes=(1 + stream.below(nodes),), duration_ms=200)
     return quick(), (last,)
@@ -67,7 +67,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quiet-sleeps-on",
         wrong="a quiesced follower keeps waiting for a dead leader",
         rule="a node failure wakes the groups that the node led",
-        replacements=((Quiet, "end", wake_leaders_alone),),
+        replacements=((Quiescence, "end", wake_leaders_alone),),
         plan=losses,
     ),
     mutant(
@@ -83,14 +83,14 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quiet-votes-early",
         wrong="a quiesced follower votes while the leader's lease may be valid",
         rule="a follower grants no vote for an election timeout after a heartbeat (Raft thesis 6.4.1)",
-        replacements=((Quiet, "end", forget_the_round),),
+        replacements=((Quiescence, "end", forget_the_round),),
         plan=long_leases,
     ),
     mutant(
         name="quiet-leaves-behind",
         wrong="a leader quiesces while a live follower lacks entries",
         rule="a leader quiesces only when all live followers have caught up",
-        replacements=((Quiet, "needs", always(False)),),
+        replacements=((Quiescence, "needs", always(False)),),
         plan=blinks,
     ),
 )

@@ -6,14 +6,14 @@ from collections.abc import Iterable
 from functools import partial
 
 from comity.protocols.quorum import QuorumCore, Quorums
-from comity.protocols.quorum.copies import Copies
+from comity.protocols.quorum.anti_entropy import AntiEntropy
 from comity.protocols.quorum.handoff import Handoff, Handover
-from comity.protocols.quorum.mail import Mail
+from comity.protocols.quorum.local_store import LocalStore
+from comity.protocols.quorum.outbox import Mail
 from comity.protocols.quorum.phases import Pending, Phase
-from comity.protocols.quorum.rounds import Rounds
-from comity.protocols.quorum.stamps import Stamps
+from comity.protocols.quorum.timestamps import TimestampAllocator
 from comity.protocols.quorum.versions import Copy
-from comity.replica import KeyOperation, NodeId, Stream, View
+from comity.replica import KeyOperation, NodeId, SeededRng, View
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import MS, STRAYING, Course, World, bad_links, often, world
@@ -79,7 +79,7 @@ aged = world(
 """Nodes are away for longer than removals are remembered without asking them."""
 
 
-def _write_alone(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _write_alone(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     node = 1 + stream.below(nodes)
     return (
         Fault(at_ms=at_ms, kind="slow-disk", nodes=(node,), duration_ms=200, amount=200),
@@ -101,7 +101,7 @@ handed = world(
 """A key is on one node, which is often away: another stands in for it, and hands over, over bad links."""
 
 
-def _come_back_late(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _come_back_late(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     away, believing, other = stream.shuffled([1, 2, 3])
     return (
         Fault(at_ms=at_ms - 40, kind="slow-link", nodes=(away, believing), duration_ms=45, amount=15),
@@ -133,7 +133,7 @@ belated = world(
 remove keys and forget the removals; when it is back, one of the others is away."""
 
 
-def unaware(stream: Stream, nodes: int, duration_ms: int) -> World:
+def unaware(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """Each key is on one node. Of each move one of those that the keyspace leaves is the last to hear, and
     takes writes for nodes that have moved theirs already."""
     settings = Settings(replicas=4, options={"n": 1, "read_repair": False, "settle_ns": 5 * MS})
@@ -151,7 +151,7 @@ def unaware(stream: Stream, nodes: int, duration_ms: int) -> World:
     return settings, tuple(faults)
 
 
-def reborn(stream: Stream, nodes: int, duration_ms: int) -> World:
+def reborn(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """The keyspace moves away from where it was created; later all nodes crash, and are back at once."""
     crashes = (
         Fault(at_ms=at_ms + stream.below(300), kind="crash-all", duration_ms=stream.pick((1, 20)))
@@ -161,7 +161,7 @@ def reborn(stream: Stream, nodes: int, duration_ms: int) -> World:
     return Settings(replicas=3), (move, *crashes)
 
 
-def _rewind(stream: Stream, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _rewind(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     node, late = stream.shuffled([2, 3])
     life_ms = 400  # A multiple of the heartbeat that tells a node of its keyspaces.
     slow, amount = 2 * life_ms + 100, stream.pick((1100, 1300))
@@ -232,7 +232,9 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-takes-what-comes-last",
         wrong="a replica stores the last copy to arrive, regardless of its tag",
         rule="a replica never goes back to a lower tag (ABD 1995)",
-        replacements=((Copies, "merge", lambda copies, ours, theirs: theirs if theirs.entries else ours),),
+        replacements=(
+            (LocalStore, "merge", lambda copies, ours, theirs: theirs if theirs.entries else ours),
+        ),
         plan=plans.lossy,
     ),
     mutant(
@@ -248,7 +250,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-leaves-trees-behind",
         wrong="a write does not update the Merkle trees, so anti-entropy misses it",
         rule="equal hashes mean equal replicas (Dynamo 4.7)",
-        replacements=((Copies, "update_trees", always(None)),),
+        replacements=((LocalStore, "update_trees", always(None)),),
         plan=world(bad_links(options={"read_repair": False, "anti_entropy_ns": 100 * MS}), STRAYING),
         trial="quorum-many-keys",
     ),
@@ -256,7 +258,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-collects-by-time-alone",
         wrong="a tombstone is collected after its grace period although some replicas lack it",
         rule="a tombstone is collected only after all replicas have it (Dynamo 4.7)",
-        replacements=((Rounds, "agreed_since", always(True)),),
+        replacements=((AntiEntropy, "agreed_since", always(True)),),
         plan=aged,
         trial="quorum-removals",
         duration_ms=4_000,
@@ -276,7 +278,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-settles-at-once",
         wrong="a node reports its keys as transferred too early",
         rule="state is transferred before the next configuration is complete (Vertical Paxos 2009)",
-        replacements=((Rounds, "has_moved", always(True)),),
+        replacements=((AntiEntropy, "has_moved", always(True)),),
         plan=plans.moves,
         trial="quorum-many-keys",
         nodes=7,
@@ -305,7 +307,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-forgets-time",
         wrong="a node reuses timestamps and phase numbers after a restart",
         rule="sequence numbers are used once, so a reply matches its request (ABD 1995)",
-        replacements=((Stamps, "recovered", always(0)),),
+        replacements=((TimestampAllocator, "recovered", always(0)),),
         plan=rewound,
         trial="quorum-sessions",
         duration_ms=5_000,
@@ -324,7 +326,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-rounds",
         wrong="a delayed message from an earlier anti-entropy round completes the current one",
         rule="a tombstone is collected only after all replicas have it (Dynamo 4.7)",
-        replacements=((Rounds, "proves", always(True)),),
+        replacements=((AntiEntropy, "proves", always(True)),),
         plan=belated,
         trial="quorum-churned",
         duration_ms=5_000,

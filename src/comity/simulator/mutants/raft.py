@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from comity.protocols.raft import RaftCore
-from comity.protocols.raft.changes import Changes
+from comity.protocols.raft.conf_change import ConfChanges
 from comity.protocols.raft.configurations import Configurations
 from comity.protocols.raft.elections import Elections
 from comity.protocols.raft.messages import AppendReply
@@ -183,7 +183,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="one-step-membership",
         wrong="several members change in one step, without a joint configuration",
         rule="old and new majorities must overlap (Raft paper 6, thesis 4.3)",
-        replacements=((Changes, "first_step", lambda changes, target: target),),
+        replacements=((ConfChanges, "first_step", lambda changes, target: target),),
         plan=memberships,
     ),
     Mutant(

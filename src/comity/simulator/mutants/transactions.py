@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from comity.protocols.two_phase import Name, TwoPhase
-from comity.protocols.two_phase.core import Affair
+from comity.protocols.two_phase import CommitProtocol, Name
+from comity.protocols.two_phase.core import TxnState
 from comity.simulator.mutants.mutation import Mutant, Replacement
 from comity.simulator.mutants.plans import often, world
 from comity.simulator.settings import Settings
@@ -14,7 +14,7 @@ from comity.store import state_machine
 from comity.store.txn_table import PreparedTxn, TxnTable
 
 _end, _keep, _blocks, _encode = TxnTable.end, TxnTable.keep, TxnTable.blocks, TxnTable.encode
-_decide = vars(TwoPhase)["_decide"]
+_decide = vars(CommitProtocol)["_decide"]
 
 
 def end_again(
@@ -56,7 +56,7 @@ def encode_without_votes(self: TxnTable) -> bytes:
     return data
 
 
-def voted_by_most(self: TwoPhase, name: Name, participant: int, *, yes: bool) -> None:
+def voted_by_most(self: CommitProtocol, name: Name, participant: int, *, yes: bool) -> None:
     """Who sees to what others have left does not wait for the last vote."""
     affair = self.affairs.get(name)
     if affair is None or affair.committed is not None:
@@ -73,7 +73,7 @@ def refuses_what_is_known(self: TxnTable, name: Name) -> bool:
     return name in self.outcomes
 
 
-def decide_and_say_otherwise(self: TwoPhase, name: Name, affair: Affair, committed: bool) -> None:
+def decide_and_say_otherwise(self: CommitProtocol, name: Name, affair: TxnState, committed: bool) -> None:
     """Who has waited long for votes takes the transaction for refused, and tells whoever it reaches."""
     _decide(self, name, affair, committed and affair.again_ns <= 20_000_000)
 
@@ -131,7 +131,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "vote-missing",
         "recovery commits an abandoned transaction although one vote is missing",
         "a transaction commits only if every participant votes yes (Gray & Lamport 2006)",
-        (TwoPhase, "voted", voted_by_most),
+        (CommitProtocol, "voted", voted_by_most),
     ),
     _mutant(
         "late-vote",
@@ -144,7 +144,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "impatient",
         "a timeout aborts a transaction that all participants voted to commit",
         "the votes alone decide the outcome, however late they arrive",
-        (TwoPhase, "_decide", decide_and_say_otherwise),
+        (CommitProtocol, "_decide", decide_and_say_otherwise),
         plan=LOSSES,
     ),
     _mutant(

@@ -8,7 +8,7 @@ from comity.formats.versions import UNTOLD
 from comity.keyspaces.catalogue import Catalogue, with_format
 from comity.node import Host
 from comity.node.control.cluster_version import ClusterVersion
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.simulator.mutants.mutation import Mutant
 from comity.simulator.mutants.plans import World
 from comity.simulator.settings import Settings
@@ -17,7 +17,7 @@ from comity.simulator.versions import upgraded
 _start = Host.__init__
 
 
-def rolling(stream: Stream, nodes: int, duration_ms: int) -> World:
+def rolling(stream: SeededRng, nodes: int, duration_ms: int) -> World:
     """One node after the other is upgraded, and nothing else goes wrong."""
     return upgraded(stream, Settings(), (), nodes, duration_ms)
 

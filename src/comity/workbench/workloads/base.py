@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from comity.checkers import Analysis, History, Operation, Outcome, Status, Verdict, analyse
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.messages import Body
 from comity.workbench.settings import Settings, Unusable, require_among
 
@@ -102,7 +102,7 @@ class Workload(ABC):
         return []
 
     @abstractmethod
-    def requests(self, node: str, stream: Stream) -> Script:
+    def requests(self, node: str, stream: SeededRng) -> Script:
         """One client of that node. It may end before the run does."""
 
     def final(self, node: str) -> Script:

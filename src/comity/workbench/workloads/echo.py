@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.checkers import History
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.workloads.base import (
     Judgement,
     Request,
@@ -19,7 +19,7 @@ class Echo(Workload):
     name = "echo"
     promise = "Every reply repeats its request."
 
-    def requests(self, node: str, stream: Stream) -> Script:
+    def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
             words = f"hello {next(self.numbers)}"
             yield Request({"type": "echo", "echo": words}, value=words, result=field("echo", str))

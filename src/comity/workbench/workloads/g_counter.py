@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from comity.checkers import History, Outcome
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.workloads.base import (
     Finding,
     Judgement,
@@ -26,7 +26,7 @@ class GrowingCounter(Workload):
     settles = True
     deltas = (0, 5)
 
-    def requests(self, node: str, stream: Stream) -> Script:
+    def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
             delta = stream.between(*self.deltas)
             yield Request({"type": "add", "delta": delta}, value=delta)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from statistics import median
 
 from comity.checkers import History, Operation
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.workloads.base import (
     Finding,
     Judgement,
@@ -28,7 +28,7 @@ class GrowingSet(Workload):
     add, element, elements = "add", "element", "value"
     """The type of the request that adds, its field, and the field of a read's reply."""
 
-    def requests(self, node: str, stream: Stream) -> Script:
+    def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
             number = next(self.numbers)
             yield Request({"type": self.add, self.element: number}, value=number)

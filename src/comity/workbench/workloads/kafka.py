@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import msgspec
 
 from comity.checkers import History, Operation
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.settings import Settings
 from comity.workbench.workloads.base import (
     Finding,
@@ -43,7 +43,7 @@ class Kafka(Workload):
         super().__init__(settings)
         self.keys = [str(key) for key in range(BUSY_KEYS)]
 
-    def requests(self, node: str, stream: Stream) -> Script:
+    def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
             keys = self.keys[-BUSY_KEYS:]
             body = {"type": "list_committed_offsets", "keys": keys}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.checkers import History
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.messages import NO_SUCH_KEY
 from comity.workbench.settings import Settings
 from comity.workbench.workloads.base import (
@@ -28,7 +28,7 @@ class KeyValue(Workload):
         self.latest: dict[int, int] = {}
         """By key the value that was last acknowledged, with which a compare-and-set has a chance."""
 
-    def requests(self, node: str, stream: Stream) -> Script:
+    def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
             new = next(self.numbers)
             key = new // OPERATIONS_A_KEY + stream.below(2)

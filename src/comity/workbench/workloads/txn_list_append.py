@@ -9,7 +9,7 @@ import msgspec
 
 from comity.checkers import History
 from comity.checkers.models import TRANSACTIONAL
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.messages import Body
 from comity.workbench.workloads.base import (
     Judgement,
@@ -31,12 +31,12 @@ class ListAppend(Workload):
     data_type, write = "list-append", "append"
     read_shape: Any = list[int] | None
 
-    def requests(self, node: str, stream: Stream) -> Script:
+    def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
             steps = [self._step(stream) for _ in range(stream.between(1, 4))]
             yield Request({"type": "txn", "txn": steps}, value=steps, result=partial(self._completed, steps))
 
-    def _step(self, stream: Stream) -> Step:
+    def _step(self, stream: SeededRng) -> Step:
         number = next(self.numbers)
         key = number // STEPS_A_KEY + stream.below(BUSY_KEYS)
         return (self.write, key, number) if stream.chance(0.5) else ("r", key, None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.checkers import History, Operation
-from comity.replica import Stream
+from comity.replica import SeededRng
 from comity.workbench.messages import canonical
 from comity.workbench.workloads.base import (
     Finding,
@@ -23,7 +23,7 @@ class UniqueIds(Workload):
     name = "unique-ids"
     promise = "Every generated ID is unique."
 
-    def requests(self, node: str, stream: Stream) -> Script:
+    def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
             yield Request({"type": "generate"}, result=lambda body: canonical(field("id")(body)).decode())
 

@@ -9,7 +9,7 @@ from tests.unit.protocols.cluster import MS, SECOND, Faults
 
 from comity.protocols.chain import ChainCore, ChainOptions
 from comity.protocols.chain.messages import CODEC
-from comity.replica import ReadAt, Stream, View
+from comity.replica import ReadAt, SeededRng, View
 
 KEYS = [b"a", b"b", b"c"]
 
@@ -25,7 +25,7 @@ class Storm:
     the view in force has reported, and keeps at least one."""
 
     def __init__(self, seed: int) -> None:
-        stream = self.stream = Stream(seed, "storm")
+        stream = self.stream = SeededRng(seed, "storm")
         options = ChainOptions(
             reads=stream.pick(["lease", "lease", "confirm"]),
             clock_drift_ppm=stream.pick([0, 10_000, 200_000, 200_000]),

@@ -7,7 +7,7 @@ import pytest
 
 from comity.protocols.chain import ChainOptions
 from comity.protocols.chain.messages import CODEC, Append, Echo, Heartbeat, Message, ReadIndexReply
-from comity.protocols.chain.place import Role, place_of
+from comity.protocols.chain.position import Role, place_of
 from comity.protocols.chain.records import (
     counted_record,
     decode,

@@ -10,7 +10,7 @@ from tests.unit.protocols.paxos.semantics import command, result
 
 from comity.checkers import HistoryBuilder, Limits, Status, check_history
 from comity.checkers.history import Event, EventType
-from comity.replica import Answered, Outcome, Refused, Stream, View
+from comity.replica import Answered, Outcome, Refused, SeededRng, View
 
 LIMITS = Limits(time_ns=None, states=300_000, clock_ns=lambda: 0)
 KEYS = ("a", "b", "c")
@@ -33,7 +33,7 @@ class Storm:
         lasting_ns: int = 1_500 * MS,
         pace_ns: int = 30 * MS,
     ) -> None:
-        self.stream = Stream(seed, "storm")
+        self.stream = SeededRng(seed, "storm")
         chance = self.stream.chance
         self.moving = chance(0.4) if plan == "any" else plan in {"views", "returns"}
         nodes = 5 if self.moving or (chance(0.3) and plan == "any") else 3

@@ -2,11 +2,11 @@ from __future__ import annotations
 
 import pytest
 
-from comity.protocols.paxos.recent import Recent
+from comity.protocols.paxos.key_cache import KeyCache
 
 
 def test_what_was_noted_last_is_known() -> None:
-    recent: Recent[int] = Recent(8)
+    recent: KeyCache[int] = KeyCache(8)
     for known in range(99):
         recent.put(b"%d" % (known % 4), known)
     assert [recent.get(b"%d" % key) for key in range(4)] == [96, 97, 98, 95]
@@ -15,7 +15,7 @@ def test_what_was_noted_last_is_known() -> None:
 
 @pytest.mark.parametrize("most", [1, 2, 7, 64])
 def test_no_more_is_known_than_there_is_room_for_and_half_of_that_at_least(most: int) -> None:
-    recent: Recent[int] = Recent(most)
+    recent: KeyCache[int] = KeyCache(most)
     for number in range(1000):
         recent.put(b"%d" % number, number)
         assert len(recent) <= most
@@ -23,7 +23,7 @@ def test_no_more_is_known_than_there_is_room_for_and_half_of_that_at_least(most:
 
 
 def test_what_is_taken_out_is_known_no_more_whenever_it_was_noted() -> None:
-    recent: Recent[int] = Recent(4)
+    recent: KeyCache[int] = KeyCache(4)
     for known in range(3):
         recent.put(b"key", known)
         recent.put(b"other %d" % known, known)

@@ -11,7 +11,7 @@ from comity.protocols.paxos import Acceptance, Acceptor, Learner, Proposer, decr
 from comity.protocols.paxos.ballots import NONE, Ballot, Counter
 from comity.protocols.paxos.learner import Quorum
 from comity.protocols.paxos.quorums import is_quorum, majority
-from comity.replica import Stream, View
+from comity.replica import SeededRng, View
 
 ACCEPTOR = Acceptor()
 
@@ -169,7 +169,7 @@ class Decree:
     """Proposers that duel for one value, over a network that loses, repeats and reorders; acceptors that
     crash and come back with what they held; a proposer that crashes comes back with a higher ballot."""
 
-    stream: Stream
+    stream: SeededRng
     acceptors: dict[int, Acceptance] = field(default_factory=lambda: {n: Acceptance() for n in range(1, 6)})
     down: dict[int, bool] = field(default_factory=dict)
     network: list[tuple[str, int, int, Ballot, Ballot, bytes | None]] = field(default_factory=list)
@@ -257,7 +257,7 @@ class Decree:
 def test_duelling_proposers_decide_one_value_that_somebody_proposed_and_it_never_changes() -> None:
     undecided = 0
     for seed in range(60):
-        run = Decree(Stream(seed, "decree"))
+        run = Decree(SeededRng(seed, "decree"))
         run.begin(1)
         run.begin(2)
         for _ in range(600):

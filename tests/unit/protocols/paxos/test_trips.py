@@ -7,12 +7,12 @@ from tests.unit.protocols.paxos.semantics import command, result
 
 from comity.protocols.paxos import PaxosOptions
 from comity.protocols.paxos.learner import Watcher
-from comity.protocols.paxos.trips import LONGEST_NS, Trip, Trips, until_quorum
+from comity.protocols.paxos.rtt import LONGEST_NS, RttEstimate, RttTable, until_quorum
 from comity.replica import Answered, Outcome
 
 
 def test_the_estimate_is_that_of_tcp() -> None:
-    trip = Trip(80 * MS)
+    trip = RttEstimate(80 * MS)
     assert (trip.smoothed_ns, trip.timeout_ns) == (80 * MS, 240 * MS)
     trip.add(160 * MS)
     assert (trip.smoothed_ns, trip.deviation_ns) == (90 * MS, 50 * MS)
@@ -23,7 +23,7 @@ def test_the_estimate_is_that_of_tcp() -> None:
 
 
 def test_impossible_times_are_no_observations() -> None:
-    trips = Trips()
+    trips = RttTable()
     trips.add(2, -1)
     trips.add(2, LONGEST_NS + 1)
     assert trips.timeout_ns(2) == 0

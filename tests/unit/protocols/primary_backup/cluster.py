@@ -8,8 +8,8 @@ from tests.unit.protocols import logs_cluster as logs
 from tests.unit.protocols.cluster import MS, Node
 
 from comity.protocols.primary_backup import PrimaryBackupCore, PrimaryBackupOptions
-from comity.protocols.primary_backup.adopted import PRIMARY
 from comity.protocols.primary_backup.messages import CODEC
+from comity.protocols.primary_backup.view_state import PRIMARY
 from comity.replica import View
 
 

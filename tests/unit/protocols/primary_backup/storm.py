@@ -10,12 +10,12 @@ from tests.unit.protocols.cluster import MS, Faults
 from tests.unit.protocols.primary_backup.cluster import Group
 
 from comity.protocols.primary_backup import PrimaryBackupOptions
-from comity.replica import Stream, View
+from comity.replica import SeededRng, View
 
 KEYS = (b"a", b"b", b"c")
 
 
-def options_of(stream: Stream, mode: str = "sync", reads: str = "") -> PrimaryBackupOptions:
+def options_of(stream: SeededRng, mode: str = "sync", reads: str = "") -> PrimaryBackupOptions:
     """Small windows and short times, so that every path is taken."""
     bounded = mode == "async"
     heartbeat_ns = stream.pick([10, 10, 50]) * MS
@@ -45,7 +45,7 @@ class Storm:
     """One run. `events` shows what it did."""
 
     def __init__(self, seed: int, mode: str = "sync", reads: str = "") -> None:
-        self.stream = stream = Stream(seed, "storm")
+        self.stream = stream = SeededRng(seed, "storm")
         self.size = stream.pick([3, 4, 4, 5])
         nodes = tuple(range(1, stream.pick([1, 2, 3]) + 1))
         joining = tuple(range(len(nodes) + 1, self.size + 1)) if stream.chance(0.6) else ()

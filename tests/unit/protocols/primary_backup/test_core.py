@@ -10,7 +10,6 @@ from tests.unit.protocols.cluster import MS
 from tests.unit.protocols.primary_backup.cluster import Group
 
 from comity.protocols.primary_backup import PrimaryBackupCore, PrimaryBackupOptions
-from comity.protocols.primary_backup.adopted import BACKUP, JOINING, OUTSIDE, PRIMARY
 from comity.protocols.primary_backup.messages import (
     CODEC,
     Append,
@@ -30,7 +29,8 @@ from comity.protocols.primary_backup.records import (
     replaced_record,
     replacing_record,
 )
-from comity.protocols.primary_backup.reigns import MAX_EPOCH, epoch_of, reign_of, start_of
+from comity.protocols.primary_backup.terms import MAX_EPOCH, epoch_of, reign_of, start_of
+from comity.protocols.primary_backup.view_state import BACKUP, JOINING, OUTSIDE, PRIMARY
 from comity.replica import (
     NEVER,
     REASON_NO_LEADER,

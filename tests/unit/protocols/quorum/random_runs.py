@@ -9,7 +9,7 @@ from tests.unit.protocols.quorum.cluster import MS, SECOND, Cluster, Faults
 
 from comity.checkers import History, Recorder, analyse
 from comity.protocols.quorum import QuorumOptions
-from comity.replica import LINEARIZABLE, Answered, KeyOperation, Refused, Stream, View
+from comity.replica import LINEARIZABLE, Answered, KeyOperation, Refused, SeededRng, View
 
 FAST = {
     "retry_ns": 40 * MS,
@@ -75,7 +75,7 @@ class Run:
 
     def __init__(self, seed: int, plan: Plan) -> None:
         self.plan = plan
-        self.random = Stream(seed, "run")
+        self.random = SeededRng(seed, "run")
         self.recorder = Recorder()
         numbers = tuple(sorted({*plan.numbers, *plan.spare}))
         self.cluster = Cluster(

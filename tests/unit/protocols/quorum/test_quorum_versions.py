@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from tests.unit.protocols.quorum.cluster import MS, Cluster
 
-from comity.protocols.quorum.trees import Forest, HashTree
+from comity.protocols.quorum.merkle import Forest, MerkleTree
 from comity.protocols.quorum.versions import (
     NOTHING,
     Copy,
@@ -16,12 +16,12 @@ from comity.protocols.quorum.versions import (
     decode_copy,
     encode_copy,
 )
-from comity.replica import Stream
+from comity.replica import SeededRng
 
 
 def some_copies(resolver: Resolver, seed: int, count: int) -> list[Copy]:
     """Copies as replicas come to hold them: written upon others, merged with others."""
-    random = Stream(seed, "copies")
+    random = SeededRng(seed, "copies")
     held = dict.fromkeys((1, 2, 3), NOTHING)
     copies = []
     for stamp in range(1, count):
@@ -50,7 +50,7 @@ def test_merging_is_commutative_associative_and_idempotent(resolver: Resolver) -
 
 
 def test_replicas_that_drop_siblings_converge_whatever_the_order_of_merging() -> None:
-    random = Stream(3, "orders")
+    random = SeededRng(3, "orders")
     for seed in range(20):
         siblings = Siblings(2)
         copies = some_copies(siblings, seed, 14)
@@ -130,9 +130,9 @@ def test_times_rise_over_restarts_whatever_the_clock_does() -> None:
 
 
 def test_a_tree_after_puts_in_any_order_is_that_of_what_is_held() -> None:
-    random = Stream(1, "tree")
+    random = SeededRng(1, "tree")
     keys = [(random.word(), random.word()) for _ in range(300)]
-    one, other = HashTree(6), HashTree(6)
+    one, other = MerkleTree(6), MerkleTree(6)
     for position, digest in keys:
         one.change(position, digest)
     for position, digest in random.shuffled(keys):

@@ -16,8 +16,8 @@ from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.log.signed_requests import SignedRequests, batch_of
 from comity.node.runtime.config import SECOND_NS
 from comity.protocols.byzantine import ByzantineCore
-from comity.protocols.byzantine.checkpoints import SELF
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, ORDER, Block, Request, read_block
+from comity.protocols.byzantine.state_transfer import SELF
 from comity.replica import NEVER, Committed, SnapshotChunk, SnapshotRead, SnapshotWrite
 from comity.store.batch_dedup import SESSIONS
 from comity.store.batches import Batch, decode_batch, decode_proposal

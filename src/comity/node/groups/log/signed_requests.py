@@ -13,7 +13,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, OVERLOADED
 from comity.protocols.byzantine import ByzantineCore, signatures
-from comity.protocols.byzantine.asking import ORDERED, Order, Testimony
+from comity.protocols.byzantine.client import ORDERED, SignedReply, SignedRequest
 from comity.protocols.byzantine.messages import BLOCK_REQUESTS, Request, read
 from comity.store.batch_dedup import SESSIONS
 from comity.store.batches import Batch
@@ -26,7 +26,7 @@ FORGED = b"-NOPERM this order is not signed by a client of the charter in force:
 
 def batch_of(request: Request) -> Batch | None:
     """An order as the state machine takes it; None where it is none."""
-    order: Order | None = read(ORDERED, request.payload)
+    order: SignedRequest | None = read(ORDERED, request.payload)
     if order is None:
         return None
     session = int.from_bytes(signatures.digest_of(request.key, request.nonce), "big") % SESSIONS
@@ -42,7 +42,7 @@ class SignedRequests:
         self.checking = False
         self.waiting: dict[bytes, list[CommandGroup]] = {}
         """By the digest of the request, the oldest first."""
-        self.kept: OrderedDict[bytes, Testimony] = OrderedDict()
+        self.kept: OrderedDict[bytes, SignedReply] = OrderedDict()
         self.kept_bytes = 0
         self._replies: dict[bytes, bytes] = {}
         """Those of them that were asked for, signed: once, for a liar may ask again and again."""
@@ -103,7 +103,7 @@ class SignedRequests:
         digest = request.digest(self.core.identity)
         if digest in self.kept:
             return
-        testimony = self.kept[digest] = Testimony(digest, height, replies, self.context.node)
+        testimony = self.kept[digest] = SignedReply(digest, height, replies, self.context.node)
         self.kept_bytes += _size(testimony)
         while self.kept_bytes > KEPT_BYTES and len(self.kept) > 1:
             _, oldest = self.kept.popitem(last=False)
@@ -112,7 +112,7 @@ class SignedRequests:
         if runs := self.waiting.pop(digest, None):
             self.clients.deliver(runs, [self._reply(testimony)] * len(runs))
 
-    def _reply(self, testimony: Testimony) -> bytes:
+    def _reply(self, testimony: SignedReply) -> bytes:
         if testimony.request not in self._replies:
             self._replies[testimony.request] = resp.bulk(testimony.signed(self.core.context.secret))
         return self._replies[testimony.request]
@@ -123,6 +123,6 @@ class SignedRequests:
             self.clients.deliver_error(self.waiting.pop(digest), INDETERMINATE)
 
 
-def _size(testimony: Testimony) -> int:
+def _size(testimony: SignedReply) -> int:
     replies = testimony.replies or ()
     return ANSWER_BYTES + sum(map(len, replies)) + 40 * len(replies)

@@ -1,0 +1,194 @@
+"""What a replica keeps on its disk: decisions with their certificates, and its votes for the next one.
+
+Records may be read twice, and in any order: each says where it belongs.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from comity.protocols.byzantine.charter import Charter, amended
+from comity.protocols.byzantine.height import Height
+from comity.protocols.byzantine.messages import (
+    AMENDMENT,
+    PRECOMMIT,
+    Certificate,
+    DoubleVote,
+    Message,
+    Request,
+    Vote,
+    encode,
+    read,
+    read_block,
+)
+from comity.replica import NodeId, Record, UnusableRecord
+
+SIGNATURE_BYTES = 70
+
+
+class Base(Message, frozen=True, tag=0):
+    """The state has everything up to that height, and this is the charter after it."""
+
+    height: int
+    charter: Charter
+
+
+class Decision(NamedTuple):
+    """A block that will never change, and the charter after it."""
+
+    certificate: Certificate
+    charter: Charter
+
+    @property
+    def size(self) -> int:
+        """About how many bytes it has."""
+        return len(self.certificate.block) + SIGNATURE_BYTES * len(self.certificate.signatures)
+
+
+_record = msgspec.msgpack.Decoder(Base | Vote | Certificate | DoubleVote)
+
+
+class BlockStore:
+    """That of one replica."""
+
+    def __init__(self, first: Charter) -> None:
+        self.base = Base(0, first)
+        self.decisions: deque[Decision] = deque()
+        self.last = 0
+        """The height of the last one."""
+        self.charter = first
+        """In force for the next."""
+        self.size = 0
+        self.double_votes: dict[NodeId, DoubleVote] = {}
+        """One proof against each replica that was caught."""
+        self.unwritten: list[Record] = []
+        """A decision waits here for the next vote: the precommits of a quorum keep it meanwhile."""
+        self.pressing = False
+        """Whether they are to be written in this turn."""
+        self.count = 0
+        """Records since the start."""
+        self._undecided: list[Record] = []
+        """Those about the next height."""
+
+    def recover(self, records: Iterable[Record]) -> Height:
+        """Take over what the disk has; where this replica stood at the next height."""
+        decided: dict[int, Certificate] = {}
+        locks: dict[tuple[int, int], Certificate] = {}
+        votes: set[Vote] = set()
+        for record in records:
+            match read(_record, record.data):
+                case Base() as base if base.charter.identity != self.charter.identity:
+                    raise UnusableRecord(f"keyspace {self.charter.name} was created with a different charter")
+                case Base() as base:
+                    self.base = max(self.base, base, key=lambda each: each.height)
+                case Certificate() as found if found.step != PRECOMMIT:
+                    locks[found.height, found.round] = found
+                case Certificate() as found:
+                    if found.block or found.height not in decided:
+                        decided[found.height] = found
+                case Vote() as vote:
+                    votes.add(vote)
+                case DoubleVote() as proof:
+                    self.double_votes[proof.first.node] = proof
+                case _:
+                    raise UnusableRecord(
+                        f"keyspace {self.charter.name} has a log record from a different protocol"
+                    )
+        self.last, self.charter = self.base.height, self.base.charter
+        while decision := decided.get(self.last + 1):
+            block = decision.block or locks[decision.height, decision.round].block
+            self._append(msgspec.structs.replace(decision, block=block))
+        height = Height(self.last + 1, self.charter)
+        held = [locks[key] for key in sorted(locks) if key[0] == height.number]
+        given = [vote for vote in votes if vote.height == height.number]
+        self.resume(height, held, sorted(given, key=lambda vote: (vote.round, vote.step)))
+        return height
+
+    def resume(self, height: Height, locks: Sequence[Certificate], votes: Sequence[Vote]) -> None:
+        """Stand by what was said before the start."""
+        self._undecided = [Record(height.number, encode(each)) for each in (*locks, *votes)]
+        for lock in locks:
+            height.lock(lock)
+        for vote in votes[-2:]:
+            height.round, height.step = vote.round, vote.step
+            height.count(vote)
+            height.said.append(vote)
+
+    # -- writing
+
+    def promise(self, said: Vote | Certificate) -> None:
+        """Keep a vote, or a lock."""
+        self._undecided.append(self._write(said.height, said))
+        self.pressing = True
+
+    def decide(self, certificate: Certificate, locked: Certificate | None) -> list[Request]:
+        """Keep a decision, without its block where the lock has that; the requests in it."""
+        has = locked is not None and (locked.round, locked.block) == (certificate.round, certificate.block)
+        self._write(
+            certificate.height, msgspec.structs.replace(certificate, block=b"") if has else certificate
+        )
+        self._undecided = []
+        self.pressing |= len(self.unwritten) > 1
+        return self._append(certificate)
+
+    def accuse(self, proof: DoubleVote) -> None:
+        """Keep a proof for ever."""
+        self.double_votes[proof.first.node] = proof
+        self._write(0, proof)
+        self.pressing = True
+
+    def skip(self, base: Base) -> None:
+        """The state has come from others."""
+        self.base, self.last, self.charter = base, base.height, base.charter
+        self.decisions, self.size, self._undecided = deque(), 0, []
+        self._write(0, base)
+        self.pressing = True
+
+    def _append(self, certificate: Certificate) -> list[Request]:
+        block = read_block(certificate.block)
+        requests = block.requests if block is not None else []
+        for request in requests:
+            if request.kind == AMENDMENT:
+                self.charter = amended(self.charter, request.payload)
+        self.decisions.append(Decision(certificate, self.charter))
+        self.size += self.decisions[-1].size
+        self.last += 1
+        return requests
+
+    def _write(self, height: int, what: Message) -> Record:
+        self.unwritten.append(Record(height, encode(what)))
+        self.count += 1
+        return self.unwritten[-1]
+
+    def take(self) -> list[Record]:
+        """What is to be written now."""
+        if not self.pressing:
+            return []
+        taken, self.unwritten, self.pressing = self.unwritten, [], False
+        return taken
+
+    # -- reading, and letting go
+
+    def at(self, height: int) -> Decision:
+        """One above the base."""
+        return self.decisions[height - self.base.height - 1]
+
+    def compact(self, height: int, keep_bytes: int) -> None:
+        """Drop decisions up to there. The last stays: it may be that nobody else can prove it."""
+        while self.base.height < min(height, self.last - 1) and self.size > keep_bytes:
+            decision = self.decisions.popleft()
+            self.size -= decision.size
+            self.base = Base(decision.certificate.height, decision.charter)
+        self.pressing = True
+
+    def checkpoint(self) -> list[Record]:
+        """What begins a segment of the journal."""
+        return [Record(0, encode(each)) for each in (self.base, *self.double_votes.values())]
+
+    def entries(self) -> list[Record]:
+        """All other records that are needed still."""
+        return [Record(each.height, encode(each)) for each, _ in self.decisions] + self._undecided

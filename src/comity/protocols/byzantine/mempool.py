@@ -1,0 +1,87 @@
+"""Requests that wait for a block, by who brought them: nobody can crowd another's out."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+from itertools import chain, zip_longest
+
+from comity.protocols.byzantine import signatures
+from comity.protocols.byzantine.charter import CHARTER_BYTES, Charter
+from comity.protocols.byzantine.messages import AMENDMENT, BARRIER, BATCHES, BLOCK_REQUESTS, ORDER, Request
+from comity.replica import NodeId
+
+BLOCKS = 4
+"""So many blocks' worth may wait of what one replica has brought."""
+MOST_BYTES = {BARRIER: 0, AMENDMENT: CHARTER_BYTES}
+REMEMBERED = 4096
+"""So many that were decided are not taken again. The state knows all, and does none twice."""
+
+
+def is_allowed(charter: Charter, request: Request) -> bool:
+    """Whether who it names may ask for that."""
+    if len(request.payload) > MOST_BYTES.get(request.kind, charter.options.block_bytes):
+        return False
+    if request.kind == ORDER:
+        return request.key in charter.clients.values()
+    replica = charter.replicas.get(request.node)
+    return replica is not None and replica.key == request.key and (replica.open or request.kind != BATCHES)
+
+
+class Mempool:
+    """Those of one replica, by their digests. The signatures of all are checked."""
+
+    def __init__(self, block_bytes: int) -> None:
+        self.block_bytes = block_bytes
+        self.queues: dict[NodeId, dict[bytes, Request]] = {}
+        self.decided: OrderedDict[bytes, None] = OrderedDict()
+
+    def __bool__(self) -> bool:
+        return any(self.queues.values())
+
+    def is_sound(self, charter: Charter, digest: bytes, request: Request) -> bool:
+        """Whether it may be in a block."""
+        return is_allowed(charter, request) and (
+            any(queue.get(digest) == request for queue in self.queues.values())
+            or signatures.is_signed(request.key, digest, request.signature)
+        )
+
+    def add(self, source: NodeId, digest: bytes, request: Request) -> bool:
+        """Keep it until it is decided; False where there is no room."""
+        queue = self.queues.setdefault(source, {})
+        size = sum([len(each.payload) for each in queue.values()])
+        if len(queue) >= BLOCKS * BLOCK_REQUESTS or size >= BLOCKS * self.block_bytes:
+            return False
+        if digest not in self.decided:
+            queue[digest] = request
+        return True
+
+    def block(self) -> list[Request]:
+        """As many as a block holds, from each source in turn. The next time another one is first."""
+        chosen: dict[bytes, Request] = {}
+        room = self.block_bytes
+        rows = zip_longest(*[queue.items() for queue in self.queues.values()])
+        for digest, request in filter(None, chain.from_iterable(rows)):
+            if digest not in chosen and len(request.payload) <= room and len(chosen) < BLOCK_REQUESTS:
+                chosen[digest] = request
+                room -= len(request.payload)
+        if self.queues:
+            first = next(iter(self.queues))
+            self.queues[first] = self.queues.pop(first)
+        return list(chosen.values())
+
+    def remove(self, digests: Iterable[bytes]) -> None:
+        """These are decided."""
+        for digest in digests:
+            self.decided[digest] = None
+            if len(self.decided) > REMEMBERED:
+                self.decided.popitem(last=False)
+            for queue in self.queues.values():
+                queue.pop(digest, None)
+
+    def revise(self, charter: Charter) -> None:
+        """Let go of what a new charter does not allow."""
+        self.queues = {
+            source: {digest: request for digest, request in queue.items() if is_allowed(charter, request)}
+            for source, queue in self.queues.items()
+        }

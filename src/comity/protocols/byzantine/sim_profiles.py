@@ -1,0 +1,13 @@
+"""How simulations try a Byzantine keyspace, and draw its messages."""
+
+from __future__ import annotations
+
+from comity.replica.sim_profiles import DiagramStyle, SimProfile
+
+TRIALS = (SimProfile(special=True),)
+
+DRAWN = (
+    DiagramStyle("proposal", "#2563eb", ("Proposal",)),
+    DiagramStyle("vote", "#d97706", ("Vote",)),
+    DiagramStyle("certificate", "#059669", ("Certificate",)),
+)

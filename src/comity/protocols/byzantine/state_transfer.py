@@ -1,0 +1,222 @@
+"""The state, for a replica that needs what no log holds any more: both ends of the way.
+
+As in Castro & Liskov (1999, 4.3), but checkpoints are taken only when somebody asks. Replicas keep their
+state as of the same height and sign the digests of its chunks. What f+1 have signed is believed, and each
+chunk is held against that before it is kept, whoever sent it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+from comity.protocols.byzantine import signatures
+from comity.protocols.byzantine.charter import Charter
+from comity.protocols.byzantine.messages import (
+    SnapshotFetch,
+    SnapshotOffer,
+    SnapshotPiece,
+    SnapshotWanted,
+    is_genuine,
+)
+from comity.protocols.byzantine.options import ByzantineOptions
+from comity.protocols.byzantine.signatures import digest_of
+from comity.replica import Effects, NodeId, SeededRng, Send, SnapshotChunk, SnapshotRead, SnapshotWrite
+
+TERM = 1
+"""Of every entry: replicas may decide one block in different rounds."""
+SELF = 0
+"""Instead of a peer: the chunk is read for its digest."""
+ANEW, KEPT, PATIENCE = 5, 100, 10
+"""In units of `retry_ns`: no sooner may a replica have another checkpoint taken; so long one is kept that
+nobody asks for; so long the first attempt waits for offers that agree."""
+REST = 5
+"""Nor sooner than so many times as long as the last one took: a liar may ask without end."""
+
+
+class Checkpoint(msgspec.Struct, eq=False):
+    """The state as of one height, which the host keeps."""
+
+    height: int
+    charter: Charter
+    began_ns: int
+    cursors: list[bytes] = []
+    chunks: list[bytes] = []
+    offer: SnapshotOffer | None = None
+    """There once all chunks were read."""
+    took_ns: int = 0
+
+
+class Loan(msgspec.Struct, eq=False):
+    """What one replica has asked for."""
+
+    wanted: SnapshotWanted
+    began_ns: int
+    heard_ns: int
+    checkpoint: Checkpoint | None = None
+    reading: bool = False
+
+
+class StateTransferServer:
+    """Keeps a checkpoint for each replica that asks."""
+
+    def __init__(
+        self, node: NodeId, secret: bytes, options: ByzantineOptions, effects: Callable[[], Effects]
+    ) -> None:
+        self.node, self.secret, self.options, self.effects = node, secret, options, effects
+        self.loans: dict[NodeId, Loan] = {}
+        self.checkpoints: dict[int, Checkpoint] = {}
+        self.opening = 0
+        """Until the host has the state as of this height, nothing more is applied."""
+
+    def wanted(self, now_ns: int, peer: NodeId, message: SnapshotWanted) -> None:
+        """A replica asks, perhaps once more."""
+        loan = self.loans.get(peer)
+        if loan is None or (loan.wanted.attempt != message.attempt and self._is_over(now_ns, loan)):
+            self.loans[peer] = Loan(message, now_ns, now_ns)
+            return
+        loan.heard_ns = now_ns
+        if loan.checkpoint is not None and loan.checkpoint.offer is not None:
+            self.effects().send_durable.append(Send(peer, loan.checkpoint.offer))
+
+    def _is_over(self, now_ns: int, loan: Loan) -> bool:
+        taken = loan.checkpoint
+        if taken is None:
+            return True
+        least_ns = max(ANEW * self.options.retry_ns, REST * taken.took_ns)
+        return taken.offer is not None and not loan.reading and now_ns - loan.began_ns >= least_ns
+
+    def reached(self, now_ns: int, height: int, charter: Charter, *, idle: bool) -> None:
+        """The host is given everything up to there. idle: and nothing has come for a while."""
+        for loan in self.loans.values():
+            if loan.checkpoint is None and (idle or not height % loan.wanted.stride):
+                if height not in self.checkpoints:
+                    self.checkpoints[height] = Checkpoint(height, charter, now_ns)
+                    self.opening = height
+                    self.effects().snapshot.append(SnapshotRead(SELF, height, b""))
+                loan.checkpoint = self.checkpoints[height]
+
+    def fetch(self, now_ns: int, peer: NodeId, message: SnapshotFetch) -> None:
+        """A replica wants a chunk: one at a time."""
+        loan, taken = self.loans.get(peer), self.checkpoints.get(message.height)
+        if loan and taken and not loan.reading and message.number < len(taken.cursors):
+            loan.heard_ns, loan.reading, loan.checkpoint = now_ns, True, taken
+            self.effects().snapshot.append(SnapshotRead(peer, taken.height, taken.cursors[message.number]))
+
+    def read(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
+        """The host's answer."""
+        if (request.peer, request.snapshot) == (SELF, self.opening):
+            self.opening = 0
+        if loan := self.loans.get(request.peer):
+            loan.reading = False
+        taken = self.checkpoints.get(request.snapshot)
+        if taken is None:
+            return
+        if chunk is None:
+            del self.checkpoints[taken.height]
+            self.loans = {peer: loan for peer, loan in self.loans.items() if loan.checkpoint is not taken}
+            return
+        piece = SnapshotPiece(chunk.cursor, chunk.next_cursor, chunk.data)
+        if request.peer != SELF:
+            self.effects().send.append(Send(request.peer, piece))
+            return
+        taken.cursors.append(chunk.cursor)
+        taken.chunks.append(digest_of(piece))
+        if chunk.next_cursor:
+            self.effects().snapshot.append(SnapshotRead(SELF, taken.height, chunk.next_cursor))
+            return
+        offer = SnapshotOffer(taken.height, taken.charter, taken.chunks, self.node)
+        signature = signatures.sign(self.secret, offer.digest(taken.charter.identity))
+        taken.offer, taken.took_ns = (
+            msgspec.structs.replace(offer, signature=signature),
+            now_ns - taken.began_ns,
+        )
+
+    def expire(self, now_ns: int) -> None:
+        """Let go of what nobody asks for."""
+        since_ns = now_ns - KEPT * self.options.retry_ns
+        self.loans = {peer: loan for peer, loan in self.loans.items() if loan.heard_ns > since_ns}
+        lent = [loan.checkpoint for loan in self.loans.values()]
+        self.checkpoints = {
+            at: each for at, each in self.checkpoints.items() if each in lent or not each.offer
+        }
+
+
+class StateTransferClient:
+    """Asks all replicas for their state, and takes over what enough of them agree on."""
+
+    def __init__(self, options: ByzantineOptions, stream: SeededRng, effects: Callable[[], Effects]) -> None:
+        self.options, self.stream, self.effects = options, stream, effects
+        self.needed = 0
+        """The height that somebody says no log has; 0 for none."""
+        self.believed: SnapshotOffer | None = None
+        self.staging = self.installing = False
+        self._offers: dict[NodeId, bytes] = {}
+        self._sources: list[NodeId] = []
+        self._number = self._silences = self._attempts = self._attempt = 0
+        self._until_ns = 0
+
+    def retry(self, now_ns: int, height: int, peers: Iterable[NodeId]) -> None:
+        """Ask again for what is missing. Where offers do not agree, have them made further ahead."""
+        if self.staging:
+            return
+        if self.believed is not None and (self.believed.height < height or self._silences > PATIENCE):
+            self.end()
+        if self.believed is not None:
+            if now_ns >= self._until_ns:
+                self._silences += 1
+                self._sources.append(self._sources.pop(0))
+                self._fetch(now_ns)
+        elif self.needed == height:
+            if now_ns >= self._until_ns:
+                self._until_ns = now_ns + (PATIENCE * self.options.retry_ns << self._attempts // 2)
+                self._attempt, self._attempts = self.stream.below(1 << 48), min(self._attempts + 1, 9)
+            wanted = SnapshotWanted(height, self._attempt, 2 << self._attempts)
+            self.effects().send.extend(Send(peer, wanted) for peer in peers)
+        elif self.needed:
+            self.end()
+
+    def offered(self, now_ns: int, charter: Charter, offer: SnapshotOffer) -> None:
+        """A replica says what its state is."""
+        if self.believed is not None or not 0 < self.needed <= offer.height or not is_genuine(charter, offer):
+            return
+        said = self._offers[offer.node] = offer.digest(charter.identity)
+        self._sources = [node for node, digest in self._offers.items() if digest == said]
+        if self.are_enough(charter, len(self._sources)):
+            self.believed, self._number, self._silences = offer, 0, 0
+            self._fetch(now_ns)
+
+    def are_enough(self, charter: Charter, witnesses: int) -> bool:
+        """Whether one of so many is honest."""
+        return witnesses > charter.liars
+
+    def _fetch(self, now_ns: int) -> None:
+        assert self.believed is not None
+        self._until_ns = now_ns + (1 + self._silences) * self.options.retry_ns
+        self.effects().send.append(Send(self._sources[0], SnapshotFetch(self.believed.height, self._number)))
+
+    def is_next(self, piece: SnapshotPiece) -> bool:
+        """Whether it is the chunk that was signed."""
+        return self.believed is not None and digest_of(piece) in self.believed.chunks[self._number :][:1]
+
+    def arrived(self, piece: SnapshotPiece) -> None:
+        """Have the host keep a chunk, if it is the next one."""
+        if self.believed is not None and not self.staging and self.is_next(piece):
+            self.staging, self.installing, self._silences = True, not piece.next_cursor, 0
+            chunk = SnapshotChunk(
+                self.believed.height, TERM, b"", piece.cursor, piece.next_cursor, piece.data
+            )
+            self.effects().snapshot.append(SnapshotWrite(chunk))
+
+    def staged(self, now_ns: int) -> None:
+        """The host has kept it."""
+        self.staging = False
+        self._number += 1
+        self._fetch(now_ns)
+
+    def end(self) -> None:
+        """It is there, or of no use any more."""
+        self.believed, self._offers = None, {}
+        self.staging = self.installing = False
+        self.needed = self._attempts = self._until_ns = 0

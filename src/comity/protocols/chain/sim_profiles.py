@@ -1,0 +1,11 @@
+"""How simulations try a chain."""
+
+from __future__ import annotations
+
+from comity.replica.sim_profiles import SimProfile
+
+TRIALS = (
+    SimProfile(kin=("chain", "raft", "primary-backup")),
+    SimProfile().but("registers", registers=(("set", 45), ("get", 55)), counters=False, keys=2),
+    SimProfile().but("many-keys", registers=(("set", 45), ("get", 55)), counters=False, keys=16),
+)

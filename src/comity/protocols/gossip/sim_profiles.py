@@ -1,0 +1,18 @@
+"""How simulations try and draw lattices that gossip."""
+
+from __future__ import annotations
+
+from comity.replica.sim_profiles import DiagramStyle, SimProfile
+
+ONE_LEVEL = SimProfile(levels=("causal",))
+
+TRIALS = (
+    SimProfile(levels=("causal", "causal", "session", "eventual"), kin=("gossip", "raft")),
+    SimProfile().but("sessions", levels=("causal", "causal", "session"), totals=True, moves=0.3),
+    ONE_LEVEL.but("causes", counters=False),
+    ONE_LEVEL.but("joins", counters=False, shared=16),
+    ONE_LEVEL.but("departures", removals=True, keys=150),
+    ONE_LEVEL.but("removals", removals=True, keys=30),
+)
+
+DRAWN = (DiagramStyle("gossip", "#d6336c", ("Gossip",)),)

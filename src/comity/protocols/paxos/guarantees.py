@@ -1,0 +1,76 @@
+"""What a CASPaxos keyspace promises."""
+
+from __future__ import annotations
+
+from comity.protocols.paxos.options import PaxosOptions
+from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
+from comity.replica.guarantees import ANYWHERE, KNOWN, QUORUM, LevelGuarantees, RoundTrips, counted, spelled
+
+CHANGE: RoundTrips = (1, 3)
+"""One where this replica holds the promise of the key's next ballot, two where it has to ask for one, three
+where it held a promise that another has overtaken unheard by the acceptor here."""
+QUORUM_READ: RoundTrips = (1, 4)
+"""One where a quorum names the same ballot; otherwise an identity change comes on top."""
+
+
+def promise(options: PaxosOptions, replicas: int) -> Guarantees:
+    """A majority promises and accepts each change of a key; any replica proposes."""
+    majority = replicas // 2 + 1
+    alone = replicas == 1
+    write: RoundTrips = (0, 0) if alone else CHANGE
+    read: RoundTrips = (0, 0) if alone else QUORUM_READ
+    session = LevelGuarantees(
+        read_quorum=majority,
+        write_quorum=majority,
+        read_round_trips=(0, read[1]),
+        write_round_trips=write,
+        reads=KNOWN,
+        writes=QUORUM,
+        stale=True,
+    )
+    eventual = LevelGuarantees(
+        read_quorum=1,
+        write_quorum=majority,
+        read_round_trips=(0, 0),
+        write_round_trips=write,
+        reads=ANYWHERE,
+        writes=QUORUM,
+        stale=True,
+    )
+    return Guarantees(
+        levels=(LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL),
+        partition="C",
+        otherwise="C",
+        pacelc_reason=(
+            "every write and every linearizable read waits for a majority of the replicas, so a minority "
+            "partition can do neither. Sequential and causal requests are served as linearizable"
+        ),
+        read_quorum=majority,
+        write_quorum=majority,
+        crash_faults=replicas - majority,
+        read_round_trips=read,
+        write_round_trips=write,
+        reads=QUORUM,
+        writes=QUORUM,
+        weaker={SESSION: session, EVENTUAL: eventual},
+        convergence_ns=options.learn_ns + options.retry_max_ns,
+        loss=(
+            "no acknowledged write is lost as long as permanent disk loss affects at most "
+            f"{counted(replicas - majority, 'replica')}. A write that returned an error or no reply may or "
+            "may not have taken effect"
+        ),
+        staleness=(
+            "linearizable, sequential and causal reads are never stale. A session read is served locally "
+            "if the replica knows that its value is committed and the session has seen no newer value and "
+            f"no other key. It usually lags by at most {spelled(options.learn_ns)} plus one network "
+            "message. An eventual read returns the last value that the replica accepted, which may be "
+            "outdated or may never be committed"
+        ),
+        minority=(
+            "not applicable: the keyspace has only one replica"
+            if alone
+            else "requests fail at the request deadline. The exceptions are eventual reads, and session "
+            "reads of a value that is known to be committed and is recent enough for the session"
+        ),
+        majority="no failover is needed, because there is no leader and any replica can propose a write",
+    )

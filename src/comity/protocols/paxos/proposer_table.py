@@ -1,0 +1,463 @@
+"""The proposer of every register: rounds that change its value (CASPaxos, section 2.2)."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from comity.protocols.paxos.acceptor_table import AcceptorTable
+from comity.protocols.paxos.ballots import NONE, Ballot
+from comity.protocols.paxos.common import Common
+from comity.protocols.paxos.key_cache import KeyCache
+from comity.protocols.paxos.learner import Learner
+from comity.protocols.paxos.messages import Accept, Accepted, Conflict, Prepare, Promised, Release, Released
+from comity.protocols.paxos.options import BACKOFF_ROUNDS
+from comity.protocols.paxos.outbox import Outbox
+from comity.protocols.paxos.proposer import Proposer
+from comity.protocols.paxos.reconfiguration import Reconfigurer
+from comity.protocols.paxos.registers import (
+    Register,
+    decode_register,
+    encode_register,
+    mark_of,
+    marked,
+    readable,
+)
+from comity.protocols.paxos.slots import Pending, Phase, Slot, Try
+from comity.protocols.paxos.tokens import token_after
+from comity.protocols.paxos.tombstone_gc import COLLECT_RESENDS, TombstoneCollector
+from comity.replica import Answered, NodeId, Outcome, RegisterSemantics, Reply, RequestId, Unknown
+from comity.replica.registers import CLIENT
+
+LOOKED_AT = 16
+"""Keys looked at in one check."""
+
+
+class Cached(NamedTuple):
+    """A quorum accepted this node's last ballot on the key, `counter`, and promised `following`: a prepare of
+    it would find exactly the value of that ballot, for nobody of that quorum can have accepted anything since
+    without breaking the promise. The value is where the own acceptor has it."""
+
+    following: int
+    counter: int
+
+
+class ProposerTable:
+    """Rounds, one at a time for each key, each for all operations that wait for it."""
+
+    def __init__(
+        self,
+        common: Common,
+        acceptors: AcceptorTable,
+        mail: Outbox,
+        collector: TombstoneCollector,
+        mover: Reconfigurer,
+        semantics: RegisterSemantics,
+    ) -> None:
+        self.common = common
+        self.node = common.node
+        self.options = common.options
+        self.electorate = common.electorate
+        self.counter = common.counter
+        self.timers = common.timers
+        self.pace = common.pace
+        self.report = common.report
+        self.acceptors = acceptors
+        self.mail = mail
+        self.collector = collector
+        self.mover = mover
+        self.semantics = semantics
+        self.random = common.context.stream("paxos.backoff")
+        self.slots: dict[bytes, Slot] = {}
+        self.ready: dict[bytes, Slot] = {}
+        """Keys whose next round may start at the end of this turn."""
+        self.pendings: dict[RequestId, Pending] = {}
+        """Operations of clients that have no outcome yet."""
+        self.cache: KeyCache[Cached] = KeyCache(self.options.max_cached)
+        """Used least recently first."""
+
+    # -- waiting
+
+    def enqueue(self, now_ns: int, key: bytes, pending: Pending) -> None:
+        """Run an operation in the key's next round. The collection of its tombstone gives way."""
+        slot = self.slots.get(key)
+        if slot is None:
+            slot = self.slots[key] = Slot(key)
+        slot.waiting.append(pending)
+        if slot.phase is Phase.IDLE:
+            self.ready[key] = slot
+        elif slot.collecting:
+            self.end_collecting(now_ns, slot, None)
+
+    def collect(self, now_ns: int, key: bytes) -> None:
+        """Have the key's tombstone replicated to everybody, unless the key is in use. The round tells whether
+        it is a tombstone: the own acceptor may lack it, where others made the quorum."""
+        if self.acceptors.disk.cells.get(CLIENT + key) is None or not self.electorate.active:
+            return  # Of the latter, the sweep that comes with the next view finds it.
+        if self.electorate.view.outgoing or key in self.slots:
+            self.collector.remember(now_ns, key, self.options.collect_ns)
+            return
+        self.collector.begin(key)
+        slot = self.slots[key] = self.ready[key] = Slot(key)
+        slot.collect = True
+
+    def begin(self, now_ns: int) -> None:
+        """Start a round for every key that waits and has none."""
+        while self.ready:
+            ready, self.ready = self.ready, {}
+            for slot in ready.values():
+                if slot.phase is Phase.IDLE and self.slots.get(slot.key) is slot:
+                    self.start_round(now_ns, slot)
+
+    def start_round(self, now_ns: int, slot: Slot) -> None:
+        """Phase 1, unless a quorum has promised this node's next ballot already, and the own acceptor nobody
+        a later one: asking costs one round trip more, being refused would cost two."""
+        if not slot.wanted():
+            self.forget(slot)
+            return
+        slot.collecting = not slot.waiting
+        slot.resends = 0
+        slot.interval_ns = self.pace.patience_ns()
+        cached = self.cache.pop(slot.key)
+        slot.skipped_prepare = False
+        if cached is not None and not slot.collecting:
+            held, following = self.acceptors.held(slot.key), (cached.following, self.node)
+            if held.accepted == (cached.counter, self.node) and held.promise <= following:
+                slot.skipped_prepare = True
+                slot.proposer = Proposer(following, self.accept_quorum)
+                self.propose(now_ns, slot, slot.proposer, held.value)
+                return
+        counter = self.counter.draw()
+        slot.proposer = Proposer((counter, self.node), self.electorate.has_quorum)
+        slot.phase = Phase.PREPARE
+        self.ask(now_ns, slot, Prepare(slot.key, counter))
+
+    def ask(self, now_ns: int, slot: Slot, item: Prepare | Accept) -> None:
+        """Ask every acceptor for its part in the round."""
+        slot.item = item
+        self.timers.arm(slot, now_ns + slot.interval_ns)
+        self.mail.ask_everyone(item)
+
+    def forget(self, slot: Slot) -> None:
+        """Nothing waits for this key any more."""
+        if self.slots.get(slot.key) is slot:
+            del self.slots[slot.key]
+        slot.rest()
+
+    # -- phase 1
+
+    def on_promised(self, now_ns: int, sender: NodeId, item: Promised) -> None:
+        """An acceptor promised; with a quorum of promises the value found is known."""
+        slot = self.slots.get(item.key)
+        if slot is None or slot.phase is not Phase.PREPARE or slot.proposer is None:
+            return
+        proposer = slot.proposer
+        if proposer.ballot[0] != item.counter:
+            return
+        if not readable(item.value, item.accepted[0]) or item.accepted >= proposer.ballot:
+            self.report.drop(sender, item, "impossible promise")
+            return
+        if proposer.promise(sender, item.accepted, item.value):
+            self.propose(now_ns, slot, proposer, self.base_of(proposer))
+
+    def base_of(self, proposer: Proposer) -> bytes | None:
+        """What to build on: the value with the highest ballot among the promises (P2c)."""
+        return proposer.found()[1]
+
+    # -- phase 2
+
+    def accept_quorum(self, nodes: Collection[NodeId]) -> bool:
+        """Whether a value accepted by these nodes is chosen."""
+        return self.electorate.has_quorum(nodes)
+
+    def propose(self, now_ns: int, slot: Slot, proposer: Proposer, base: bytes | None) -> None:
+        """Change the value found, and have the result accepted. A tombstone that is to be removed is not
+        changed, and must be at every acceptor (section 3.1, step 2a)."""
+        register = decode_register(base)
+        if slot.collecting:
+            if register.value is not None:
+                self.end_collecting(now_ns, slot, None)
+                return
+            after, following = register, 0
+            proposer.learner = Learner(self.electorate.has_everyone)
+        else:
+            after = self.evaluate(slot, proposer.ballot[0], register)
+            if not slot.running:
+                self.after_round(slot)
+                return
+            following = self.counter.draw()
+            proposer.learner = Learner(self.accept_quorum)
+        slot.removed = after.value is None
+        value = base if after is register and base is not None else encode_register(after)
+        proposer.propose(value, (following, self.node) if following else NONE)
+        slot.phase = Phase.ACCEPT
+        slot.interval_ns = self.pace.patience_ns()
+        self.ask(now_ns, slot, Accept(slot.key, proposer.ballot[0], following, value))
+
+    def evaluate(self, slot: Slot, counter: int, register: Register) -> Register:
+        """Run what waits on the value found, in order; `slot.running` has the replies.
+
+        An operation may have been run before, in a ballot of which nobody knows whether it counts. The
+        register tells: where its marks lead to that ballot, the operation is in its history, once, and keeps
+        the reply it had there; otherwise it is not, and is run now. So every possible history has it at most
+        once, whichever of the ballots will turn out to be chosen.
+        """
+        if slot.tries and not any(pending.tries for pending in slot.waiting if not pending.gone):
+            slot.tries = {}  # nobody is left whose outcome depends on them
+        mark = mark_of(register.marks, self.node)
+        history = slot.lineage(mark) if slot.tries else []
+        slot.running = []
+        again: list[tuple[Pending, bytes]] = []
+        value = register.value
+        now_ms = self.common.context.wall_ms()
+        waiting = slot.waiting
+        most, room = self.options.max_round_operations, self.options.max_round_bytes
+        while waiting and (waiting[0].tries or (len(slot.running) < most and room > 0)):
+            pending = waiting.popleft()
+            if pending.gone:
+                continue
+            operation = pending.operation
+            if operation is None:
+                slot.running.append((pending, b""))
+                continue
+            reply = self.reply_in(pending, history) if pending.tries else None
+            if reply is None:
+                if self.undecidable(pending, slot):
+                    pending.gone = True
+                    why = "a write proposed before the membership change is still undecided"
+                    self.reply(pending, Unknown(why))
+                    continue
+                value, reply = self.semantics.change(operation.payload, value, now_ms)
+                room -= len(reply)
+                again.append((pending, reply))
+            slot.running.append((pending, reply))
+        if value == register.value:
+            return register  # nothing changed, so nothing could be done twice
+        slot.tries[counter] = Try(mark)
+        for pending, reply in again:
+            pending.tries[counter] = reply
+            pending.epoch = self.electorate.view.epoch
+        return Register(value, marked(register.marks, self.node, counter, self.electorate.voters))
+
+    def reply_in(self, pending: Pending, history: Sequence[int]) -> bytes | None:
+        """The reply that the operation has in this history, None where it is not part of it."""
+        return next((pending.tries[counter] for counter in history if counter in pending.tries), None)
+
+    def undecidable(self, pending: Pending, slot: Slot) -> bool:
+        """Whether marks cannot tell: those of nodes that left the view are forgotten, and whether this node
+        was out meanwhile it cannot know; or there are too many of its own proposals to follow."""
+        if not pending.tries:
+            return False
+        return pending.epoch < self.electorate.since or len(slot.tries) >= self.options.max_tries
+
+    def on_accepted(self, now_ns: int, sender: NodeId, item: Accepted) -> None:
+        """An acceptor accepted; with a quorum the value is chosen."""
+        slot = self.slots.get(item.key)
+        if slot is None or slot.phase is not Phase.ACCEPT or slot.proposer is None:
+            return
+        if slot.proposer.ballot[0] == item.counter and slot.proposer.accepted(sender, item.promised):
+            self.finish(now_ns, slot, slot.proposer)
+
+    def finish(self, now_ns: int, slot: Slot, proposer: Proposer) -> None:
+        """The value is chosen: tell who waited for it."""
+        key, ballot = slot.key, proposer.ballot
+        self.report.count("rounds")
+        self.report.count("one_round_trip" if slot.skipped_prepare else "two_round_trips")
+        self.acceptors.note_chosen(key, ballot)
+        if slot.collecting:
+            self.end_collecting(now_ns, slot, ballot)
+            return
+        if self.may_cache(proposer):
+            self.cache.put(key, Cached(proposer.following[0], ballot[0]))
+        self.mail.tell_chosen(now_ns, key, ballot)
+        running, slot.running = slot.running, []
+        for pending, reply in running:
+            self.succeed(key, pending, reply, ballot)
+        slot.tries = {}
+        slot.losses = 0
+        if slot.removed:
+            self.collector.remember(now_ns, key, self.options.collect_ns)
+        self.after_round(slot)
+
+    def may_cache(self, proposer: Proposer) -> bool:
+        """Whether a quorum both accepted this value and promised the next ballot."""
+        return proposer.holds_next()
+
+    def succeed(self, key: bytes, pending: Pending, reply: bytes, ballot: Ballot) -> None:
+        """The operation took effect, or (of a read) was answered from a chosen value."""
+        if pending.gone:
+            return
+        if pending.operation is None:
+            self.mover.key_moved(key)
+            return
+        pending.tries = {}
+        self.reply(pending, Answered(reply, token_after(pending.operation.token, key, ballot)))
+
+    def reply(self, pending: Pending, outcome: Outcome) -> None:
+        """Tell the outcome of an operation, unless it was abandoned."""
+        if self.pendings.pop(pending.request, None) is not None:
+            self.mail.effects.reply.append(Reply(pending.request, outcome))
+
+    def after_round(self, slot: Slot) -> None:
+        """What came meanwhile is run next."""
+        slot.rest()
+        if slot.waiting or slot.collect:
+            self.ready[slot.key] = slot
+        else:
+            self.forget(slot)
+
+    def end_collecting(self, now_ns: int, slot: Slot, ballot: Ballot | None) -> None:
+        """The round that replicates a tombstone is over."""
+        slot.collect = slot.collecting = False
+        self.after_round(slot)
+        self.collector.replicated(now_ns, slot.key, ballot)
+
+    # -- losing
+
+    def on_conflict(self, now_ns: int, sender: NodeId, item: Conflict) -> None:
+        """An acceptor has promised a higher ballot: the next one goes above it."""
+        if not self.common.follow(sender, item, item.promise[0]):
+            return
+        slot = self.slots.get(item.key)
+        if slot is None:
+            return
+        if item.clean:
+            self.note_clean(slot, sender, item.counter)
+        proposer = slot.proposer
+        if proposer is not None and proposer.ballot[0] == item.counter:
+            proposer.refuse(sender)
+            if slot.collecting or proposer.hopeless(self.electorate.voters):
+                self.lose(now_ns, slot)
+
+    def note_clean(self, slot: Slot, sender: NodeId, counter: int) -> None:
+        """One acceptor less may have accepted the change. Once it is none, it never happened."""
+        attempt = slot.tries.get(counter)
+        if attempt is None:
+            return
+        attempt.clean[sender] = True
+        if self.electorate.has_everyone(attempt.clean):
+            del slot.tries[counter]
+            for pending in itertools.chain(slot.waiting, (pending for pending, _ in slot.running)):
+                pending.tries.pop(counter, None)
+
+    def lose(self, now_ns: int, slot: Slot) -> None:
+        """Too few are left for a quorum: another proposer is at this key. Stand back for a random time, so
+        that one of them gets through; at once where only the counter was too low."""
+        self.report.count("conflicts")
+        if slot.collecting:
+            self.end_collecting(now_ns, slot, None)
+            return
+        too_low = slot.phase is Phase.PREPARE and slot.losses == 0
+        slot.losses += 1
+        slot.requeue()
+        if too_low:
+            self.after_round(slot)
+            return
+        self.report.count("backoffs")
+        slot.phase = Phase.BACKOFF
+        self.timers.arm(slot, now_ns + self.backoff_ns(slot.losses))
+
+    def backoff_ns(self, losses: int) -> int:
+        """Randomised and doubling, so that duelling proposers part ("Paxos Made Simple", 2.4). From the
+        second loss on in keeping with the round trips a rival needs, or it would be disturbed again before
+        it is through; the first may only mean that one has been here since."""
+        options = self.options
+        trip_ns = min(self.pace.of_quorum()[0], options.retry_max_ns) if losses > 1 else 0
+        least = max(options.backoff_ns, trip_ns)
+        most = max(options.backoff_max_ns, min(BACKOFF_ROUNDS * trip_ns, options.retry_max_ns))
+        longest = min(most, least << min(losses - 1, 32))
+        return self.random.between(longest // 4, longest)
+
+    def slot_due(self, now_ns: int, slot: Slot) -> None:
+        """A back-off is over, or answers are missing."""
+        if slot.phase is Phase.BACKOFF:
+            slot.phase = Phase.IDLE
+            self.ready[slot.key] = slot
+            return
+        proposer = slot.proposer
+        if proposer is None or slot.item is None:
+            return
+        if not slot.wanted():
+            self.forget(slot)
+            return
+        slot.resends += 1
+        if slot.collecting and slot.resends > COLLECT_RESENDS:
+            self.end_collecting(now_ns, slot, None)
+            return
+        heard = proposer.promises if slot.phase is Phase.PREPARE else proposer.learner.accepted
+        missing = self.electorate.without([*heard, *proposer.refused])
+        if proposer.refused:
+            # Who has refused takes this ballot no more; who has not answered may be gone for good, but is
+            # given the time it usually takes.
+            more_ns = max(map(self.pace.trips.timeout_ns, missing), default=0) - slot.interval_ns
+            if slot.resends == 1 and more_ns > 0:
+                self.timers.arm(slot, now_ns + min(more_ns, self.options.retry_max_ns))
+            else:
+                self.lose(now_ns, slot)
+            return
+        self.report.count("resends")
+        self.mail.ask(missing, slot.item)
+        slot.interval_ns = min(slot.interval_ns * 2, self.options.retry_max_ns)
+        self.timers.arm(slot, now_ns + slot.interval_ns)
+
+    # -- another view, and removal elsewhere
+
+    def start_anew(self) -> None:
+        """Acceptances of the view before do not count in the new one, nor do promises of other quorums."""
+        if self.electorate.since == self.electorate.view.epoch:
+            self.forget_promises()
+        for slot in list(self.slots.values()):
+            slot.collect = slot.collecting = False
+            slot.requeue()
+            waiting = [pending for pending in slot.waiting if not pending.gone and pending.operation]
+            slot.waiting.clear()
+            slot.waiting.extend(waiting)
+            slot.losses = 0
+            self.after_round(slot)
+
+    def forget_promises(self) -> None:
+        """The cached promises were of quorums of the view before."""
+        self.cache.clear()
+
+    def exposed(self, pending: Pending) -> bool:
+        """Whether the operation may have been accepted somewhere: it was part of a change whose accepts
+        left, or it is part of the round under way, in which others' replies may rest on it."""
+        if pending.operation is None or not pending.operation.writes:
+            return False
+        if pending.tries:
+            return True
+        slot = self.slots.get(pending.operation.key)
+        return slot is not None and any(other is pending for other, _ in slot.running)
+
+    def on_release(self, sender: NodeId, item: Release) -> Released | None:
+        """The key's tombstone is about to be removed: go above it, and forget the cached promise. It has to
+        wait while a change of this node to the key is undecided: the marks that would decide it go too."""
+        if not self.common.follow(sender, item, item.ballot[0]):
+            return None
+        self.cache.pop(item.key)
+        slot = self.slots.get(item.key)
+        return Released(item.key, item.ballot, self.decided(slot))
+
+    def decided(self, slot: Slot | None) -> bool:
+        """Whether no change of this node to the key is undecided."""
+        return slot is None or not slot.tries
+
+    def flaw(self) -> str:
+        """What contradicts itself; empty where nothing does. Of many keys some are looked at."""
+        options, counter = self.options, self.counter.value
+        if len(self.pendings) > options.max_waiting:
+            return f"{len(self.pendings)} operations wait"
+        if max(len(self.cache), len(self.acceptors.known_chosen)) > options.max_cached:
+            return f"{len(self.cache)} promises and {len(self.acceptors.known_chosen)} ballots are cached"
+        if self.cache and not self.electorate.active:
+            return "promises are cached outside the view"
+        for key, slot in itertools.islice(self.slots.items(), LOOKED_AT):
+            if flaw := slot.flaw(self.node, counter) or self.acceptors.flaw(key):
+                return f"key {key!r}: {flaw}"
+        for key, cached in self.cache.latest(LOOKED_AT):
+            if cached.following > counter:
+                return f"key {key!r}: the promise {cached.following} is for a ballot never drawn"
+            if key in self.slots and self.slots[key].proposer is not None:
+                return f"key {key!r}: a cached promise outlived the round that uses it"
+        return ""

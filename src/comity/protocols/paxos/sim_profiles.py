@@ -1,0 +1,26 @@
+"""How simulations try and draw registers of CASPaxos."""
+
+from __future__ import annotations
+
+from comity.replica.sim_profiles import DiagramStyle, SimProfile
+
+USUAL = SimProfile(converges=False, kin=("paxos", "raft", "chain", "primary-backup"))
+
+TRIALS = (
+    USUAL,
+    USUAL.but(
+        "one-key", registers=(("set", 34), ("get", 50), ("getset", 10), ("del", 6)), counters=False, keys=1
+    ),
+    USUAL.but(
+        "removals",
+        registers=(("set", 24), ("get", 34), ("setnx", 6), ("getset", 6), ("del", 30)),
+        counters=False,
+        keys=1,
+    ),
+    USUAL.but("sessions", levels=("session",)),
+)
+
+DRAWN = (
+    DiagramStyle("ask", "#d6336c", ("Asks",)),
+    DiagramStyle("answer", "#4263eb", ("Answers",)),
+)

@@ -1,0 +1,163 @@
+"""Protocols that are no part of comity. A *source* names one: a file, a folder, or an entry point.
+
+Nothing is imported unless somebody names it, so what is wrong with one stops nobody else.
+"""
+
+from __future__ import annotations
+
+import importlib
+import re
+import sys
+import traceback
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from hashlib import blake2b
+from importlib.util import find_spec, module_from_spec, spec_from_file_location
+from pathlib import Path
+from types import ModuleType
+from typing import NamedTuple, TypeVar
+
+from comity.protocols import load
+from comity.replica import KeyedProtocol, Protocol
+
+GROUP = "comity.protocols"
+"""Of entry points; each names a module."""
+
+Declared = TypeVar("Declared")
+
+
+class UnusableProtocol(Exception):
+    """A source gives no protocol. The message says which, where in it, and why."""
+
+
+class Plugin(NamedTuple):
+    """A protocol, and where it came from."""
+
+    source: str
+    module: ModuleType
+    protocol: Protocol | KeyedProtocol
+
+    def declared(self, name: str, kind: type[Declared], file: str) -> tuple[Declared, ...]:
+        """The tuple of that name beside `PROTOCOL`, or in that module of its folder; empty without one."""
+        with blamed(self.source):
+            module, inner = self.module, f"{self.module.__name__}.{file}"
+            if not hasattr(module, name) and hasattr(module, "__path__") and find_spec(inner):
+                module = importlib.import_module(inner)
+            found = getattr(module, name, ())
+            if not isinstance(found, tuple | list) or not all(isinstance(each, kind) for each in found):
+                raise UnusableProtocol(f"{name} must be a tuple of {kind.__name__}")
+            return tuple(found)
+
+
+def is_path(source: str) -> bool:
+    """Whether it names a file or a folder. A bare word never does, whatever lies in the working directory."""
+    return "/" in source or source.endswith(".py") or source in (".", "..")
+
+
+def check_name(name: str) -> None:
+    """Raise `UnusableProtocol` unless a new protocol may be called so."""
+    if not re.fullmatch(r"[a-z][a-z0-9-]{0,31}", name):
+        raise UnusableProtocol(
+            f"{name!r} is not a valid name: use up to 32 characters from a-z, 0-9 and '-', starting with a "
+            "letter"
+        )
+    if name in load():
+        raise UnusableProtocol(f"comity already has a protocol named {name!r}: choose another name")
+
+
+def read(source: str) -> Plugin:
+    """Import a source, once in a process. Raises `UnusableProtocol`."""
+    with blamed(source):
+        module = from_path(Path(source).resolve()) if is_path(source) else _installed(source)
+        protocol = getattr(module, "PROTOCOL", None)
+        if not isinstance(protocol, Protocol | KeyedProtocol):
+            raise UnusableProtocol("it must set PROTOCOL to a Protocol or a KeyedProtocol of comity.replica")
+        check_name(protocol.name)
+        if missing := sorted(getattr(protocol.build, "__abstractmethods__", ())):
+            raise UnusableProtocol(f"its core does not define {', '.join(missing)}")
+        options = protocol.options()
+        if protocol.promise is not None:
+            protocol.promise(options, 3)
+        return Plugin(source, module, protocol)
+
+
+def with_outside(sources: Iterable[str]) -> tuple[dict[str, Protocol | KeyedProtocol], list[str]]:
+    """The protocols of comity and of these sources by name, and what is wrong with those that give none."""
+    protocols, troubles = load(), []
+    for source in sources:
+        try:
+            protocol = read(source).protocol
+        except UnusableProtocol as error:
+            troubles.append(str(error))
+            continue
+        if protocols.setdefault(protocol.name, protocol) is not protocol:
+            troubles.append(
+                f"{source}: ignored, because a protocol named {protocol.name!r} is already loaded"
+            )
+    return protocols, troubles
+
+
+@contextmanager
+def blamed(source: str) -> Iterator[None]:
+    """Whatever goes wrong meanwhile is an `UnusableProtocol` that names the source, and its line."""
+    try:
+        yield
+    except UnusableProtocol as error:
+        raise UnusableProtocol(f"{source}: {error}") from None
+    except SyntaxError as error:
+        where = f"line {error.lineno} of {Path(error.filename or source).name}"
+        raise UnusableProtocol(f"{source}: SyntaxError in {where}: {error.msg}") from error
+    except (Exception, SystemExit) as error:
+        frames = traceback.extract_tb(error.__traceback__)
+        own = [frame for frame in frames if Path(frame.filename).is_relative_to(Path(source).resolve())]
+        where = f" in line {own[-1].lineno} of {Path(own[-1].filename).name}" if own else ""
+        raise UnusableProtocol(f"{source}: {type(error).__name__}{where}: {error}") from error
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the type and message of an exception, with the innermost line of protocol code that raised."""
+    frames = traceback.extract_tb(error.__traceback__)
+    own = [frame for frame in frames if _is_protocol_code(Path(frame.filename))]
+    where = f" in line {own[-1].lineno} of {Path(own[-1].filename).name}" if own else ""
+    return f"{type(error).__name__}{where}: {error}".removesuffix(": ")
+
+
+def _is_protocol_code(file: Path) -> bool:
+    """Return whether a file belongs to a protocol, and not to the host or the standard library."""
+    protocols = Path(__file__).parent
+    if file.is_relative_to(protocols.parent):
+        return file.is_relative_to(protocols)
+    in_library = file.is_relative_to(Path(traceback.__file__).parent) and "site-packages" not in file.parts
+    return file.is_absolute() and not in_library
+
+
+def from_path(path: Path) -> ModuleType:
+    """Import a file or a folder, once in a process."""
+    # By its whole path: a file called queue.py hides nothing, and two called abd.py are two.
+    name = f"comity_outside_{blake2b(bytes(path), digest_size=8).hexdigest()}"
+    if name in sys.modules:
+        return sys.modules[name]
+    file = path / "__init__.py" if path.is_dir() else path
+    spec = spec_from_file_location(name, file)
+    if not file.is_file() or spec is None or spec.loader is None:
+        raise UnusableProtocol(f"there is no Python file {file}")
+    module = sys.modules[name] = module_from_spec(spec)
+    try:
+        spec.loader.exec_module(module)
+    except BaseException:
+        del sys.modules[name]
+        raise
+    return module
+
+
+def _installed(name: str) -> ModuleType:
+    from importlib.metadata import entry_points
+
+    points = entry_points(group=GROUP)
+    if name not in points.names:
+        raise UnusableProtocol(
+            f"no installed package has this entry point in {GROUP} (available: "
+            f"{', '.join(sorted(points.names)) or 'none'}); to load a file or directory, pass ./{name}.py "
+            f"or ./{name}"
+        )
+    return importlib.import_module(points[name].module)

@@ -1,0 +1,260 @@
+"""What a quorum keyspace promises: what the arithmetic of N, R and W says."""
+
+from __future__ import annotations
+
+from comity.protocols.quorum.arithmetic import SIBLINGS, Quorums, quorum_promise, quorums_of
+from comity.protocols.quorum.options import QuorumOptions
+from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
+from comity.replica.guarantees import QUORUM, STAND_INS, LevelGuarantees, RoundTrips, counted, spelled
+
+ATOMIC_ELSEWHERE = "raft, paxos, chain or primary-backup"
+
+
+def promise(options: QuorumOptions, replicas: int) -> Guarantees:
+    """What is served at each level, and what the strongest one is."""
+    quorums = quorums_of(replicas, options.n, options.r, options.w)
+    strongest = quorum_promise(quorums.n, quorums.r, quorums.w, options.sloppy, options.conflicts).level
+    services = {
+        LINEARIZABLE: _linearizable(options, quorums, replicas),
+        SESSION: _session(options, quorums, replicas),
+        EVENTUAL: _eventual(options, quorums, replicas),
+    }
+    order = tuple(services)
+    levels = order[order.index(strongest) :]
+    first = services[strongest]
+    # Where R+W <= N some sides of any size may be left with reads, and reads there may be stale.
+    gives_up_consistency = (
+        strongest == EVENTUAL and min(quorums.r, quorums.w) <= replicas // 2 and replicas > 1
+    )
+    return Guarantees(
+        levels=levels,
+        refusals=_refusals(options, quorums, strongest),
+        partition="A" if gives_up_consistency else "C",
+        otherwise="C" if strongest == LINEARIZABLE else "L",
+        pacelc_reason=_reason(options, quorums, strongest),
+        read_quorum=first.read_quorum,
+        write_quorum=first.write_quorum,
+        crash_faults=(replicas if options.sloppy else quorums.n) - max(first.read_quorum, first.write_quorum),
+        read_round_trips=first.read_round_trips,
+        write_round_trips=first.write_round_trips,
+        reads=first.reads,
+        writes=first.writes,
+        stale=first.stale,
+        weaker={level: services[level] for level in levels[1:]},
+        convergence_ns=0 if replicas == 1 else options.anti_entropy_ns * (replicas - 1),
+        loses=strongest != LINEARIZABLE,
+        clocks=(
+            f"clock skew must stay below {spelled(options.tombstone_grace_ns)}; otherwise deleted keys may "
+            "reappear"
+            + (
+                ". At the session and eventual levels, the concurrent write with the latest timestamp wins"
+                if options.conflicts != SIBLINGS
+                else ""
+            )
+        ),
+        holders=quorums.n,
+        loss=_loss(options, quorums, strongest),
+        staleness=_staleness(options, quorums, strongest, replicas),
+        minority=_minority(options, quorums, replicas, first),
+        majority=_majority(options, quorums, first),
+    )
+
+
+# -- costs
+
+
+def _phase(need: int, quorums: Quorums, replicas: int) -> RoundTrips:
+    """All replicas are asked at once, so any quorum costs one; what needs one answer has it here, where the
+    replica asked is one of the key's."""
+    if need > 1:
+        return (1, 1)
+    return (0, 0 if quorums.n == replicas else 1)
+
+
+def _meeting(quorums: Quorums) -> int:
+    """How many answers a read needs that must not miss a write."""
+    return max(quorums.r, quorums.meeting_read)
+
+
+def _written_back(quorums: Quorums, replicas: int) -> RoundTrips:
+    """A read that answers only what a write quorum holds: where fewer than W were heard, or they disagree, it
+    stores what it found."""
+    need = _meeting(quorums)
+    ask, store = _phase(need, quorums, replicas), _phase(quorums.w, quorums, replicas)
+    return (ask[0] + (store[0] if need < quorums.w else 0), ask[1] + store[1])
+
+
+def _linearizable(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelGuarantees:
+    """ABD: a write asks for the highest tag first."""
+    ask = _phase(_meeting(quorums), quorums, replicas)
+    store = _phase(quorums.w, quorums, replicas)
+    return LevelGuarantees(
+        read_quorum=_meeting(quorums),
+        write_quorum=quorums.w,
+        read_round_trips=_written_back(quorums, replicas),
+        write_round_trips=(ask[0] + store[0], ask[1] + store[1]),
+        reads=QUORUM,
+        writes=QUORUM,
+        stale=False,
+    )
+
+
+def _blind_write(options: QuorumOptions, quorums: Quorums, replicas: int, need: int) -> RoundTrips:
+    """One phase; a removal asks first, for its reply."""
+    ask, store = _phase(need, quorums, replicas), _phase(quorums.w, quorums, replicas)
+    return (store[0], ask[1] + store[1])
+
+
+def _session(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelGuarantees:
+    """Reads meet every write; writes take a time of this replica's clock, and one that is slow may leave them
+    overwritten before anybody has seen them."""
+    return LevelGuarantees(
+        read_quorum=_meeting(quorums),
+        write_quorum=quorums.w,
+        read_round_trips=_written_back(quorums, replicas),
+        write_round_trips=_blind_write(options, quorums, replicas, _meeting(quorums)),
+        reads=QUORUM,
+        writes=QUORUM,
+        stale=options.conflicts != SIBLINGS,
+    )
+
+
+def _eventual(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelGuarantees:
+    """What R replicas tell, whether they were told or not."""
+    place = STAND_INS if options.sloppy else QUORUM
+    return LevelGuarantees(
+        read_quorum=quorums.r,
+        write_quorum=quorums.w,
+        read_round_trips=_phase(quorums.r, quorums, replicas),
+        write_round_trips=_blind_write(options, quorums, replicas, quorums.r),
+        reads=place,
+        writes=place,
+        stale=options.sloppy or not quorums.meet or options.conflicts != SIBLINGS,
+    )
+
+
+# -- words
+
+
+def _refusals(options: QuorumOptions, quorums: Quorums, strongest: str) -> dict[str, str]:
+    by_key = "each key is replicated independently, so writes to different keys are not ordered"
+    refusals = {
+        SEQUENTIAL: f"{by_key}. Use {ATOMIC_ELSEWHERE}"
+        + (", or request linearizable, which is stronger" if strongest == LINEARIZABLE else ""),
+        CAUSAL: f"{by_key}. Use gossip, {ATOMIC_ELSEWHERE}"
+        + (", or request linearizable, which is stronger" if strongest == LINEARIZABLE else ""),
+    }
+    if strongest == EVENTUAL:
+        refusals[SESSION] = _weak(options, quorums)
+    if strongest != LINEARIZABLE:
+        refusals[LINEARIZABLE] = (
+            _weak(options, quorums)
+            if strongest == EVENTUAL
+            else "conflicts=siblings keeps concurrent writes as multiple values. Set "
+            f"conflicts=last-writer-wins, or use {ATOMIC_ELSEWHERE}"
+        )
+    return refusals
+
+
+def _weak(options: QuorumOptions, quorums: Quorums) -> str:
+    reasons = []
+    if not quorums.meet:
+        reasons.append(
+            f"R+W = {quorums.r + quorums.w} <= N = {quorums.n}, so a read may miss an acknowledged write; "
+            f"raise R+W to {quorums.n + 1}"
+        )
+    if options.sloppy:
+        reasons.append(
+            "sloppy quorums store writes on fallback nodes, which a read may not contact; set sloppy=false"
+        )
+    return "; ".join([*reasons, f"or use {ATOMIC_ELSEWHERE}"])
+
+
+def _reason(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
+    sums = f"R+W = {quorums.r + quorums.w} {'>' if quorums.meet else '<='} N = {quorums.n}"
+    if strongest == LINEARIZABLE:
+        return (
+            f"{sums}, so read and write quorums overlap. Every request waits for its quorum, and a side of "
+            "a partition without one returns errors"
+        )
+    if strongest == SESSION:
+        return (
+            f"{sums}, so read and write quorums overlap, and a side of a partition without a quorum returns "
+            "errors. A write does not read the current version first, so concurrent writes become siblings"
+        )
+    words = f"{sums}, so a read may miss a write" if not quorums.meet else sums
+    if options.sloppy:
+        words += (
+            ". Sloppy quorums use fallback nodes in place of unreachable replicas, so read and write "
+            "quorums may not overlap"
+        )
+    return words + (
+        f". A request waits for at most {counted(max(quorums.r, quorums.w), 'replica')}, and succeeds on "
+        "any side of a partition that has enough of them"
+    )
+
+
+def _loss(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
+    disks = (
+        f"an acknowledged write survives as long as fewer than {counted(quorums.w, 'replica')} of its key "
+        "permanently lose their disks"
+        if quorums.w > 1
+        else "an acknowledged write is lost if its replica loses its disk before replicating it"
+    )
+    if strongest == LINEARIZABLE:
+        return disks + (
+            ". A write that returned an error or no reply may or may not have taken effect. At the session "
+            "and eventual levels, the concurrent write with the latest timestamp overwrites the others"
+        )
+    parts = [disks]
+    if options.conflicts == SIBLINGS:
+        parts.append(
+            f"up to {options.max_siblings} concurrent writes are kept as siblings, and beyond that the "
+            "oldest are dropped"
+        )
+    else:
+        parts.append(
+            "the concurrent write with the latest timestamp overwrites the others, even if they were "
+            "acknowledged"
+        )
+    if options.sloppy:
+        parts.append(
+            "a write that only a fallback node holds (a hint) is dropped after "
+            f"{spelled(options.hint_expiry_ns)}, or when that node holds more than {options.hint_entries:,} "
+            "hints"
+        )
+    return "; ".join(parts)
+
+
+def _staleness(options: QuorumOptions, quorums: Quorums, strongest: str, replicas: int) -> str:
+    if replicas == 1:
+        return "reads are never stale with one replica"
+    spread = (
+        "eventual reads usually lag by one network message. If a replica misses a write, it stays stale "
+        "until "
+        + ("read repair or " if options.read_repair else "")
+        + f"anti-entropy updates it (one peer every {spelled(options.anti_entropy_ns)}). During a "
+        "partition, the lag grows until the partition heals"
+    )
+    if strongest == EVENTUAL:
+        return spread
+    if strongest == SESSION:
+        return f"session reads see every write that W replicas acknowledged; {spread}"
+    return f"linearizable reads are never stale; {spread}"
+
+
+def _minority(options: QuorumOptions, quorums: Quorums, replicas: int, first: LevelGuarantees) -> str:
+    if replicas == 1:
+        return "not applicable: the keyspace has only one replica"
+    nodes = "nodes of the keyspace" if options.sloppy else f"of a key's {quorums.n} replicas"
+    return (
+        f"reads need {first.read_quorum} {nodes} and writes need {first.write_quorum}. Requests without a "
+        "quorum fail at the request deadline"
+    )
+
+
+def _majority(options: QuorumOptions, quorums: Quorums, first: LevelGuarantees) -> str:
+    words = "the same quorums apply. No failover is needed, because there is no leader"
+    if options.sloppy:
+        return words + ". Fallback nodes deliver their writes when the partition heals (hinted handoff)"
+    return words

@@ -1,0 +1,30 @@
+"""How simulations try and draw registers of quorums."""
+
+from __future__ import annotations
+
+from comity.replica.sim_profiles import DiagramStyle, SimProfile
+
+REMOVALS = (("set", 30), ("get", 35), ("delete", 35))
+
+ONCE = SimProfile(level="eventual", levels=("linearizable",), registers=(("set", 100),), keys=1_000_000_000)
+"""Every key is written once, and read in the end: an eventual keyspace loses nothing either."""
+
+TRIALS = (
+    SimProfile(kin=("quorum", "paxos", "raft", "chain", "primary-backup")),
+    SimProfile(name="eventual", level="eventual", options={"r": 1, "w": 1}, kin=("quorum", "raft", "gossip")),
+    SimProfile().but("one-key", keys=1),
+    SimProfile().but("many-keys", keys=20),
+    SimProfile().but("removals", registers=REMOVALS, keys=2),
+    SimProfile().but("churned", registers=REMOVALS, keys=30),
+    # Where a key is on some nodes of the view only, no two replicas hold the same.
+    SimProfile().but("moved", keys=20, converges=False),
+    SimProfile().but("sessions", level="session", moves=0.3),
+    ONCE.but("kept"),
+    ONCE.but("handed", converges=False),
+)
+
+DRAWN = (
+    DiagramStyle("request", "#d6336c", ("Turn",)),
+    DiagramStyle("repair", "#0c8599", ("Compare", "Differ", "Listing", "Missing", "Push", "Agreed")),
+    DiagramStyle("ping", "#adb5bd", ("Ping", "Pong")),
+)

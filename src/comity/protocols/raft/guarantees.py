@@ -1,0 +1,64 @@
+"""What a Raft keyspace promises."""
+
+from __future__ import annotations
+
+from comity.protocols.raft.options import RaftOptions
+from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
+from comity.replica.guarantees import RoundTrips, counted, spelled, weaker_reads
+
+
+def promise(options: RaftOptions, replicas: int) -> Guarantees:
+    """A majority elects the leader, commits every entry, and confirms the leader for reads."""
+    majority = replicas // 2 + 1
+    alone = replicas == 1
+    lease = options.lease_reads
+    write: RoundTrips = (0, 0) if alone else (1, 2)
+    read: RoundTrips = (0, 0) if alone else (0, 1) if lease else (1, 2)
+    election = f"{spelled(options.election_ns)} to {spelled(options.election_max_ns)}"
+    return Guarantees(
+        levels=(LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL),
+        partition="C",
+        otherwise="C",
+        pacelc_reason=(
+            "a write is acknowledged once a majority has it on disk. A linearizable read is served once "
+            + ("the leader holds a lease from a majority" if lease else "a majority has confirmed the leader")
+            + ". A minority partition can do neither"
+        ),
+        read_quorum=1 if lease else majority,
+        write_quorum=majority,
+        crash_faults=replicas - majority,
+        read_round_trips=read,
+        write_round_trips=write,
+        weaker=weaker_reads(majority, write),
+        failover_ns=0 if alone else options.election_max_ns,
+        convergence_ns=options.election_max_ns + options.heartbeat_ns,
+        clocks=(
+            f"clock drift must stay within {options.clock_drift:.2%}; otherwise a lease read may be stale"
+            if lease
+            else ""
+        ),
+        loss=(
+            "no acknowledged write is lost as long as permanent disk loss affects at most "
+            f"{counted(replicas - majority, 'replica')}. A write that returned an error or no reply may or "
+            "may not have taken effect"
+        ),
+        staleness=(
+            "linearizable reads are never stale. Weaker reads return what the local replica has applied, "
+            f"which usually lags by one network message plus {_notice(options)}. In a minority partition, "
+            "the lag grows until the partition heals"
+        ),
+        minority=(
+            "not applicable: the keyspace has only one replica"
+            if alone
+            else "writes and linearizable reads fail at the request deadline. Weaker reads return the data "
+            "from before the partition"
+        ),
+        majority=(
+            "service continues if the leader is on this side. Otherwise the replicas elect a leader in "
+            f"about {election}, or sooner if they detect that its process has exited"
+        ),
+    )
+
+
+def _notice(options: RaftOptions) -> str:
+    return "one event-loop iteration" if options.eager_commit else spelled(options.commit_notify_ns)
