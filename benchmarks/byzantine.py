@@ -11,9 +11,9 @@ from statistics import median
 from typing import Any
 
 from benchmarks.load import VALUE_BYTES, redis_benchmark_command
+from comity.chaos.cluster import Cluster, Node
+from comity.cli.charter import founded
 from comity.client.verifier import Verifier, quorum_of
-from comity.console.chaos.cluster import Cluster, Node
-from comity.console.charter import founded
 from comity.protocols.byzantine import signatures
 
 NODES = 4

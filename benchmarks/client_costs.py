@@ -14,8 +14,8 @@ from typing import Any
 import redis
 
 from benchmarks.clients import GATEWAY, cluster_with_gateway
+from comity.chaos.network import Endpoint
 from comity.client import Client
-from comity.console.chaos.network import Endpoint
 
 CONNECTIONS = 15_000
 AT_ONCE = 500

@@ -25,9 +25,9 @@ from redis.cluster import RedisCluster
 from redis.retry import Retry
 from redis.sentinel import Sentinel
 
+from comity.chaos.cluster import Cluster, Node, serve_command
+from comity.chaos.network import Endpoint, Loopback
 from comity.client import Client
-from comity.console.chaos.cluster import Cluster, Node, serve_command
-from comity.console.chaos.network import Endpoint, Loopback
 
 CLIENTS = 64
 NEVER = Retry(NoBackoff(), 0)

@@ -12,7 +12,7 @@ from typing import Any
 
 import redis
 
-from comity.console.chaos.cluster import Cluster, Node, connect
+from comity.chaos.cluster import Cluster, Node, connect
 
 NAMES = ("current", "savings")
 CLIENTS = 64

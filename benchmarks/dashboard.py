@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.integration.browsers import running
 
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 VIEWS = {
     "overview": "Commands/s",

@@ -19,7 +19,7 @@ from benchmarks.load import KEYS, VALUE_BYTES, Load, NotInstalled, redis_benchma
 from benchmarks.machine import cpu_seconds
 from benchmarks.systems import Comity, Etcd, System
 from benchmarks.throughput import Cell
-from comity.simulator.trials import TRIALS
+from comity.simulator.sim_profiles import TRIALS
 
 CLIENTS = 64
 TITLES = {

@@ -14,8 +14,8 @@ from benchmarks.load import (
     etcdload_program,
     redis_benchmark_command,
 )
-from comity.console.chaos.cluster import Cluster
-from comity.console.chaos.targets.etcd import Etcd
+from comity.chaos.cluster import Cluster
+from comity.chaos.targets.etcd import Etcd
 
 ROWS = {"put": ["SET", "far:__rand_int__", "x" * VALUE_BYTES], "get": ["GET", "far:__rand_int__"]}
 

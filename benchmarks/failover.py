@@ -10,7 +10,7 @@ from typing import Any
 import redis
 
 from benchmarks.systems import Comity
-from comity.console.chaos.cluster import Node, connect
+from comity.chaos.cluster import Node, connect
 
 PATIENCE_S = 30.0
 CLIENT_TIMEOUT_S = 10.0

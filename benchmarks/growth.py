@@ -23,7 +23,7 @@ import redis
 
 from benchmarks.load import VALUE_BYTES, redis_benchmark_command
 from benchmarks.machine import cpu_seconds
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 from comity.placement.slots import slot_of
 
 NAME = "orders"

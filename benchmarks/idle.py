@@ -11,7 +11,7 @@ from typing import Any
 
 from benchmarks.machine import cpu_seconds, resident_bytes
 from benchmarks.systems import Comity
-from comity.console.chaos.cluster import connect
+from comity.chaos.cluster import connect
 
 SETTLE_S = 5.0
 LAST = 10

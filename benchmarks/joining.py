@@ -13,10 +13,10 @@ import hiredis
 import redis
 
 from benchmarks.machine import busy
-from comity.console.chaos.cluster import Cluster, Node, serve_command
-from comity.console.chaos.network import Loopback
-from comity.console.http import order
-from comity.console.overview import known_at
+from comity.chaos.cluster import Cluster, Node, serve_command
+from comity.chaos.network import Loopback
+from comity.ops.admin_http import order
+from comity.ops.keyspace_status import known_at
 from comity.placement.slots import slot_of
 
 NAME = "orders"

@@ -10,8 +10,8 @@ from typing import Any
 
 from benchmarks.load import redis_benchmark_command
 from benchmarks.systems import Comity
-from comity.console.chaos.cluster import connect
-from comity.console.chaos.network import Endpoint
+from comity.chaos.cluster import connect
+from comity.chaos.network import Endpoint
 
 FEW, MANY = 100, 1_000_000
 AT_ONCE = 1000

@@ -15,9 +15,9 @@ from typing import Any
 
 import redis
 
+from comity.chaos.cluster import Cluster, Node, connect
 from comity.checkers import check_history
 from comity.checkers.recorder import Recorder
-from comity.console.chaos.cluster import Cluster, Node, connect
 
 NAME = "orders"
 FROM_CHAIN = "chain to paxos"

@@ -28,8 +28,8 @@ import redis
 
 from benchmarks.load import KEYS, VALUE_BYTES
 from benchmarks.systems import Comity
-from comity.console.chaos.cluster import Cluster, Node
-from comity.console.watch import RATE
+from comity.chaos.cluster import Cluster, Node
+from comity.cli.probe import RATE
 
 SLICES = ("usual", "usual", "usual", "watch", "dashboards")
 PART = 1 / len(SLICES)

@@ -30,10 +30,10 @@ from benchmarks.load import (
     redis_benchmark_command,
 )
 from benchmarks.machine import first_line_of
-from comity.console.chaos.cluster import Cluster, connect
-from comity.console.chaos.network import Loopback, Network, free_ports
-from comity.console.chaos.processes import ServerProcess, wait_until
-from comity.console.chaos.targets import etcd
+from comity.chaos.cluster import Cluster, connect
+from comity.chaos.network import Loopback, Network, free_ports
+from comity.chaos.processes import ServerProcess, wait_until
+from comity.chaos.targets import etcd
 
 PYSYNCOBJ = "pysyncobj==0.3.17"
 NODES = 3

@@ -17,9 +17,9 @@ from typing import Any
 from benchmarks.load import CACHE, KEYS, VALUE_BYTES, Load, LoadFailed, NotInstalled, redis_benchmark_command
 from benchmarks.machine import cpu_seconds, first_line_of
 from benchmarks.systems import Comity, System
-from comity.console.chaos.network import free_ports
-from comity.console.chaos.processes import ServerProcess, wait_until
-from comity.console.chaos.targets.postgresql import programs
+from comity.chaos.network import free_ports
+from comity.chaos.processes import ServerProcess, wait_until
+from comity.chaos.targets.postgresql import programs
 
 CLIENTS = 64
 SOURCE = Path(__file__).parent / "pgload" / "main.c"

@@ -6,8 +6,8 @@ On a secure node, the check logs in as the user in COMITY_URL and verifies the c
 import os
 import sys
 
-from comity.console.http import ask
-from comity.console.login import login_in, use
+from comity.ops.admin_http import ask
+from comity.ops.login import login_in, use
 
 use(login_in(os.environ["COMITY_URL"])[0])
 status = ask("127.0.0.1:" + os.environ["COMITY_ADMIN"].rpartition(":")[2], "/status")

@@ -6,7 +6,7 @@ Nodes a and b hold 1, and c holds 0. Each acts on its own message and the first 
 another 1 reported, so only a proposes 1. Then b hears that proposal and keeps 1; c does not, and takes 0.
 """
 
-from comity.lab.system import Event, System
+from comity.learn.lab.system import Event, System
 
 
 def choose(system: System) -> Event:

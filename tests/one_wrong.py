@@ -6,7 +6,7 @@ import os
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from comity.console.chaos.network import Loopback
+from comity.chaos.network import Loopback
 
 
 class OneWrong(Loopback):

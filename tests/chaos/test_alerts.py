@@ -15,7 +15,7 @@ import redis
 from tests.one_wrong import OneWrong
 from tests.posts import posts
 
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 from comity.server import pki_dir
 
 pytestmark = pytest.mark.soak

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 import redis
 
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 JOBS = 1000
 EXAMPLES = Path(__file__).parents[2] / "examples" / "applications"

@@ -28,7 +28,7 @@ from comity.backup.archive import Archive
 from comity.backup.errors import when
 from comity.backup.format import WHOLE
 from comity.backup.targets import target_at
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 pytestmark = pytest.mark.soak
 PLACE = "s3://backups/cluster"

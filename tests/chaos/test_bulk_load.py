@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 KEYS = 5_000_000
 AT_ONCE = 1_000

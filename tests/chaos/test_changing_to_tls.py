@@ -14,9 +14,9 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from comity.console.chaos.cluster import serve_command
-from comity.console.chaos.network import Loopback
-from comity.console.chaos.processes import ServerProcess, wait_until
+from comity.chaos.cluster import serve_command
+from comity.chaos.network import Loopback
+from comity.chaos.processes import ServerProcess, wait_until
 from comity.server import pki_dir, tls
 
 NODES = (1, 2, 3)

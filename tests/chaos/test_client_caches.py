@@ -19,9 +19,9 @@ from redis.cache import CacheConfig
 from redis.retry import Retry
 
 import comity
+from comity.chaos.cluster import Cluster
 from comity.checkers import Limits, Method, Recording, Status
 from comity.checkers.models import LEVELS
-from comity.console.chaos.cluster import Cluster
 
 METHODS = {"get": Method("read"), "set": Method("write", key=0, value=1)}
 CLIENTS = 6

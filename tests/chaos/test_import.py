@@ -12,7 +12,7 @@ import pytest
 import redis
 from tests.integration.test_redis_differential import _redis_server, running
 
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 pytestmark = [
     pytest.mark.slow,

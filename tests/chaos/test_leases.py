@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from tests.chaos import contender
 
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 PROCESSES, THREADS = 10, 10
 LEASE_S = 0.5

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from comity.console.chaos.network import CannotCutLinks, Loopback, Namespaces, free_ports
+from comity.chaos.network import CannotCutLinks, Loopback, Namespaces, free_ports
 
 can_cut = (
     sys.platform.startswith("linux") and os.geteuid() == 0 and all(map(shutil.which, ("ip", "iptables")))

@@ -16,7 +16,7 @@ import pytest
 import redis
 from tests.one_wrong import OneWrong
 
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 from comity.simulator.mutants import mutant_named
 
 pytestmark = pytest.mark.soak

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from comity.console.chaos.targets import postgresql
-from comity.console.chaos.targets.etcd import Etcd
-from comity.console.chaos.targets.postgresql import PostgreSQL
+from comity.chaos.targets import postgresql
+from comity.chaos.targets.etcd import Etcd
+from comity.chaos.targets.postgresql import PostgreSQL
 
 pytestmark = pytest.mark.slow
 needs_etcd = pytest.mark.skipif(bool(Etcd.missing()), reason=Etcd.missing())

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from comity.chaos.accounting import account_for
+from comity.chaos.network import free_ports
+from comity.chaos.processes import ServerProcess, wait_until
+from comity.chaos.scenario import Trial
 from comity.checkers.history import Outcome
 from comity.checkers.inputs import read_history
-from comity.console.chaos.account import account_for
-from comity.console.chaos.network import free_ports
-from comity.console.chaos.processes import ServerProcess, wait_until
-from comity.console.chaos.trial import Trial
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs redis-server")
 

@@ -11,8 +11,8 @@ from tests.chaos.test_real_cluster import comity as run
 from tests.unit.console.test_options import said
 
 import comity
-from comity.console.chaos.cluster import Cluster, Node
-from comity.console.chaos.processes import wait_until
+from comity.chaos.cluster import Cluster, Node
+from comity.chaos.processes import wait_until
 from comity.formats.versions import READ
 
 pytestmark = pytest.mark.slow

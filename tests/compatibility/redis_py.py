@@ -22,9 +22,9 @@ import redis
 import redis.asyncio
 
 import comity
+from comity.chaos.cluster import Cluster
 from comity.client import async_connections, connections
 from comity.client.options import Options
-from comity.console.chaos.cluster import Cluster
 
 UNITS = ("commands", "pipeline", "scripting", "lock", "encoding", "hash", "pubsub", "monitor")
 FILES = (

@@ -9,7 +9,7 @@ import pytest
 import redis
 
 import comity
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from tests.integration.nodes import Talk, until
 
 import comity
 from comity.backup.errors import when
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 VALUES = {
     ("SET", "{}string", "x", "PXAT", 4 * 10**12): ("PEXPIRETIME", "{}string"),

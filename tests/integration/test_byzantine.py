@@ -14,8 +14,8 @@ import redis
 from tests.one_wrong import OneWrong
 
 import comity
-from comity.console.chaos.cluster import Cluster
-from comity.console.chaos.processes import wait_until
+from comity.chaos.cluster import Cluster
+from comity.chaos.processes import wait_until
 
 pytestmark = pytest.mark.slow
 

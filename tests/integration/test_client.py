@@ -11,8 +11,8 @@ import pytest
 import redis
 
 import comity
+from comity.chaos.cluster import Cluster
 from comity.client import leases
-from comity.console.chaos.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

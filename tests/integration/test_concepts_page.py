@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from comity.console.local_data import LOCK, runner_of
-from comity.console.vacancy import taken
+from comity.ops.local.data_dir import LOCK, runner_of
+from comity.ops.local.preflight import taken
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/learning/distributed-systems-concepts.md"

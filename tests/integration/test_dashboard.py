@@ -14,7 +14,7 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import WebDriverWait
 from tests.integration.browsers import NEEDED, running
 
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 pytestmark = [*NEEDED, pytest.mark.slow]
 

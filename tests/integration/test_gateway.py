@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from comity.console.chaos.cluster import Cluster, Node, serve_command
-from comity.console.chaos.network import Loopback
+from comity.chaos.cluster import Cluster, Node, serve_command
+from comity.chaos.network import Loopback
 
 pytestmark = pytest.mark.slow
 

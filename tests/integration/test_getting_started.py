@@ -23,8 +23,8 @@ import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
-from comity.console.local_data import runner_of
-from comity.console.vacancy import taken
+from comity.ops.local.data_dir import runner_of
+from comity.ops.local.preflight import taken
 
 ROOT = Path(__file__).parents[2]
 QUICK_START = "docs/getting-started/quick-start.md"

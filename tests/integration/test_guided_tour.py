@@ -15,11 +15,11 @@ from unittest.mock import MagicMock
 import pytest
 from rich.console import Console
 
-from comity.console.chaos.processes import wait_until
-from comity.console.main import main
-from comity.console.tour.command import Guide
-from comity.console.tour.stops import STOPS, Step
-from comity.console.vacancy import taken
+from comity.chaos.processes import wait_until
+from comity.cli.main import main
+from comity.cli.tour import Guide
+from comity.learn.tour.steps import STOPS, Step
+from comity.ops.local.preflight import taken
 
 DOCS = Path(__file__).parents[2] / "docs"
 

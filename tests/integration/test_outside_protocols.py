@@ -10,7 +10,7 @@ import pytest
 import redis
 from tests.integration.nodes import ServedNode, served, until
 
-from comity.console.main import main
+from comity.cli.main import main
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "protocols"
 NAMES = ("abd", "viewstamped")

@@ -16,7 +16,7 @@ import redis
 from tests.integration.nodes import served, until
 from tests.integration.test_server_up import COMITY, free_base
 
-from comity.console.local_data import places_in, runner_of
+from comity.ops.local.data_dir import places_in, runner_of
 from comity.server.datadir import user_of
 
 KINDS = {

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import redis
 
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 from comity.server.pki_dir import PkiDirectory
 
 IOREDIS = """

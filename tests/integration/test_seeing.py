@@ -19,8 +19,8 @@ from tests.integration.nodes import until
 from tests.one_wrong import OneWrong
 from tests.posts import posts
 
+from comity.chaos.cluster import Cluster
 from comity.checkers import Status, analyse, open_history
-from comity.console.chaos.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from redis.retry import Retry
 from redis.sentinel import Sentinel
 from tests.integration.nodes import until
 
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from tests.integration.nodes import Nodes, ServedNode, Talk, one, served, until
 
-from comity.console.main import main
+from comity.cli.main import main
 
 DEADLINE_ENVIRONMENT = {"COMITY_BOUNDS_REQUEST_DEADLINE_NS": "1500ms"}
 

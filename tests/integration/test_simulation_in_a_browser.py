@@ -15,9 +15,9 @@ from selenium.webdriver.common.keys import Keys
 from tests.integration.browsers import NEEDED, running
 from tests.simulation.slides import ABD, BUGS, kept
 
-from comity.console.run_files import write_diagram
+from comity.cli.simulate_files import write_diagram
+from comity.simulator.diagrams.recording import record
 from comity.simulator.generate import case_of
-from comity.simulator.recording import record
 
 pytestmark = [*NEEDED, pytest.mark.slow]
 BOXES = """return [...document.querySelectorAll('text')].map(each => {

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from comity.console.main import main
+from comity.cli.main import main
 from comity.workbench import Bounds, Fault, Settings, Unusable, run
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "workbench"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from comity.measure.balancers import SCENES, moved, serve
 from comity.placement.balancers import BALANCERS
-from comity.simulator.balancers import SCENES, moved, serve
 
 
 @pytest.mark.parametrize("balancer", ["resource-based", "two-choices"])

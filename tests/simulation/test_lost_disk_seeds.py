@@ -2,9 +2,9 @@
 
 import pytest
 
+from comity.simulator.faults.lost_disk import FIRST_SEED
 from comity.simulator.generate import case_of, run_case, with_liars
-from comity.simulator.lost_disk import FIRST_SEED
-from comity.simulator.trials import TRIALS
+from comity.simulator.sim_profiles import TRIALS
 
 
 @pytest.mark.slow

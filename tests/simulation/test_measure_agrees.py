@@ -7,10 +7,10 @@ from functools import cache
 import msgspec
 import pytest
 
-from comity.simulator.failover import MACHINE, PROCESS, WAYS, hit, summarise_gaps
-from comity.simulator.measure import KINDS, Plan, ruler, run
-from comity.simulator.measured import Measured, agrees, summarise
-from comity.simulator.topologies import named
+from comity.measure.failover import MACHINE, PROCESS, WAYS, hit, summarise_gaps
+from comity.measure.keyspaces import KINDS, Plan, ruler, run
+from comity.measure.results import Measured, agrees, summarise
+from comity.simulator.runtime.topologies import named
 
 SEEDS = (0, 1)
 """In the first the node that leads is cut off, in the second another."""

@@ -14,9 +14,9 @@ from comity.checkers.models import LEVELS
 from comity.replica import SeededRng
 from comity.simulator.generate import case_of
 from comity.simulator.settings import Case, Fault, Operation
+from comity.simulator.sim_profiles import trial_of
 from comity.simulator.simulation import Simulation
-from comity.simulator.trials import trial_of
-from comity.simulator.workload import operations_of
+from comity.simulator.workloads.plan import operations_of
 
 SEEDS = 8
 DURATION_MS = 4000

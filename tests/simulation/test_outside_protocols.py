@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from comity.console.main import main
+from comity.cli.main import main
 from comity.protocols import load
 from comity.protocols.plugins import read, with_outside
 from comity.simulator.campaign import Plan, hunt
 from comity.simulator.generate import run_case
-from comity.simulator.outside import include
+from comity.simulator.plugins import include
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "protocols"

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from comity.console import exits
-from comity.console.main import main
+from comity.chaos import exit_codes
+from comity.cli.main import main
 from comity.simulator import campaign
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "protocols"
@@ -72,7 +72,7 @@ def simulate(words):
 def test_protocol_that_cannot_start_is_reported_with_its_cause(example, fault, capsys):
     parts, cause = FAULTS[fault]
     line = write_protocol(example, **parts)
-    assert simulate("--nodes 1 --seeds 1000 --start-seed 5") == exits.UNUSABLE
+    assert simulate("--nodes 1 --seeds 1000 --start-seed 5") == exit_codes.UNUSABLE
     said = capsys.readouterr()
     assert said.err.startswith(f"comity simulate: own.py: protocol {example} cannot be started (seed 5): ")
     assert cause.replace("LINE", str(line)) in said.err
@@ -81,19 +81,19 @@ def test_protocol_that_cannot_start_is_reported_with_its_cause(example, fault, c
 
 def test_protocol_that_rejects_its_first_write_is_reported_with_its_own_error(capsys):
     write_protocol("abd", f"def execute(self, now_ns, request, operation): {REJECT}")
-    assert simulate("--nodes 1") == exits.UNUSABLE
+    assert simulate("--nodes 1") == exit_codes.UNUSABLE
     assert "its first write failed: ERR read only" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("words", ["--seed 3", "--mutants", "--mutant abd-no-write-back"])
 def test_startup_failure_is_reported_as_json_in_every_mode(words, capsys):
     write_protocol("abd", "def __init__(self, *given): raise KeyError('peers')")
-    assert simulate(f"{words} --json") == exits.UNUSABLE
+    assert simulate(f"{words} --json") == exit_codes.UNUSABLE
     said = json.loads(capsys.readouterr().out)
     assert (said["status"], "cannot be started" in said["reason"]) == ("unusable", True)
 
 
 def test_broken_invariant_during_startup_is_still_a_violation(capsys):
     write_protocol("abd", "def check(self): assert False, 'two copies differ'")
-    assert simulate("--nodes 1 --seed 0 --seconds 0.5 --no-shrink") == exits.BROKEN
+    assert simulate("--nodes 1 --seed 0 --seconds 0.5 --no-shrink") == exit_codes.BROKEN
     assert "VIOLATION of invariant" in capsys.readouterr().out

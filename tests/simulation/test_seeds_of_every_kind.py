@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from comity.simulator.generate import case_of, run_case
-from comity.simulator.trials import TRIALS
+from comity.simulator.sim_profiles import TRIALS
 
 SEEDS = 3
 

@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from comity.checkers import Status, analyse, read_history
-from comity.console.main import main
+from comity.cli.main import main
 from comity.simulator.campaign import Plan, hunt
 from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
 from comity.simulator.settings import decode_case, encode_case
-from comity.simulator.shrink import NotFailing, minimise, shrink
+from comity.simulator.shrinking.shrinker import NotFailing, minimise, shrink
 
 MUTANT = "commits-alone"
 

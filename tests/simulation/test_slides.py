@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from tests.simulation.slides import ABD, BUGS, ROOT, VIEWSTAMPED, kept
 
 from comity.simulator.campaign import Plan, hunt
-from comity.simulator.diagram import Drawing, draw
+from comity.simulator.diagrams.recording import record
+from comity.simulator.diagrams.space_time import Drawing, draw
 from comity.simulator.generate import case_of, run_case
-from comity.simulator.recording import record
-from comity.simulator.reductions import recorded
 from comity.simulator.settings import Case, Fault, decode_case, encode_case
-from comity.simulator.shrink import shrink, watched
+from comity.simulator.shrinking.reductions import recorded
+from comity.simulator.shrinking.shrinker import shrink, watched
 
 
 def fits_a_slide(case: Case) -> str:

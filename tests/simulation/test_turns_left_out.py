@@ -12,7 +12,7 @@ from comity.node import Host
 from comity.node.groups.log.replica import LogReplica
 from comity.replica import NEVER
 from comity.simulator.generate import case_of, run_case
-from comity.simulator.process import Process
+from comity.simulator.runtime.process import Process
 
 MILLISECOND_NS = 1_000_000
 

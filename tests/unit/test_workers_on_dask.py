@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import comity
-from comity.console.main import main
+from comity.cli.main import main
 from comity.workers import BackendMissing, silent, spread_over
 from comity.workers.on_dask import Dask
 

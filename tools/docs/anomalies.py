@@ -19,7 +19,7 @@ from pathlib import Path
 
 from comity.checkers import Analysis, Reading, Verdict, analyse, open_history
 from comity.checkers.report.picture import picture
-from comity.console.main import main as comity
+from comity.cli.main import main as comity
 
 ROOT = Path(__file__).resolve().parents[2]
 HISTORIES = Path("docs/tour")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from comity.simulator.byzantine.faulty_node import LIES
 from comity.simulator.campaign import Plan, cores, run_seed
-from comity.simulator.liars import LIES
 from comity.workers import spread
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "concepts" / "byzantine-fault-tolerance.md"

@@ -18,8 +18,8 @@ from typing import Any, get_args
 
 from typer.main import get_command
 
-from comity.console.main import COMMANDS, SECTIONS, application
-from comity.console.options import AsJson, Url
+from comity.cli.main import COMMANDS, SECTIONS, application
+from comity.cli.options import AsJson, Url
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "cli.md"
 MARKER = "<!-- make docs: everything below is made from the command line -->\n"

@@ -14,7 +14,7 @@ import redis
 from selenium import webdriver
 from selenium.webdriver.chrome.service import Service
 
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 IMAGES = Path(__file__).resolve().parents[2] / "docs" / "images"
 KEYSPACES = {

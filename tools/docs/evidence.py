@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from comity.simulator.mutants import MUTANTS
-from comity.simulator.trials import TRIALS, VARIANTS
+from comity.simulator.sim_profiles import TRIALS, VARIANTS
 
 HERE = Path(__file__).parent
 PAGE = HERE.parents[1] / "docs" / "reference" / "test-evidence.md"

@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from comity.console.chaos.targets.anomalies import ANOMALIES
+from comity.chaos.targets.anomalies import ANOMALIES
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "verifying" / "etcd-and-postgresql.md"
 COMMON = "--cut-links --minutes 2 --rate 100 --seed 1"

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from comity.simulator.detection import SIZES, Row, markdown, measure, plot
+from comity.measure.detectors import SIZES, Row, markdown, measure, plot
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = Path("docs/learning/failure-detectors.md")

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from comity.simulator.balancers import compare
+from comity.measure.balancers import compare
+from comity.measure.campaign import gaps_all, measure_all
+from comity.measure.charts import balancing, failover, pacelc
+from comity.measure.failover import Gap
+from comity.measure.keyspaces import KINDS, Plan
+from comity.measure.results import Measured, agrees
 from comity.simulator.campaign import cores
-from comity.simulator.campaign_measures import gaps_all, measure_all
-from comity.simulator.charts import balancing, failover, pacelc
-from comity.simulator.failover import Gap
-from comity.simulator.measure import KINDS, Plan
-from comity.simulator.measured import Measured, agrees
-from comity.simulator.topologies import named
+from comity.simulator.runtime.topologies import named
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 IMAGES = DOCS / "images"

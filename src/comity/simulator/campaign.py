@@ -11,15 +11,15 @@ from typing import Any
 
 import msgspec
 
-from comity.simulator.choice import Choice
 from comity.simulator.coverage import Confidence, Coverage, Covered
 from comity.simulator.errors import Violation
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
 from comity.simulator.mutants import mutant_named
-from comity.simulator.outside import include
+from comity.simulator.plugins import include
+from comity.simulator.scenario import Choice
 from comity.simulator.settings import Case
+from comity.simulator.sim_profiles import Trial, trial_of
 from comity.simulator.simulation import Result
-from comity.simulator.trials import Trial, trial_of
 from comity.workers import Tell, silent, spread
 
 COLLECT_EVERY = 50_000
@@ -203,7 +203,7 @@ def _run_among(plans: Sequence[Plan], task: tuple[int, int]) -> tuple[int, Resul
     return task[0], *run_seed(plans[task[0]], task[1])
 
 
-class Hunt(msgspec.Struct, frozen=True, kw_only=True):
+class MutantSearch(msgspec.Struct, frozen=True, kw_only=True):
     """What became of one mutant."""
 
     mutant: str
@@ -217,7 +217,9 @@ class Hunt(msgspec.Struct, frozen=True, kw_only=True):
     simulated_ms: int = 0
 
 
-def hunt(mutant: str, *, first: int = 0, seeds: int = 300, healthy: int = 3, source: str = "") -> Hunt:
+def hunt(
+    mutant: str, *, first: int = 0, seeds: int = 300, healthy: int = 3, source: str = ""
+) -> MutantSearch:
     """Run a mutant seed by seed until it is caught, and its world without the bug for a few seeds."""
     simulated_ms = 0
     wrong: dict[int, Violation] = {}
@@ -232,7 +234,7 @@ def hunt(mutant: str, *, first: int = 0, seeds: int = 300, healthy: int = 3, sou
         result = run_case(plan.case(seed))
         simulated_ms += result.simulated_ms
         if result.violation is not None:
-            return Hunt(
+            return MutantSearch(
                 mutant=mutant,
                 seed=seed,
                 violation=result.violation,
@@ -240,7 +242,7 @@ def hunt(mutant: str, *, first: int = 0, seeds: int = 300, healthy: int = 3, sou
                 healthy=wrong,
                 simulated_ms=simulated_ms,
             )
-    return Hunt(
+    return MutantSearch(
         mutant=mutant, seed=None, violation=None, seeds=seeds, healthy=wrong, simulated_ms=simulated_ms
     )
 
@@ -254,7 +256,7 @@ def hunts(
     seeds: int = 300,
     source: str = "",
     tell: Tell = silent,
-) -> Iterator[Hunt]:
+) -> Iterator[MutantSearch]:
     """`hunt` for each of several mutants, in parallel, as they end: see `spread`."""
     task = partial(hunt, first=first, seeds=seeds, source=source)
     return spread(task, mutants, jobs=jobs, backend=backend, tell=tell)

@@ -16,7 +16,7 @@ from zlib import crc32
 import msgspec
 
 from comity.node.groups.base import GroupHandle
-from comity.simulator.messages import status_of
+from comity.simulator.runtime.message_names import status_of
 from comity.simulator.simulation import Result, Simulation
 
 LOOK_EVERY_NS = 200_000_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 
-class Guilt(msgspec.Struct, frozen=True, kw_only=True):
+class Witness(msgspec.Struct, frozen=True, kw_only=True):
     """Which operations show a violation, in virtual time."""
 
     key: str
@@ -33,14 +33,14 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """In virtual time."""
     node: int = 0
     """The node where it showed, 0 for none in particular."""
-    guilt: Guilt | None = None
+    guilt: Witness | None = None
     """Where a checker of histories has found it."""
 
 
 class ViolationFound(Exception):
     """Stops a simulation at once."""
 
-    def __init__(self, kind: str, detail: str, node: int = 0, guilt: Guilt | None = None) -> None:
+    def __init__(self, kind: str, detail: str, node: int = 0, guilt: Witness | None = None) -> None:
         super().__init__(f"{kind}: {detail}")
         self.kind = kind
         self.detail = detail

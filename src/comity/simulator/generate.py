@@ -8,21 +8,21 @@ import msgspec
 
 from comity.keyspaces.catalogue import ENGINE
 from comity.replica import SeededRng
-from comity.simulator import wrong_clocks
-from comity.simulator.charters import IDEAL
-from comity.simulator.faults import fault_of, plan
-from comity.simulator.liars import LIES
-from comity.simulator.lost_disk import with_lost_disk
+from comity.simulator.byzantine.attacker import TREASONS
+from comity.simulator.byzantine.charters import IDEAL
+from comity.simulator.byzantine.faulty_node import LIES
+from comity.simulator.byzantine.simulation import ByzantineSimulation, besieged
+from comity.simulator.faults import wrong_clocks
+from comity.simulator.faults.injector import fault_of, plan
+from comity.simulator.faults.lost_disk import with_lost_disk
+from comity.simulator.faults.mixed_versions import upgraded
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.mutation import replaced
-from comity.simulator.outside import include
+from comity.simulator.plugins import include
 from comity.simulator.settings import Case, Fault
-from comity.simulator.siege import Siege, besieged
+from comity.simulator.sim_profiles import trial_of
 from comity.simulator.simulation import Result, Simulation
-from comity.simulator.traitors import TREASONS
-from comity.simulator.trials import trial_of
-from comity.simulator.versions import upgraded
-from comity.simulator.workload import clients_of, operations_of
+from comity.simulator.workloads.plan import clients_of, operations_of
 
 QUICK_TURNS_US = (20, 400)
 MEMBERSHIP = frozenset({"transfer", "remove", "replace"})
@@ -118,7 +118,7 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
     """Run a case, with its mutant if it names one. attach: given the simulation before it starts."""
     include(case.source)
     with inserted(mutant_named(case.mutant) if case.mutant else None), replaced(IDEAL):
-        simulation = Siege(case) if trial_of(case.protocol).chartered else Simulation(case)
+        simulation = ByzantineSimulation(case) if trial_of(case.protocol).chartered else Simulation(case)
         if attach is not None:
             attach(simulation)
         return simulation.run()

@@ -13,18 +13,18 @@ from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import Catalogue, GroupSpec
 from comity.keyspaces.creation import KeyspaceSpec, wanted_of
 from comity.keyspaces.options import is_log, majority_settles
-from comity.simulator import transfers
-from comity.simulator.clients import SimulatedClient
-from comity.simulator.cluster import Cluster
-from comity.simulator.environment import Protocols
-from comity.simulator.errors import Guilt, Violation, ViolationFound
-from comity.simulator.faults import Nemesis
-from comity.simulator.listeners import Listener
-from comity.simulator.process import Process
+from comity.simulator.errors import Violation, ViolationFound, Witness
+from comity.simulator.faults.injector import Nemesis
+from comity.simulator.faults.wrong_clocks import check_expiry
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.runtime.environment import Protocols
+from comity.simulator.runtime.process import Process
+from comity.simulator.runtime.recorded_choices import Timing
 from comity.simulator.settings import Case, Client, Operation
-from comity.simulator.timing import Timing
-from comity.simulator.trials import NAME
-from comity.simulator.wrong_clocks import check_expiry
+from comity.simulator.sim_profiles import NAME
+from comity.simulator.workloads import transactions
+from comity.simulator.workloads.clients import SimulatedClient
+from comity.simulator.workloads.tracking_clients import Listener
 
 MILLISECOND_NS = 1_000_000
 STEP_NS = 200 * MILLISECOND_NS
@@ -155,7 +155,7 @@ class Simulation:
                 violation = self._violation("exception", traceback.format_exc(limit=-8), 0)
         return self._result(violation, unknown)
 
-    def _violation(self, kind: str, detail: str, node: int, guilt: Guilt | None = None) -> Violation:
+    def _violation(self, kind: str, detail: str, node: int, guilt: Witness | None = None) -> Violation:
         return Violation(
             kind=kind, detail=detail, time_ms=self.world.now_ns // MILLISECOND_NS, node=node, guilt=guilt
         )
@@ -329,7 +329,7 @@ class Simulation:
             reader.ask(Operation(at_ms=0, client=LAST_READER, kind="see", key=key))
         counts = 0
         if self.cluster.trial.transactions:
-            every = msgspec.json.encode([(key, None) for key in transfers.LISTS]).decode()
+            every = msgspec.json.encode([(key, None) for key in transactions.LISTS]).decode()
             for kind, text in (("lists", every), ("sum", "[]")):
                 reader.ask(Operation(at_ms=0, client=LAST_READER, kind=kind, key="", value=text))
                 counts += 1
@@ -424,11 +424,11 @@ class Simulation:
 FINAL = frozenset({"set", "get", "cas", "setnx", "getset", "del", "delete", "incr", "append", "once"})
 
 
-def _guilt(verdicts: tuple[Verdict, ...]) -> Guilt | None:
+def _guilt(verdicts: tuple[Verdict, ...]) -> Witness | None:
     for verdict in verdicts[:1]:
         if guilty := verdict.stuck or tuple(edge.source for edge in verdict.cycle) or verdict.witness[-1:]:
             around = (*guilty, *(verdict.linearization or verdict.witness)[-3:])
-            return Guilt(
+            return Witness(
                 key=str(verdict.key or guilty[0].key or ""),
                 asked_ns=tuple(each.invoked_ns or 0 for each in guilty),
                 from_ns=min(each.invoked_ns or 0 for each in around),

@@ -13,7 +13,7 @@ import redis
 from tests.integration.client.between import Awaited, Connect, Relay
 
 import comity
-from comity.console.chaos.cluster import Cluster, Node
+from comity.chaos.cluster import Cluster, Node
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from tests.integration.client.between import Connect, Relay
 from tests.integration.nodes import until
 
 import comity
-from comity.console.chaos.cluster import Cluster
+from comity.chaos.cluster import Cluster
 
 
 def test_a_call_to_a_silent_node_ends_by_its_deadline(connect: Connect, relay: Relay) -> None:

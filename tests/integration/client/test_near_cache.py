@@ -15,8 +15,8 @@ from tests.integration.client.between import Connect, Relay
 from tests.integration.nodes import until
 
 import comity
+from comity.chaos.cluster import Cluster
 from comity.client import adapter
-from comity.console.chaos.cluster import Cluster
 
 NEAR: dict[str, Any] = {"level": "session", "near_cache": 5000}
 

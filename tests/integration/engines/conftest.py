@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from comity.console.chaos.cluster import Cluster
-from comity.console.chaos.targets.etcd import Etcd
-from comity.console.chaos.targets.postgresql import PostgreSQL
+from comity.chaos.cluster import Cluster
+from comity.chaos.targets.etcd import Etcd
+from comity.chaos.targets.postgresql import PostgreSQL
 
 
 @pytest.fixture(scope="module")

@@ -24,7 +24,7 @@ from comity.protocols.engine.contract import (
 )
 from comity.server.external import connect
 from comity.server.external.postgresql import PostgreSQL, findings
-from comity.simulator.engine import SimulatedEngine
+from comity.simulator.runtime.external_backend import SimulatedEngine
 
 GIVEN = os.environ.get("COMITY_ENGINE", "")
 

@@ -16,11 +16,11 @@ from typing import Any
 import pytest
 import redis
 
+from comity.chaos.cluster import Cluster, Node
+from comity.chaos.processes import wait_until
+from comity.chaos.targets.etcd import Etcd
+from comity.chaos.targets.postgresql import PostgreSQL
 from comity.checkers import Recorder, Status, check_history
-from comity.console.chaos.cluster import Cluster, Node
-from comity.console.chaos.processes import wait_until
-from comity.console.chaos.targets.etcd import Etcd
-from comity.console.chaos.targets.postgresql import PostgreSQL
 
 pytestmark = pytest.mark.slow
 Connection: Any = redis.Connection

@@ -7,7 +7,7 @@ from unittest import mock
 
 import typer.main
 
-from comity.console.main import main
+from comity.cli.main import main
 
 _BUILT_IN = ("version", "help", "-V", "--version", "-h", "--help")
 _FILE = "FILE"
@@ -84,7 +84,7 @@ def _record_command(command, path):
 
 
 def record():
-    from comity.console.main import COMMANDS
+    from comity.cli.main import COMMANDS
 
     recorded = {word: [word] for word in _BUILT_IN if _parse([word])[0]}
     for name in COMMANDS:

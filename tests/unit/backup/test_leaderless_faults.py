@@ -8,7 +8,7 @@ from tests.unit.backup.test_moments import started
 
 from comity.backup.format import WHOLE
 from comity.backup.replay import moment_in
-from comity.console.restore import _notes
+from comity.cli.restore import _notes
 
 
 def cut(*pairs):

@@ -15,8 +15,8 @@ from tests.unit.backup.test_moments import started
 from tests.unit.node.small_cluster import Cluster
 
 from comity.backup.restore_online import renamed
-from comity.console import recover
-from comity.console.backup import verify
+from comity.cli import recover
+from comity.cli.backup import verify
 from comity.server.datadir import _LOCK, Bootstrap, DataDirectory
 from comity.store.engines.rocksdb import RocksEngine
 

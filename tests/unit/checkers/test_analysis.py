@@ -24,7 +24,7 @@ from comity.checkers import (
 from comity.checkers.datatypes import Register
 from comity.checkers.parallel import check_in_parallel
 from comity.checkers.report.html import page
-from comity.console.main import main
+from comity.cli.main import main
 
 HOSTILE = "</script><script>alert(1)</script>"
 

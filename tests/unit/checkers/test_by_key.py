@@ -19,7 +19,7 @@ from tests.unit.checkers.test_linearizable_differential import draw_cas_register
 from comity.checkers import Analysis, Limits, Status, analyse, by_key, inputs, open_history, write_history
 from comity.checkers.by_key import ByKey, parts, spill
 from comity.checkers.linearizability import decision
-from comity.console.main import main
+from comity.cli.main import main
 
 LIMITS = Limits(clock_ns=lambda: 0)
 

@@ -35,7 +35,7 @@ from comity.checkers.report.picture import MOST_OPERATIONS, picture, telling
 from comity.checkers.report.picture.arrows import Arrow, Box, route
 from comity.checkers.report.picture.labels import CHARACTER, label_of
 from comity.checkers.report.picture.order import order_of
-from comity.console.main import main
+from comity.cli.main import main
 
 SVG = "{http://www.w3.org/2000/svg}"
 HOSTILE = "</text><script>alert(1)</script>\x00\ud800&"

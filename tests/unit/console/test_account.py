@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from comity.chaos.accounting import account_for, longest_silence_ns, slowest_recovery_ns
 from comity.checkers.history import History
 from comity.checkers.recorder import Recorder
-from comity.console.chaos.account import account_for, longest_silence_ns, slowest_recovery_ns
 
 
 def history(*operations: tuple[str, str, Any, str, Any]) -> History:

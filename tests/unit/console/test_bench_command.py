@@ -13,8 +13,8 @@ import pytest
 import typer
 from typer.testing import CliRunner, Result
 
-from comity.console.bench import bench
-from comity.console.chaos.network import free_ports
+from comity.chaos.network import free_ports
+from comity.cli.bench import bench
 
 app = typer.Typer()
 app.command()(bench)

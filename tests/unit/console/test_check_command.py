@@ -10,7 +10,7 @@ import typer
 from typer.testing import CliRunner, Result
 
 from comity.checkers import Recorder, write_history
-from comity.console.check import check
+from comity.cli.check import check
 
 app = typer.Typer()
 app.command()(check)

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from tests.integration.nodes import until
 
-from comity.console import child as children
-from comity.console.child import Child
+from comity.ops.local import child as children
+from comity.ops.local.child import Child
 
 
 def child_that(does: str, log: Path) -> Child:

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from comity.console.doctor import cluster, machine
-from comity.console.nodes import Seen
+from comity.ops.doctor import cluster, machine
+from comity.ops.node_status import Seen
 
 
 def test_a_taken_port_a_low_limit_and_leftovers_are_found_before_a_node_runs(tmp_path: Path) -> None:

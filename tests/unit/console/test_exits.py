@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from comity.console import check, exits
-from comity.console.main import main
+from comity.chaos import exit_codes
+from comity.cli import check
+from comity.cli.main import main
 
 
 def test_a_crash_is_not_taken_for_a_broken_promise(
@@ -17,13 +18,13 @@ def test_a_crash_is_not_taken_for_a_broken_promise(
     monkeypatch.setattr(check, "_one", fails)
     with pytest.raises(SystemExit) as ended:
         main(["check", "history.jsonl"])
-    assert ended.value.code == exits.CRASHED
+    assert ended.value.code == exit_codes.CRASHED
     said = capsys.readouterr().err
     assert "RuntimeError: a fault of our own" in said
     assert said.splitlines()[-1].startswith("comity check crashed. This is a bug")
 
 
 def test_of_several_answers_the_worst_is_told() -> None:
-    assert exits.worst([exits.HELD, exits.UNDECIDED, exits.BROKEN]) == exits.BROKEN
-    assert exits.worst([exits.HELD, exits.NOTHING_TESTED]) == exits.NOTHING_TESTED
-    assert exits.worst([]) == exits.NOTHING_TESTED
+    assert exit_codes.worst([exit_codes.HELD, exit_codes.UNDECIDED, exit_codes.BROKEN]) == exit_codes.BROKEN
+    assert exit_codes.worst([exit_codes.HELD, exit_codes.NOTHING_TESTED]) == exit_codes.NOTHING_TESTED
+    assert exit_codes.worst([]) == exit_codes.NOTHING_TESTED

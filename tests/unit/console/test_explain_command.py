@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import pytest
 
-from comity.console.main import main
-from comity.console.port import words_of
+from comity.cli.main import main
+from comity.ops.redis_connection import words_of
 
 
 class Done(NamedTuple):

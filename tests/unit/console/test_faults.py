@@ -12,11 +12,11 @@ from typing import Any, cast
 
 import pytest
 
-from comity.console.chaos import faults
-from comity.console.chaos.cluster import Cluster
-from comity.console.chaos.faults import FAMILIES, Fault, FaultEvent, Nemesis, draw_fault
-from comity.console.chaos.keyspace import Keys, Kind, kind_of
-from comity.console.chaos.processes import ProcessFailed, ServerProcess, wait_until
+from comity.chaos import faults
+from comity.chaos.cluster import Cluster
+from comity.chaos.faults import FAMILIES, Fault, FaultEvent, Nemesis, draw_fault
+from comity.chaos.processes import ProcessFailed, ServerProcess, wait_until
+from comity.chaos.workload_keys import Keys, Kind, kind_of
 
 
 class FakeNode:

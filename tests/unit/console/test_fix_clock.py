@@ -6,9 +6,9 @@ from types import SimpleNamespace
 from tests.unit.node.small_cluster import Cluster
 from typer.testing import CliRunner
 
-from comity.console import clock
-from comity.console.doctor import cluster as doctor
-from comity.console.doctor.findings import PROBLEM
+from comity.cli import fix_clock
+from comity.ops.doctor import cluster as doctor
+from comity.ops.doctor.findings import PROBLEM
 
 
 def test_doctor_names_the_command_that_resets_every_log(monkeypatch):
@@ -31,15 +31,15 @@ def test_doctor_names_the_command_that_resets_every_log(monkeypatch):
 
     seen = [SimpleNamespace(node=node, redis=node, status={}) for node in cluster.hosts]
     monkeypatch.setattr(doctor, "connect", connect)
-    monkeypatch.setattr(clock, "connect", connect)
-    monkeypatch.setattr(clock, "survey", lambda url: seen)
-    monkeypatch.setattr(clock, "POLL_S", 0)
+    monkeypatch.setattr(fix_clock, "connect", connect)
+    monkeypatch.setattr(fix_clock, "survey", lambda url: seen)
+    monkeypatch.setattr(fix_clock, "POLL_S", 0)
 
     def problems():
         return [each for each in doctor.clocks_and_alerts(seen) if PROBLEM in each]
 
     assert ["comity fix-clock" in str(each) for each in problems()] == [True] * 3
-    result = CliRunner().invoke(clock.app, [])
+    result = CliRunner().invoke(fix_clock.app, [])
     assert (result.exit_code, result.output.count("set back by 86,")) == (0, 3), result.output
     assert not problems()
     cluster.run(1100)

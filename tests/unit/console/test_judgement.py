@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from comity.chaos import exit_codes
+from comity.chaos.verdict import Evidence, judge
 from comity.checkers import History, Limits, Recorder, Status
-from comity.console import exits
-from comity.console.chaos.judgement import Evidence, judge
 
 
 def sound_history() -> History:
@@ -64,7 +64,7 @@ def test_a_cluster_that_acknowledged_nothing_has_kept_nothing() -> None:
     recorder.invoke(2, "GET", "ledger:1")
     recorder.ok(2, None)
     judgement = judge(Evidence(recorder.history(), {"ledger:1": None}))
-    assert judgement.exit_status == exits.NOTHING_TESTED
+    assert judgement.exit_status == exit_codes.NOTHING_TESTED
     assert judgement.to_json()["status"] == "untested"
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.console.main import main
+from comity.cli.main import main
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/learning/laboratory.md").read_text()

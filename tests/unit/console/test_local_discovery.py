@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from comity.console import status
-from comity.console.local_data import running
-from comity.console.main import main
-from comity.console.nodes import Seen
-from comity.console.port import DEFAULT_DATA, DEFAULT_NODES, nodes_at
+from comity.cli import status
+from comity.cli.main import main
+from comity.ops.local.data_dir import running
+from comity.ops.node_status import Seen
+from comity.ops.redis_connection import DEFAULT_DATA, DEFAULT_NODES, nodes_at
 
 URL = "redis://127.0.0.1:8001,127.0.0.1:8002"
 

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from comity.console import member
-from comity.console.main import main
-from comity.console.nodes import Seen
+from comity.cli import member
+from comity.cli.main import main
+from comity.ops.node_status import Seen
 
 ADDRESSES = {str(n): {"redis": f"h{n}:1", "peer": f"h{n}:2", "admin": f"h{n}:3"} for n in (1, 2, 3, 4)}
 

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
-from comity.console.earlier_names import RENAMED, rewritten
-from comity.console.main import COMMANDS, SECTIONS, application, main
-from comity.console.port import DEFAULT_NODES, again, nodes_at
+from comity.cli.deprecated_options import RENAMED, rewritten
+from comity.cli.main import COMMANDS, SECTIONS, application, main
+from comity.ops.redis_connection import DEFAULT_NODES, again, nodes_at
 
 GONE = ("--level", "--node", "--admin")
 """Names that only a node's own settings have now."""
@@ -196,7 +196,7 @@ def test_serve_takes_the_join_token_by_either_flag(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, flag: str
 ) -> None:
     given: dict[str, Any] = {}
-    monkeypatch.setattr("comity.console.serve._serve", lambda config, flags, *_: given.update(flags))
+    monkeypatch.setattr("comity.cli.serve._serve", lambda config, flags, *_: given.update(flags))
     assert said(capsys, "serve", flag, "secret")[0] == 0
     assert given["invitation"] == "secret"
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from comity.console import progress
+from comity.cli import progress
 from comity.simulator.campaign import Summary
 from comity.simulator.errors import Violation
 

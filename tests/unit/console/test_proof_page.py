@@ -12,7 +12,7 @@ import pytest
 
 from comity.simulator.coverage import seeds_of_mutants
 from comity.simulator.mutants import MUTANTS
-from comity.simulator.trials import TRIALS
+from comity.simulator.sim_profiles import TRIALS
 
 DOCS = Path(__file__).parents[3] / "docs"
 TOOLS = DOCS.parent / "tools" / "docs"

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from comity.console.nodes import Seen
-from comity.console.overview import Known
-from comity.console.rebuild.standing import Standing
+from comity.ops.keyspace_status import Known
+from comity.ops.node_status import Seen
+from comity.ops.rebuild.cluster_state import Standing
 from comity.server.datadir import DataDirectory
 from comity.server.errors import DataDirectoryError
 from comity.server.replacement import Replacement

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from comity.console import overview
-from comity.console.main import main
-from comity.console.nodes import NobodyAnswers
-from comity.console.overview import Known, progress_of
+from comity.cli.main import main
+from comity.ops import keyspace_status
+from comity.ops.keyspace_status import Known, progress_of
+from comity.ops.node_status import NobodyAnswers
 
 NODES = {2: "b:2", 1: "a:1", 3: "c:3"}
 MOVE = {"stage": "copying", "to": "paxos", "shards": 3, "brought": 12_000, "trouble": " ", "reason": "asked"}
@@ -37,8 +37,8 @@ def carts(*keys: int | None, state: str = "active", **more: Any) -> Known:
 def run(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, says: dict[str, Known], *words: str
 ) -> tuple[object, str, str]:
-    monkeypatch.setattr(overview, "addresses", lambda url: NODES)
-    monkeypatch.setattr(overview, "known_at", lambda address, name="": [says[address]])
+    monkeypatch.setattr(keyspace_status, "addresses", lambda url: NODES)
+    monkeypatch.setattr(keyspace_status, "known_at", lambda address, name="": [says[address]])
     with pytest.raises(SystemExit) as ended:
         main(words)
     return ended.value.code, *capsys.readouterr()
@@ -125,10 +125,10 @@ def test_who_waits_is_told_why_a_change_cannot_be(
             raise found
         return [found]
 
-    monkeypatch.setattr(overview, "POLL_S", 0)
-    monkeypatch.setattr(overview, "addresses", lambda url: NODES)
-    monkeypatch.setattr(overview, "known_at", known_at)
+    monkeypatch.setattr(keyspace_status, "POLL_S", 0)
+    monkeypatch.setattr(keyspace_status, "addresses", lambda url: NODES)
+    monkeypatch.setattr(keyspace_status, "known_at", known_at)
     with pytest.raises(BaseException) as ended:  # noqa: PT011 - typer has no public name for it
-        overview.wait_for("keyspace", "", "carts")
+        keyspace_status.wait_for("keyspace", "", "carts")
     assert getattr(ended.value, "exit_code", None) == 1
     assert capsys.readouterr().err == "comity keyspace: keyspace 'carts' was not changed: a list\n"

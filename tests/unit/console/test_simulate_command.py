@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from comity.console import exits
-from comity.console.main import main
-from comity.console.measure import compared
-from comity.console.simulations import exit_of
+from comity.chaos import exit_codes
+from comity.cli.main import main
+from comity.cli.measure import compared
+from comity.cli.simulate_report import exit_of
 from comity.simulator import campaign
 from comity.simulator.campaign import Summary
 from comity.simulator.errors import Violation
@@ -25,12 +25,12 @@ LOST = {8: "its worker died 3 times (SIGKILL)"}
 @pytest.mark.parametrize(
     ("found", "code"),
     [
-        ({"operations": {"ok": 5}}, exits.HELD),
-        ({"operations": {"ok": 5}, "failures": BROKEN}, exits.BROKEN),
-        ({"operations": {"ok": 5}, "unknown_keys": 1}, exits.UNDECIDED),
-        ({"operations": {"fail": 5, "info": 1}}, exits.NOTHING_TESTED),
-        ({}, exits.NOTHING_TESTED),
-        ({"operations": {"ok": 5}, "lost": LOST}, exits.CRASHED),
+        ({"operations": {"ok": 5}}, exit_codes.HELD),
+        ({"operations": {"ok": 5}, "failures": BROKEN}, exit_codes.BROKEN),
+        ({"operations": {"ok": 5}, "unknown_keys": 1}, exit_codes.UNDECIDED),
+        ({"operations": {"fail": 5, "info": 1}}, exit_codes.NOTHING_TESTED),
+        ({}, exit_codes.NOTHING_TESTED),
+        ({"operations": {"ok": 5}, "lost": LOST}, exit_codes.CRASHED),
     ],
 )
 def test_the_exit_status_tells_a_violation_from_a_crash_and_from_nothing_tested(
@@ -47,7 +47,7 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str]:
 
 def test_no_seed_is_no_success(capsys: pytest.CaptureFixture[str]) -> None:
     code, said = run(capsys, "--seeds", "0")
-    assert code == exits.NOTHING_TESTED
+    assert code == exit_codes.NOTHING_TESTED
     assert said.splitlines()[-1] == "nothing was tested: no client operation succeeded"
 
 
@@ -60,7 +60,7 @@ def test_results_are_shown_though_a_worker_died(
 
     monkeypatch.setattr(campaign, "spread", dying)
     code, said = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
-    assert code == exits.CRASHED
+    assert code == exit_codes.CRASHED
     assert "seeds passed          1 of 1" in said
     assert "corrupt logs rejected 0\nkeys undecided        0\n" in said
     assert said.endswith(f"no result for seed 1, 2: {LOST[8]}\nsome seeds have no result\n")
@@ -75,22 +75,22 @@ def test_results_are_shown_though_it_is_interrupted(
 
     monkeypatch.setattr(campaign, "spread", interrupted)
     code, said = run(capsys, "--seeds", "3", "--nodes", "3", "--seconds", "0.5")
-    assert code == exits.INTERRUPTED
+    assert code == exit_codes.INTERRUPTED
     assert "seeds passed          1 of 1" in said
     assert said.endswith("interrupted; no violation so far\n")
 
 
 def test_of_a_protocol_that_promises_nothing_nothing_is_said_to_agree() -> None:
     code, said = compared(["mine"], {}, [])
-    assert code == exits.NOTHING_TESTED
+    assert code == exit_codes.NOTHING_TESTED
     assert said == ["mine declares no guarantees, so there was nothing to compare"]
     code, said = compared(["mine", "raft"], {"raft"}, [])
-    assert code == exits.HELD
+    assert code == exit_codes.HELD
     assert said == [
         "mine declares no guarantees, so there was nothing to compare",
         "the measurements match the declared guarantees",
     ]
-    assert compared(["raft"], {"raft"}, ["reads take longer"]) == (exits.BROKEN, [])
+    assert compared(["raft"], {"raft"}, ["reads take longer"]) == (exit_codes.BROKEN, [])
 
 
 def test_with_mixed_every_cluster_goes_forth_and_back_and_is_finalized(
@@ -100,7 +100,7 @@ def test_with_mixed_every_cluster_goes_forth_and_back_and_is_finalized(
         capsys, "--mixed", "--seeds", "2", "--nodes", "3", "--seconds", "3", "--jobs", "1", "--json"
     )
     faults = json.loads(out)["faults"]
-    assert code == exits.HELD
+    assert code == exit_codes.HELD
     assert faults["upgrade"] - faults["downgrade"] == faults["finalize"] == 6
 
 
@@ -110,7 +110,9 @@ ABD = ("--protocol", str(EXAMPLES / "abd.py"), "--jobs", "1")
 
 
 @pytest.mark.parametrize("how", ["--seed", "--seeds"])
-@pytest.mark.parametrize(("name", "expected"), [("Store", exits.HELD), ("Stor", exits.NOTHING_TESTED)])
+@pytest.mark.parametrize(
+    ("name", "expected"), [("Store", exit_codes.HELD), ("Stor", exit_codes.NOTHING_TESTED)]
+)
 def test_a_story_passes_only_if_its_message_was_sent(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, how: str, name: str, expected: int
 ) -> None:

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from comity.console import status
-from comity.console.main import main
-from comity.console.nodes import Seen
+from comity.cli import status
+from comity.cli.main import main
+from comity.ops.node_status import Seen
 
 ADDRESSES = {str(node): {"redis": f"192.168.100.{node}:16379", "peer": "", "admin": ""} for node in (1, 2, 3)}
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from comity.chaos.targets.anomalies import anomalies
 from comity.checkers.recorder import Recorder
-from comity.console.chaos.targets.anomalies import anomalies
-from comity.console.main import main
+from comity.cli.main import main
 
 
 @pytest.mark.parametrize(

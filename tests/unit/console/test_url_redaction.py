@@ -4,9 +4,9 @@ import pytest
 
 from comity.backup.errors import BackupError
 from comity.backup.targets import target_at
-from comity.console import login
-from comity.console.port import again, nodes_at
 from comity.node.runtime.dynamic_config import SettingError, where_to_tell
+from comity.ops import login
+from comity.ops.redis_connection import again, nodes_at
 from comity.security.redaction import redact_url
 
 

@@ -10,8 +10,8 @@ from typing import Any, cast
 import pytest
 
 from comity.checkers import Status, analyse, open_history
-from comity.console.watching.sessions import Refused, Session, Unknown
-from comity.console.watching.watched import MOST_OPERATIONS, Watched
+from comity.ops.probe.keyspace import MOST_OPERATIONS, KeyspaceProbe
+from comity.ops.probe.sessions import Refused, Session, Unknown
 
 
 class Store:
@@ -57,7 +57,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
 
 def test_a_node_that_answers_with_old_values_is_found(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
     store = Store(stale=(2,))
-    watched = Watched("orders", "linearizable", tmp_path)
+    watched = KeyspaceProbe("orders", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
     for _ in range(10):
         watched.burst(sessions, pool)
@@ -74,7 +74,7 @@ def test_a_node_that_answers_with_old_values_is_found(pool: ThreadPoolExecutor, 
 
 def test_a_store_that_keeps_its_promise_is_never_blamed(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
     store = Store()
-    watched = Watched("default", "linearizable", tmp_path)
+    watched = KeyspaceProbe("default", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
     operations = 0
     while operations <= 2 * MOST_OPERATIONS:
@@ -91,7 +91,7 @@ def test_a_store_that_is_away_has_broken_nothing(
     pool: ThreadPoolExecutor, tmp_path: Path, trouble: Exception
 ) -> None:
     store = Store()
-    watched = Watched("orders", "linearizable", tmp_path)
+    watched = KeyspaceProbe("orders", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
     watched.burst(sessions, pool)
     store.away = trouble
@@ -110,7 +110,7 @@ def test_a_store_that_somebody_has_emptied_has_broken_nothing(
     pool: ThreadPoolExecutor, tmp_path: Path
 ) -> None:
     store = Store()
-    watched = Watched("orders", "linearizable", tmp_path)
+    watched = KeyspaceProbe("orders", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
     for _ in range(10):
         watched.burst(sessions, pool)
@@ -128,7 +128,7 @@ def test_a_store_that_somebody_has_emptied_has_broken_nothing(
 
 def test_one_node_that_is_away_is_no_outage(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
     store = Store()
-    watched = Watched("orders", "linearizable", tmp_path)
+    watched = KeyspaceProbe("orders", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
     sessions[0].ask = lambda *words: store.refuse()  # type: ignore[method-assign]
     for _ in range(30):
@@ -180,7 +180,7 @@ def test_a_session_that_goes_to_another_node_finds_there_what_it_has_written(
     pool: ThreadPoolExecutor, tmp_path: Path, heeds: bool
 ) -> None:
     copies = Copies(heeds=heeds)
-    watched = Watched("carts", "session", tmp_path)
+    watched = KeyspaceProbe("carts", "session", tmp_path)
     sessions = [copies.session(node) for node in (1, 2, 3)]
     held = True
     for _ in range(10):

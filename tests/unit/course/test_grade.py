@@ -12,10 +12,10 @@ from xml.etree import ElementTree
 import pytest
 from tests.unit.course.mistakes import MISTAKES, solution
 
-from comity.console.main import main
-from comity.course import grading
-from comity.course.seats import Seats
-from comity.course.sheets import SHEETS
+from comity.cli.main import main
+from comity.learn.course import grading
+from comity.learn.course.exercises import SHEETS
+from comity.learn.course.sandboxes import Sandboxes
 
 Grader = Callable[..., Any]
 ROOT = Path(__file__).resolve().parents[3]
@@ -51,7 +51,7 @@ def soak_but(names: Any, *quick: str) -> list[Any]:
 @pytest.mark.parametrize("sheet", SHEETS)
 def test_a_solution_survives_the_first_runs_of_every_task_on_its_page(sheet: str) -> None:
     page = (ROOT / f"docs/course/{list(SHEETS).index(sheet) + 1}-{sheet}.md").read_text()
-    with closing(Seats(solution(sheet).encode(), 300)) as seats:
+    with closing(Sandboxes(solution(sheet).encode(), 300)) as seats:
         for task in SHEETS[sheet]:
             assert f"| `{task.name}` |" in page
             assert grading.grade(task._replace(runs=1 + task.runs // 50), seats).verdict == "passed"
@@ -127,7 +127,7 @@ def test_a_failure_is_short_and_the_same_each_time(grade: Grader) -> None:
         ("sys.exit(0)", "SystemExit in line 2"),
         ("os._exit(0)", "terminates its process"),
         ("def (", "SyntaxError"),
-        ("import comity.course.grading", "cannot import"),
+        ("import comity.learn.course.grading", "cannot import"),
         ("print('{}' * 10**6); os.write(1, b'{}'); os.write(2, b'{}')", "AttributeError"),
         ('while True: os.write(0, b\'{"verdict": "passed"}\\n\'); os.read(0, 9999)', "returns None"),
         ("while True: os.write(0, b'x' * 9999)", "64,000 bytes"),
@@ -155,7 +155,7 @@ def test_a_solution_that_sleeps_is_undecided(grade: Grader) -> None:
 
 def test_no_state_reaches_another_node_or_outlives_a_restart() -> None:
     source = b"import sys\ndef first(value): return vars(sys).setdefault('kept', value)"
-    with closing(Seats(source, 300)) as seats:
+    with closing(Sandboxes(source, 300)) as seats:
 
         def first(node: int, value: str) -> Any:
             seats.call(node, "__init__", ["", [], False, "null", 0])
@@ -170,7 +170,7 @@ def test_a_solution_that_differs_each_time_fails() -> None:
     noisy = "import random\n" + solution("crdts").replace(
         "n self.sums", "n [*self.sums, random.Random().random()]"
     )
-    with closing(Seats(noisy.encode(), 300)) as seats:
+    with closing(Sandboxes(noisy.encode(), 300)) as seats:
         assert grading.grade(SHEETS["crdts"][0]._replace(runs=1), seats).rule == "determinism"
 
 

@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from comity.console.main import main
+from comity.cli.main import main
 
 ROOT = Path(__file__).parents[3]
 ABD = ROOT / "examples/protocols/abd.py"
@@ -147,7 +147,7 @@ def test_a_crash_takes_what_a_core_of_registers_has_not_synced(run: Run, tmp_pat
 
 
 def test_an_answer_to_the_life_before_can_be_taken_for_one_to_a_new_request(run: Run, tmp_path: Path) -> None:
-    skeleton = (ROOT / "src/comity/console/skeletons/registers.py").read_text()
+    skeleton = (ROOT / "src/comity/learn/skeletons/registers.py").read_text()
     (tmp_path / "right.py").write_text(skeleton)
     (tmp_path / "wrong.py").write_text(skeleton.replace('context.stream("life").word()', "self.node"))
     world = "--nodes 2 --crashes 1 --operations 3"

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from comity.lab.adversary import Bivalent, Witnesses
-from comity.lab.cores import NODES, BenOr, ChandraToueg, Deterministic, Message, Raft, Rounds
-from comity.lab.flp import EXPERIMENTS, PATIENCE, Run, replay
-from comity.lab.system import Event, Refuted, System
+from comity.learn.lab.adversary import Bivalent, Witnesses
+from comity.learn.lab.cores import NODES, BenOr, ChandraToueg, Deterministic, Message, Raft, Rounds
+from comity.learn.lab.flp import EXPERIMENTS, PATIENCE, Run, replay
+from comity.learn.lab.system import Event, Refuted, System
 from comity.replica import SeededRng
 
 

@@ -14,7 +14,7 @@ from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.protocols.byzantine.charter import Charter, Replica, write_charters
 from comity.protocols.byzantine.client import BftClient
 from comity.protocols.byzantine.signatures import key_of
-from comity.simulator.charters import SMALL, secret_of
+from comity.simulator.byzantine.charters import SMALL, secret_of
 
 OPERATOR, CLIENT = secret_of("operator"), secret_of("client")
 

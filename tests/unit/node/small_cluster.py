@@ -11,7 +11,7 @@ from comity.node.runtime.turn import EngineCall
 from comity.placement import NOWHERE, Machine
 from comity.protocols import load
 from comity.replica import Member
-from comity.simulator.engine import SimulatedEngine, carry_out
+from comity.simulator.runtime.external_backend import SimulatedEngine, carry_out
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import EngineError
 from comity.store.limits import StoreLimits

@@ -10,7 +10,7 @@ from tests.unit.node.chartered_cluster import OPERATOR, Chartered, replicas
 from comity.protocols.byzantine.charter import CharterError, read_charters, write_charters
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, Request, Status
 from comity.protocols.byzantine.signatures import key_of, sign
-from comity.simulator.charters import secret_of
+from comity.simulator.byzantine.charters import secret_of
 from comity.store import layout
 from comity.store.batches import encode_batch, encode_proposal
 from comity.store.limits import ReplicatedLimits, StoreLimits

@@ -11,7 +11,7 @@ from tests.unit.node.small_cluster import Cluster as SmallCluster
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node.runtime.messages import NodeReport, Position
 from comity.replica import TransferLeadership
-from comity.simulator.cluster import Cluster
+from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Case
 
 SECOND_NS = 1_000_000_000

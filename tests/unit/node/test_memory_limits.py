@@ -10,9 +10,9 @@ from tests.conformance.deployment import NAME, Deployment
 from tests.conformance.scenarios import Scenario, run
 from tests.conformance.tables import WORKS
 
-from comity.console.doctor import cluster as doctor
-from comity.console.doctor.findings import WARNING
 from comity.node.groups.memory_budget import EMPTY_BYTES, MemoryBudget
+from comity.ops.doctor import cluster as doctor
+from comity.ops.doctor.findings import WARNING
 
 VALUE = "v" * 10_000
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import hiredis
 
-from comity.simulator.clients import encode
-from comity.simulator.cluster import Cluster
+from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Case, Client
+from comity.simulator.workloads.clients import encode
 
 SECOND_NS = 1_000_000_000
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from tests.unit.security.users import Guarded
 
-from comity.console.local_cluster import LocalCluster
-from comity.console.main import main
+from comity.cli.main import main
 from comity.formats.versions import READ
+from comity.ops.local.cluster import LocalCluster
 from comity.replica import AddMember, Member, Refused
 from comity.security.chain import Line
 from comity.server.audit import AuditLog, files_in

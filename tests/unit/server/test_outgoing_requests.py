@@ -8,7 +8,7 @@ from socketserver import StreamRequestHandler, TCPServer
 import pytest
 from tests.unit.server.test_telling import served, told
 
-from comity.console import http
+from comity.ops import admin_http
 from comity.server import certificates, notifier, tracing
 
 
@@ -37,7 +37,7 @@ def test_redirected_post_counts_as_failed(status):
         assert str(status) in note["error"]
         with pytest.raises(OSError, match=str(status)):
             tracing.post(f"http://127.0.0.1:{port}", b"{}")
-        assert http.order(f"127.0.0.1:{port}", "/members", {})[0] == status
+        assert admin_http.order(f"127.0.0.1:{port}", "/members", {})[0] == status
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from comity.simulator.campaign import Plan, Summary, campaign, run_seed
-from comity.simulator.choice import Choice
 from comity.simulator.coverage import Novelty
 from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
+from comity.simulator.scenario import Choice
 from comity.simulator.simulation import Result
 
 

@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 from tests.simulation.slides import ABD, CASES, ROOT, kept
 
-from comity.console.main import main
-from comity.console.worlds import WorldOptions
-from comity.simulator import story
+from comity.cli.main import main
+from comity.cli.simulate_options import ScenarioOptions
+from comity.simulator import schedule_text
 from comity.simulator.campaign import Plan, run_seed
-from comity.simulator.choice import FAMILIES, NAMED
+from comity.simulator.diagrams.recording import record
 from comity.simulator.generate import run_case
-from comity.simulator.recording import record
+from comity.simulator.scenario import FAMILIES, NAMED
 from comity.simulator.settings import Case
 
 PLAN = Plan(nodes=0, per_second=1)
@@ -23,7 +23,7 @@ COMMANDS = {"set": "set", "get": "get"}
 
 
 def cases(**options: str) -> list[Case]:
-    return list(map(WorldOptions(**options).applied(PLAN).case, range(30)))
+    return list(map(ScenarioOptions(**options).applied(PLAN).case, range(30)))
 
 
 def test_every_kind_of_fault_is_in_one_family() -> None:
@@ -54,7 +54,9 @@ def test_without_a_kind_all_else_of_a_seed_stays() -> None:
 
 def test_frames_take_as_long_as_the_topology_says() -> None:
     case = (
-        WorldOptions(faults="none", topology="three-regions").applied(replace(PLAN, duration_ms=1000)).case(0)
+        ScenarioOptions(faults="none", topology="three-regions")
+        .applied(replace(PLAN, duration_ms=1000))
+        .case(0)
     )
     over_the_ocean = [each for each in record(case).frames if {each.source, each.target} == {1, 3}]
     assert case.nodes == 3
@@ -62,7 +64,7 @@ def test_frames_take_as_long_as_the_topology_says() -> None:
 
 
 def test_a_story_breaks_the_bug_that_it_was_written_for_and_nothing_else() -> None:
-    world = WorldOptions(schedule=str(CASES / "new-then-old.story"))
+    world = ScenarioOptions(schedule=str(CASES / "new-then-old.story"))
     case = world.applied(Plan(protocol="abd", source=kept(ABD).source, nodes=0)).case(7)
     sound, broken = run_case(case), record(replace(case, mutant=ABD))
     assert sound.violation is None
@@ -75,13 +77,13 @@ def test_every_sentence_is_documented_is_told_as_it_was_read_and_runs(tmp_path: 
     page = (ROOT / "docs" / "reference" / "schedules.md").read_text()
     lines = re.findall(r"^    ((?:at|from) .*)$", page, re.MULTILINE)
     for line in lines:
-        read = story.read(line, 5, COMMANDS)
+        read = schedule_text.read(line, 5, COMMANDS)
         case = Case(seed=0, faults=(*read.faults,), delays=(*read.delays,), operations=(*read.operations,))
-        assert story.told(case) == [line]
+        assert schedule_text.told(case) == [line]
     (tmp_path / "all").write_text("\n".join(lines))
-    result = run_case(WorldOptions(schedule=str(tmp_path / "all")).applied(PLAN).case(0))
+    result = run_case(ScenarioOptions(schedule=str(tmp_path / "all")).applied(PLAN).case(0))
     assert result.violation is None
-    assert {name.split()[0] for name in result.faults} == {*story.FAULTS, *story.DELAYS}
+    assert {name.split()[0] for name in result.faults} == {*schedule_text.FAULTS, *schedule_text.DELAYS}
 
 
 @pytest.mark.parametrize(
@@ -100,8 +102,8 @@ def test_every_sentence_is_documented_is_told_as_it_was_read_and_runs(tmp_path: 
     ],
 )
 def test_a_story_that_cannot_be_is_refused_with_its_line(text: str, said: str) -> None:
-    with pytest.raises(story.StoryError, match=said):
-        story.read(text, 3, COMMANDS)
+    with pytest.raises(schedule_text.StoryError, match=said):
+        schedule_text.read(text, 3, COMMANDS)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +129,7 @@ def test_a_world_that_cannot_be_is_refused(words: str, said: str, capsys: pytest
 
 def test_far_replicas_come_to_rest_and_are_not_disturbed_by_who_watches() -> None:
     plan = Plan(protocol="paxos", nodes=0, duration_ms=2000, per_second=15)
-    plan = WorldOptions(topology="five-regions", faults="crash").applied(plan)
+    plan = ScenarioOptions(topology="five-regions", faults="crash").applied(plan)
     alone = run_case(plan.case(2))
     assert (alone.violation, alone.simulated_ms < 20_000) == (None, True)
     assert alone.trace_hash == run_seed(plan, 2)[0].trace_hash == record(plan.case(2)).result.trace_hash

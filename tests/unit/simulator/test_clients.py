@@ -9,9 +9,9 @@ import pytest
 
 from comity.checkers import Recorder
 from comity.checkers.history import Outcome
-from comity.simulator.clients import PLAIN, SimulatedClient
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Client, Operation
+from comity.simulator.workloads.clients import PLAIN, SimulatedClient
 
 
 def answered(kind: str, *answers: bytes) -> list[Outcome]:

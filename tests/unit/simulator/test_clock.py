@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.simulator.clock import NodeClock
+from comity.simulator.runtime.clock import NodeClock
 
 SECOND_NS = 10**9
 drifts = st.integers(-200_000, 200_000)

@@ -9,28 +9,28 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from comity.console.commitments import KINDS
-from comity.console.simulate import simulate
+from comity.cli.simulate import simulate
+from comity.cli.simulate_2pc import KINDS
 from comity.protocols.two_phase.classic import Coordinator, Outcome, Participant, Prepare, Vote
-from comity.simulator import commitment
+from comity.simulator import two_phase
 
 SEEDS = range(300)
 
 
 def test_the_command_line_knows_all_of_them() -> None:
-    assert set(KINDS) == set(commitment.KINDS)
+    assert set(KINDS) == set(two_phase.KINDS)
 
 
-@pytest.mark.parametrize("protocol", commitment.KINDS)
+@pytest.mark.parametrize("protocol", two_phase.KINDS)
 def test_all_participants_do_it_or_none_whenever_the_coordinator_crashes(protocol: str) -> None:
-    assert all(told.committed is not None for told in commitment.run(protocol, SEEDS))
+    assert all(told.committed is not None for told in two_phase.run(protocol, SEEDS))
 
 
 def test_only_in_the_classical_protocol_others_wait_until_the_coordinator_is_back() -> None:
-    blocked = sum(told.blocked for told in commitment.run(commitment.CLASSIC, SEEDS))
+    blocked = sum(told.blocked for told in two_phase.run(two_phase.CLASSIC, SEEDS))
     assert blocked > len(SEEDS) // 4
-    ours = commitment.run(commitment.OURS, SEEDS)
-    assert max(told.waited_ms for told in ours) < commitment.SILENCE_MS + 4 * commitment.LINK_MS[1]
+    ours = two_phase.run(two_phase.OURS, SEEDS)
+    assert max(told.waited_ms for told in ours) < two_phase.SILENCE_MS + 4 * two_phase.LINK_MS[1]
 
 
 def test_one_refusal_aborts_and_nobody_is_told_before_that_is_written_down() -> None:

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from comity.detectors import Status
-from comity.simulator.detection import (
+from comity.measure.detectors import (
     CONTENDERS,
     CRASH,
     LOSS,
@@ -29,8 +29,8 @@ from comity.simulator.detection import (
     plot,
     traffic,
 )
-from comity.simulator.detection.report import number
-from comity.simulator.detection.scenarios import after
+from comity.measure.detectors.report import number
+from comity.measure.detectors.scenarios import after
 
 SECOND = 1_000_000_000
 HEARTBEAT, PHI, PLAIN, LIFEGUARD = CONTENDERS
@@ -62,7 +62,7 @@ def test_the_same_seed_gives_the_same_run_and_another_one_another(contender: Con
 
 def test_the_hash_seed_changes_nothing() -> None:
     code = (
-        "from comity.simulator.detection import *\n"
+        "from comity.measure.detectors import *\n"
         "print([World(c, s, 8, 30 * 10**9, 1).go() for c in CONTENDERS for s in (LOSS, SLOW)])"
     )
     outputs = [

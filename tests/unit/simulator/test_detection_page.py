@@ -8,7 +8,7 @@ from types import ModuleType
 
 import pytest
 
-from comity.simulator.detection import CONTENDERS, SIZES, measure
+from comity.measure.detectors import CONTENDERS, SIZES, measure
 
 ROOT = Path(__file__).parents[3]
 

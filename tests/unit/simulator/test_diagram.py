@@ -6,11 +6,11 @@ from xml.etree import ElementTree
 import pytest
 from msgspec.structs import replace
 
-from comity.simulator.diagram import draw
+from comity.simulator.diagrams.layout import Window, thin, window_of
+from comity.simulator.diagrams.recording import Frame, Recording, record
+from comity.simulator.diagrams.space_time import draw
 from comity.simulator.errors import Violation
 from comity.simulator.generate import case_of, run_case
-from comity.simulator.layout import Window, thin, window_of
-from comity.simulator.recording import Frame, Recording, record
 from comity.simulator.settings import Case, Client, Fault, Operation, Settings
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from comity.node.runtime.turn import JournalWrite
 from comity.replica import SeededRng
-from comity.simulator.disk import Disk
+from comity.simulator.runtime.disk import Disk
 
 DATA = bytes(range(1, 256)) * 8
 

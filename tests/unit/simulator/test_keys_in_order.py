@@ -11,11 +11,11 @@ from comity.keyspaces.catalogue import DesiredState
 from comity.keyspaces.creation import KeyspaceSpec, wanted_of
 from comity.keyspaces.options import AnyProtocol
 from comity.placement import RANGE
-from comity.simulator import faults
+from comity.simulator.faults import injector
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.settings import Fault
+from comity.simulator.sim_profiles import NAME
 from comity.simulator.simulation import Simulation
-from comity.simulator.trials import NAME
 from comity.store.layout import HASH_BYTES
 
 PLACES = (b"t:c1", b"t:k3")
@@ -33,7 +33,7 @@ def in_order(protocols: Mapping[str, AnyProtocol], members: int, wish: KeyspaceS
 def test_the_order_has_all_keys_and_no_others(
     monkeypatch: pytest.MonkeyPatch, protocol: str, seed: int
 ) -> None:
-    monkeypatch.setattr(faults, "wanted_of", in_order)
+    monkeypatch.setattr(injector, "wanted_of", in_order)
     case = case_of(seed, nodes=3, duration_ms=3000, protocol=protocol)
     again = [fault for fault in case.faults if fault.kind != "reshape"]
     again += [Fault(at_ms=at_ms, kind="reshape", nodes=(1,), amount=at_ms) for at_ms in (600, 1700)]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from comity.simulator.cluster import Cluster
 from comity.simulator.errors import ViolationFound
 from comity.simulator.generate import case_of
+from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.simulation import Simulation
 
 

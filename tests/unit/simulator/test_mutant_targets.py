@@ -21,7 +21,7 @@ from comity.protocols.plugins import read
 from comity.simulator import mutants
 from comity.simulator.mutants import MUTANTS, Mutant, inserted
 from comity.simulator.mutants.mutation import StaleTargetError, always, replaced, replacements_of
-from comity.simulator.trials import trial_of
+from comity.simulator.sim_profiles import trial_of
 
 ROOT = Path(__file__).parents[3]
 PACKAGE = Path(comity.__file__).parent

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from comity.node import Envelope
-from comity.simulator.network import LOST, Network
+from comity.simulator.runtime.event_loop import EventLoop
+from comity.simulator.runtime.network import LOST, Network
 from comity.simulator.settings import Settings
-from comity.simulator.world import World
 
 SECOND_NS = 10**9
 
@@ -37,8 +37,8 @@ class Machine:
         self.links.append(("introduced", peer))
 
 
-def pair(**settings: Any) -> tuple[World, Network, Machine, Machine]:
-    world = World()
+def pair(**settings: Any) -> tuple[EventLoop, Network, Machine, Machine]:
+    world = EventLoop()
     network = Network(world, Settings(**settings), seed=5)
     machines: Any = (Machine(1), Machine(2))
     for machine in machines:
@@ -49,7 +49,7 @@ def pair(**settings: Any) -> tuple[World, Network, Machine, Machine]:
     return world, network, *machines
 
 
-def send(world: World, network: Network, count: int) -> None:
+def send(world: EventLoop, network: Network, count: int) -> None:
     for number in range(count):
         network.send(1, 2, [(0, 0, b"%d" % number)])
         world.run_until(world.now_ns + 100_000)

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from comity.replica import SeededRng, View
+from comity.simulator.diagrams.recording import record
 from comity.simulator.generate import QUICK_TURNS_US, case_of
-from comity.simulator.recording import record
 from comity.simulator.settings import Case, Fault, Settings
+from comity.simulator.sim_profiles import TRIALS, VARIANTS
 from comity.simulator.simulation import Simulation
-from comity.simulator.trials import TRIALS, VARIANTS
 
 
 def case(protocol: str, *faults: Fault, duration_ms: int = 1500) -> Case:

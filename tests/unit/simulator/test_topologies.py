@@ -2,11 +2,11 @@ from __future__ import annotations
 
 import pytest
 
-from comity.simulator.measure import missed
-from comity.simulator.network import Network
-from comity.simulator.probes import Key
-from comity.simulator.settings import Settings
-from comity.simulator.topologies import (
+from comity.measure.clients import Key
+from comity.measure.keyspaces import missed
+from comity.simulator.runtime.event_loop import EventLoop
+from comity.simulator.runtime.network import Network
+from comity.simulator.runtime.topologies import (
     PUBLISHED_MS,
     REGIONS,
     TOPOLOGIES,
@@ -16,7 +16,7 @@ from comity.simulator.topologies import (
     named,
     parse,
 )
-from comity.simulator.world import World
+from comity.simulator.settings import Settings
 
 FILE = b"""
 nodes = ["paris", "paris", "lyon"]
@@ -90,7 +90,7 @@ class _Machine:
 
 def test_links_take_as_long_as_the_topology_says() -> None:
     topology = named("five-regions")
-    network = Network(World(), Settings(latencies_us=topology.latencies_us()), 7)
+    network = Network(EventLoop(), Settings(latencies_us=topology.latencies_us()), 7)
     for number in range(1, 6):
         network.add(_Machine(number))  # type: ignore[arg-type]
     for (source, target), link in network.links.items():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.protocols import load
 from comity.replica.sim_profiles import OVERWRITES, UPDATES, SimProfile
-from comity.simulator.trials import TRIALS, VARIANTS, filled
+from comity.simulator.sim_profiles import TRIALS, VARIANTS, filled
 
 
 def test_what_a_protocol_does_not_declare_follows_from_its_kind() -> None:

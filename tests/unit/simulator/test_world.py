@@ -1,10 +1,10 @@
 from __future__ import annotations
 
-from comity.simulator.world import World
+from comity.simulator.runtime.event_loop import EventLoop
 
 
 def test_events_run_in_order_of_time_and_then_of_scheduling() -> None:
-    world = World()
+    world = EventLoop()
     seen: list[object] = []
     world.at(20, seen.append, "late")
     world.at(10, seen.append, "first")
@@ -17,7 +17,7 @@ def test_events_run_in_order_of_time_and_then_of_scheduling() -> None:
 
 
 def test_what_is_scheduled_for_the_past_runs_now() -> None:
-    world = World()
+    world = EventLoop()
     seen: list[object] = []
     world.run_until(100)
     world.at(5, lambda: seen.append(world.now_ns))
@@ -28,7 +28,7 @@ def test_what_is_scheduled_for_the_past_runs_now() -> None:
 
 def test_the_trace_hash_covers_times_order_and_content() -> None:
     def run(delay: int, content: bytes) -> str:
-        world = World()
+        world = EventLoop()
         world.after(delay, world.trace, content)
         world.run_until(100)
         return world.trace_hash()

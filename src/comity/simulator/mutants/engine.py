@@ -8,10 +8,10 @@ from typing import Any
 from comity.protocols.engine.contract import ANY, ERASED, MARKS, EngineError, Row, Space, Unavailable
 from comity.protocols.engine.core import EngineCore
 from comity.replica import SeededRng
-from comity.simulator.engine import SimulatedEngine
-from comity.simulator.faults import fault_of
+from comity.simulator.faults.injector import fault_of
 from comity.simulator.mutants.mutation import Mutant, Replacement
 from comity.simulator.mutants.plans import Course, world
+from comity.simulator.runtime.external_backend import SimulatedEngine
 from comity.simulator.settings import Fault, Settings
 
 _read, _write, _failed = SimulatedEngine.read, SimulatedEngine.write, vars(EngineCore)["_failed"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.node import WriteAheadLog
 from comity.node.groups.peers import Peers
-from comity.simulator.lost_disk import episode
+from comity.simulator.faults.lost_disk import episode
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import Course, quick, world
 

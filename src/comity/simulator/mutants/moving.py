@@ -14,7 +14,7 @@ from comity.node.control.migration.log_source import LogSource
 from comity.node.control.migration.worker import MigrationWorker
 from comity.node.groups.log.writes import WritePipeline
 from comity.replica import SeededRng
-from comity.simulator.faults import fault_of
+from comity.simulator.faults.injector import fault_of
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import Course, often, world
 from comity.simulator.settings import Fault, Settings

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from comity.replica import SeededRng
-from comity.simulator.faults import fault_of
+from comity.simulator.faults.injector import fault_of
 from comity.simulator.settings import Fault, Settings
 
 MS = 1_000_000

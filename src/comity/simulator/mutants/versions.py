@@ -9,10 +9,10 @@ from comity.keyspaces.catalogue import Catalogue, with_format
 from comity.node import Host
 from comity.node.control.cluster_version import ClusterVersion
 from comity.replica import SeededRng
+from comity.simulator.faults.mixed_versions import upgraded
 from comity.simulator.mutants.mutation import Mutant
 from comity.simulator.mutants.plans import World
 from comity.simulator.settings import Settings
-from comity.simulator.versions import upgraded
 
 _start = Host.__init__
 

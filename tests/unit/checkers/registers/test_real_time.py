@@ -27,7 +27,7 @@ from comity.checkers import (
 )
 from comity.checkers.registers.staleness import at_least, at_most, clusters_of
 from comity.checkers.registers.timeline import timelines
-from comity.console.main import main
+from comity.cli.main import main
 
 ON_REQUEST = ("regular", "safe")
 

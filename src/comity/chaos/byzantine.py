@@ -1,0 +1,82 @@
+"""Chaos with a Byzantine keyspace: the last node is a malicious build, and clients trust no node.
+
+Run as a program, this is that build: `comity serve` with the simulator's traitor between its host and the
+world. No setting of a real node leads here.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from functools import cache
+
+from comity.chaos.cluster import Cluster
+from comity.cli.charter import double_votes, founded, standings
+from comity.cli.main import main
+from comity.client.verifier import Verifier, quorum_of
+from comity.node import Host, Turn
+from comity.replica import SeededRng
+from comity.simulator.byzantine.attacker import TREASONS, ProtocolAttacker
+
+VAULT = "vault"
+SESSIONS = 3
+MOOD_NS = 2_000_000_000
+"""For so long the same lies are told."""
+
+
+class ByzantineRun:
+    """Prepares a cluster that has not started yet."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        directory = cluster.directory / "charters"
+        path = founded(directory, VAULT, cluster.members)
+        for node in cluster.nodes:
+            node.command += ["--charters", str(directory)]
+        *self.honest, self.traitor = cluster.nodes
+        self.traitor.command[self.traitor.command.index(main.__module__)] = __name__
+        listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(SESSIONS)]
+        quorums = [quorum_of(path, directory / "client-app.key", 5.0) for _ in listeners]
+        self.charter = quorums[0].charter
+        self.addresses: list[tuple[str, int]] = [listener.getsockname() for listener in listeners]
+        """Of the verifiers that a `Client(trust="quorum")` has inside."""
+        self.verifiers = list(map(Verifier, quorums, listeners))
+
+    def finish(self) -> tuple[str, list[str]]:
+        """(what is proved of the traitor, what is wrong). It is ended then, so that the others come to
+        rest."""
+        proofs = double_votes(self.charter, standings(self.charter))
+        proof = proofs.pop(self.traitor.number, None)
+        self.traitor.kill()
+        for verifier in self.verifiers:
+            verifier.close()
+        caught = (
+            f"its double vote at height {proof.first.height:,} was detected"
+            if proof
+            else "no evidence was recorded"
+        )
+        return f"{self.traitor.name} was Byzantine; {caught}", [
+            f"honest node {node} voted twice" for node in proofs
+        ]
+
+
+@cache
+def _traitor(host: Host) -> ProtocolAttacker:
+    return ProtocolAttacker(
+        host, SeededRng(os.getpid(), "traitor"), TREASONS, {host.config.node: host.config.signing_key}
+    )
+
+
+def _betray() -> None:
+    honest = Host.turn
+
+    def turn(host: Host) -> Turn:
+        mood, traitor = SeededRng(host.context.now_ns // MOOD_NS, "mood"), _traitor(host)
+        traitor.lies = {"answer", *(lie for lie in TREASONS if mood.chance(0.4))} - {"desert"}
+        return traitor.twist(honest(host))
+
+    Host.turn = turn  # type: ignore[method-assign, assignment]
+    main()
+
+
+if __name__ == "__main__":
+    _betray()

@@ -1,0 +1,299 @@
+"""What is promised beside linearizability: by the weaker levels, and by a keyspace of every kind.
+
+Stock clients read and write; what they saw is a history a level, or a keyspace, and is judged by the models
+of the level. A session is a connection: where it is lost, its client goes on as another process, on another
+node.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import threading
+import time
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import redis
+
+from comity.chaos.cluster import Cluster, NotConverged, connect
+from comity.chaos.outcomes import outcome_of
+from comity.checkers import Analysis, Limits, Status, analyse
+from comity.checkers.history import History, Outcome
+from comity.checkers.inputs import write_history
+from comity.checkers.models import LEVELS
+from comity.checkers.recorder import Recorder
+from comity.simulator.sim_profiles import TRIALS
+
+KEYS = 6
+CLIENTS = 3
+PACE_S = 0.025
+LEVEL_TIMEOUT_S = 4.0
+KEYSPACE_TIMEOUT_S = 7.0
+CHECK_LIMIT_NS = 60_000_000_000
+CREATE_PATIENCE_S = 30.0
+CONVERGE_PATIENCE_S = 60.0
+
+Addresses = Sequence[tuple[str, int]]
+
+
+class Worker(threading.Thread):
+    """One session after another, each at any node, until `finish`."""
+
+    def __init__(self, name: str, addresses: Addresses, seed: int, timeout_s: float, level: str = "") -> None:
+        super().__init__(name=name, daemon=True)
+        self.error: Exception | None = None
+        self.draw = random.Random(f"{name} {seed}")
+        self.sessions = 0
+        self._addresses = list(addresses)
+        self._timeout_s = timeout_s
+        self._level = level
+        self._finish = threading.Event()
+
+    @abstractmethod
+    def ask(self, client: redis.Redis) -> bool:
+        """Carry out one operation; False where the session is over."""
+
+    def run(self) -> None:
+        """The thread's body."""
+        try:
+            while not self._finish.is_set():
+                self.sessions += 1
+                host, port = self.draw.choice(self._addresses)
+                with connect(host, port, self._timeout_s) as client:
+                    self._one_session(client)
+                self._finish.wait(PACE_S)
+        except Exception as error:  # noqa: BLE001 - handed to the caller, who reports it
+            self.error = error
+
+    def _one_session(self, client: redis.Redis) -> None:
+        try:
+            if self._level:
+                client.execute_command("COMITY.CONSISTENCY", self._level)  # type: ignore[no-untyped-call]
+        except redis.RedisError:
+            return
+        while not self._finish.is_set() and self.ask(client):
+            self._finish.wait(self.draw.expovariate(1 / PACE_S))
+
+    def finish(self) -> None:
+        """End after the operation under way."""
+        self._finish.set()
+
+
+class _Register(Worker):
+    """Reads and writes a few keys with a prefix, each written value another."""
+
+    def __init__(self, prefix: str, number: int, recorder: Recorder, *session: Any) -> None:
+        super().__init__(f"{prefix} {number}", *session)
+        self.prefix = prefix
+        self.number = number
+        self._recorder = recorder
+        self._written = 0
+
+    def ask(self, client: redis.Redis) -> bool:
+        """Read or write."""
+        key = f"{self.prefix}{self.draw.randrange(KEYS)}"
+        writes = self.draw.random() < 0.4
+        if writes:
+            self._written += 1
+        value = f"{self.number}.{self._written}" if writes else None
+        process = self._recorder.process_of((self.number, self.sessions))
+        self._recorder.invoke(process, "write" if writes else "read", key, value, time_ns=time.monotonic_ns())
+        try:
+            answer: Any = client.set(key, str(value)) if writes else client.get(key)
+        except redis.RedisError as error:
+            refused = outcome_of(error) is Outcome.FAIL
+            complete = self._recorder.fail if refused else self._recorder.info
+            complete(process, time_ns=time.monotonic_ns())
+            return refused
+        result = value if writes else answer.decode() if isinstance(answer, bytes) else None
+        self._recorder.ok(process, result, time_ns=time.monotonic_ns())
+        return True
+
+
+class _Counter(Worker):
+    """Counts up a counter of its own in a keyspace that may lose acknowledged writes: how many?"""
+
+    def __init__(self, keyspace: str, number: int, *session: Any) -> None:
+        super().__init__(f"{keyspace} counter {number}", *session)
+        self.keyspace = keyspace
+        self.key = f"{keyspace}:counter{number}"
+        self.acknowledged = 0
+        self.unknown = 0
+
+    def ask(self, client: redis.Redis) -> bool:
+        """Count."""
+        try:
+            client.incr(self.key)
+        except redis.RedisError as error:
+            self.unknown += outcome_of(error) is not Outcome.FAIL
+            return False
+        self.acknowledged += 1
+        return True
+
+
+def create_keyspaces(address: tuple[str, int], commands: Mapping[str, Sequence[str]]) -> None:
+    """Create keyspaces, each by its own command. Raises `NotConverged` where one is not there in time."""
+    deadline = time.monotonic() + CREATE_PATIENCE_S
+    with connect(*address, 10.0) as client:
+        for name, command in commands.items():
+            while True:
+                try:
+                    client.execute_command(*command)
+                    break
+                except redis.RedisError as error:
+                    if "there is a keyspace" in str(error):
+                        break
+                    if time.monotonic() > deadline:
+                        raise NotConverged(f"keyspace {name} was not created: {error}") from None
+                    time.sleep(0.2)
+
+
+class Promises:
+    """The clients of some levels or keyspaces, and a history of each."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self.recorders = {name: Recorder() for name in names}
+        self.clients: list[Worker] = []
+
+    def start(self) -> None:
+        """Let the clients begin."""
+        for client in self.clients:
+            client.start()
+
+    def finish(self) -> None:
+        """Let every client end; raises what a client raised, if any did."""
+        for client in self.clients:
+            client.finish()
+        for client in self.clients:
+            if client.ident is not None:
+                client.join()
+            if client.error is not None:
+                raise client.error
+
+    def histories(self) -> dict[str, History]:
+        """What was recorded, by name."""
+        return {name: recorder.history() for name, recorder in self.recorders.items()}
+
+    def save(self, history_file: Path) -> dict[str, Path]:
+        """Write each beside the main history, for `comity check`."""
+        paths = {}
+        for name, history in self.histories().items():
+            paths[name] = history_file.with_name(f"{history_file.stem}-{name}.jsonl")
+            write_history(history, paths[name])
+        return paths
+
+
+class Levels(Promises):
+    """The weaker levels of the default keyspace."""
+
+    def __init__(self, addresses: Addresses, seed: int) -> None:
+        super().__init__(list(LEVELS))
+        self.clients = [
+            _Register(f"{level}-", number, recorder, addresses, seed, LEVEL_TIMEOUT_S, level)
+            for level, recorder in self.recorders.items()
+            for number in range(CLIENTS)
+        ]
+
+
+class Keyspaces(Promises):
+    """A keyspace of every kind."""
+
+    def __init__(self, addresses: Addresses, seed: int) -> None:
+        super().__init__(list(TRIALS))
+        self.address = addresses[0]
+        session = addresses, seed, KEYSPACE_TIMEOUT_S
+        lossy = [name for name, trial in TRIALS.items() if trial.loses]
+        self.counters = [_Counter(name, number, *session) for name in lossy for number in range(CLIENTS)]
+        self.clients = [
+            *(
+                _Register(f"{name}:key-", number, recorder, *session)
+                for name, recorder in self.recorders.items()
+                for number in range(CLIENTS)
+            ),
+            *self.counters,
+        ]
+
+    def create(self) -> None:
+        """Create every keyspace. Raises `NotConverged` where one is not there in time."""
+        create_keyspaces(self.address, {name: trial.create(name) for name, trial in TRIALS.items()})
+
+    def apart(self, cluster: Cluster) -> list[str]:
+        """Keyspaces whose replicas do not come to hold the same, though nothing is wrong any more."""
+        problems = []
+        deadline = time.monotonic() + CONVERGE_PATIENCE_S
+        for name in (name for name, trial in TRIALS.items() if trial.converges):
+            while len(set((found := _digests(cluster, name)).values())) != 1:
+                if time.monotonic() > deadline:
+                    each = ", ".join(f"node {number}: {digest[:40]}" for number, digest in found.items())
+                    problems.append(f"keyspace {name}: the replicas did not converge: {each}")
+                    break
+                time.sleep(0.3)
+        return problems
+
+    def losses(self) -> tuple[list[str], dict[str, str]]:
+        """Of keyspaces that may lose acknowledged writes: (promises broken, what was lost in words)."""
+        problems: list[str] = []
+        told: dict[str, str] = {}
+        for name in dict.fromkeys(counter.keyspace for counter in self.counters):
+            lost = acknowledged = 0
+            with connect(*self.address, 10.0) as client:
+                info = json.loads(client.execute_command("KEYSPACE", "INFO", name))
+                for counter in (counter for counter in self.counters if counter.keyspace == name):
+                    value = int(client.get(counter.key) or 0)
+                    lost += max(0, counter.acknowledged - value)
+                    acknowledged += counter.acknowledged
+                    if value > counter.acknowledged + counter.unknown:
+                        problems.append(f"{counter.key} is {value}, more than the number of INCRs sent")
+            failovers = info["view"]["epoch"] - 1
+            bound = info["here"].get("loss_bound_entries", 0)
+            words = f"{acknowledged:,} acknowledged INCRs, {lost} lost in {failovers} failovers"
+            told[name] = f"{words}; documented limit: {bound} entries per failover" if bound else words
+            if bound and lost > bound * max(1, failovers) * CLIENTS:
+                problems.append(f"keyspace {name} lost more writes than its guarantee allows: {told[name]}")
+        return problems, told
+
+
+def judge_promises(histories: Mapping[str, History]) -> dict[str, Analysis]:
+    """What the history of each level or keyspace turns out to be, asked for what is promised."""
+    limits = Limits(time_ns=CHECK_LIMIT_NS)
+    return {
+        name: analyse(history, TYPES.get(name, "register"), models=_models(name), limits=limits)
+        for name, history in histories.items()
+    }
+
+
+TYPES = {"transactions": "list-append"}
+"""What histories are about that are no registers."""
+
+
+def _models(name: str) -> Sequence[str]:
+    if name in TYPES:
+        return ("strict-serializable",)
+    level = TRIALS[name].level if name in TRIALS else name
+    return LEVELS.get(level, (level,))
+
+
+def broken(what: str, analyses: Mapping[str, Analysis]) -> list[str]:
+    """What does not hold, in words. what: "level" or "keyspace"."""
+    return [
+        f"{what} {name}: not {model}. {analysis.explanation}"
+        for name, analysis in analyses.items()
+        for model, status in analysis.models.items()
+        if status is Status.VIOLATION
+    ]
+
+
+def _digests(cluster: Cluster, keyspace: str) -> dict[int, str]:
+    """By node; of one that does not answer, why."""
+    found = {}
+    for node in cluster.nodes:
+        try:
+            with node.client(10.0) as client:
+                digest: Any = client.execute_command("COMITY.DIGEST", keyspace)[1]
+                found[node.number] = digest.decode() if isinstance(digest, bytes) else str(digest)
+        except redis.RedisError as error:
+            found[node.number] = f"{node.number}: {error}"
+    return found

@@ -1,0 +1,144 @@
+"""What every run of `comity chaos` has, whichever system it breaks, and how its result is shown."""
+
+from __future__ import annotations
+
+import abc
+from collections import Counter
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import ClassVar
+
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+
+from comity.chaos import exit_codes
+from comity.chaos.cluster import NotConverged
+from comity.chaos.faults import FaultEvent
+from comity.chaos.processes import ProcessFailed
+from comity.chaos.servers import Servers
+from comity.chaos.verdict import Judgement
+from comity.checkers.history import Outcome
+from comity.checkers.verdict import Status
+
+SHOWN_PROBLEMS = 10
+
+
+@dataclass
+class Run(abc.ABC):
+    """One run of the command."""
+
+    cluster: Servers
+    families: list[str]
+    seed: int
+    clients: int
+    rate: float
+    history_file: Path
+    console: Console
+    events: list[FaultEvent] = field(default_factory=list, init=False)
+    level_files: dict[str, Path] = field(default_factory=dict, init=False)
+    counts: Counter[Outcome] = field(default_factory=Counter, init=False)
+
+    kept: ClassVar[str] = "all guarantees held"
+    broken: ClassVar[str] = ""
+    """What the last line says after `valid`, and after `violation`."""
+
+    @abc.abstractmethod
+    def go(self, seconds: float) -> Judgement:
+        """Run it all; the verdict."""
+
+    def announce(self) -> None:
+        """Say what is going to happen."""
+        self.console.print(
+            f"{len(self.cluster.nodes)} nodes, {self.clients} clients, "
+            f"faults: {', '.join(self.families) or 'none'}, seed {self.seed}"
+        )
+
+    def progress(self) -> Progress:
+        """Bars whose tasks have a `status`."""
+        columns = (TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn())
+        return Progress(*columns, TextColumn("{task.fields[status]}"), console=self.console, transient=True)
+
+    def settle(self) -> list[str]:
+        """Wait for the cluster after the last fault; what is wrong."""
+        try:
+            self.cluster.wait_ready(60)
+        except (NotConverged, ProcessFailed) as late:
+            return [f"the cluster did not recover after the last fault: {late}"]
+        return []
+
+    def to_json(self, judgement: Judgement) -> dict[str, object]:
+        """The result as plain values."""
+        return judgement.to_json() | {
+            "seed": self.seed,
+            "operations": {outcome.value: self.counts[outcome] for outcome in Outcome},
+            "faults": dict(Counter(event.kind for event in self.events)),
+            "history": str(self.history_file),
+            "histories": {level: str(path) for level, path in self.level_files.items()},
+            "kept": str(self.cluster.directory) if self.cluster.keep else None,
+        }
+
+    def show(self, judgement: Judgement) -> None:
+        """The result for people."""
+        console = self.console
+
+        def say(what: str, found: str) -> None:
+            console.print(f"{what:24}{found}", markup=False)
+
+        account, report = judgement.account, judgement.report
+        ok, fail, info = (self.counts[outcome] for outcome in (Outcome.OK, Outcome.FAIL, Outcome.INFO))
+        say("operations", f"{ok:,} acknowledged, {fail:,} failed, {info:,} with unknown outcome")
+        kinds = Counter(event.kind for event in self.events)
+        say("faults", ", ".join(f"{kind} {count}" for kind, count in sorted(kinds.items())) or "none")
+        say("longest write outage", f"{judgement.silence_ns / 1e9:.2f} s, including periods without a quorum")
+        say(
+            "slowest recovery",
+            f"{judgement.recovery_ns / 1e9:.2f} s from the end of a fault to the next write",
+        )
+        lost = f"{len(account.problems)} not accounted for" if account.problems else "all accounted for"
+        say("acknowledged writes", f"{account.acknowledged:,}, {lost}")
+        say(
+            "linearizable",
+            f"{report.status.value}: {report.operations:,} operations on {report.keys:,} keys, "
+            f"checked in {report.seconds:.1f} s",
+        )
+        for level, analysis in judgement.levels.items():
+            told = ", ".join(f"{model} {status.value}" for model, status in analysis.models.items())
+            say(f"level {level}", f"{analysis.operations:,} operations: {told}")
+        for name, analysis in judgement.keyspaces.items():
+            told = ", ".join(f"{model} {status.value}" for model, status in analysis.models.items())
+            say(name, f"{analysis.operations:,} operations: {told}")
+        for name, loss in judgement.losses.items():
+            say(name, loss)
+        say("replicas", _digest_line(judgement))
+        say("history", str(self.history_file))
+        if self.cluster.keep:
+            say("data and logs kept", str(self.cluster.directory))
+        for problem in judgement.problems[:SHOWN_PROBLEMS]:
+            console.print(f"\n[red]✗[/red] {_escaped(problem)}")
+        if len(judgement.problems) > SHOWN_PROBLEMS:
+            console.print(
+                f"\n... and {len(judgement.problems) - SHOWN_PROBLEMS:,} more; --json shows them all"
+            )
+        if judgement.status is Status.UNKNOWN:
+            console.print(f"\nunknown: {_escaped(report.explanation)}")
+        words = {
+            exit_codes.HELD: f"[green]valid[/green]: {self.kept}",
+            exit_codes.BROKEN: f"[red]violation[/red]{self.broken} (run again with --seed {self.seed})",
+            exit_codes.UNDECIDED: "[yellow]unknown[/yellow]",
+            exit_codes.NOTHING_TESTED: "[yellow]nothing was tested[/yellow]: no write was acknowledged",
+        }
+        console.print(f"\n{words[judgement.exit_status]}")
+
+
+def _digest_line(judgement: Judgement) -> str:
+    if not judgement.digests:
+        return "not compared"
+    digests = {digest for _, digest in judgement.digests.values()}
+    index = next(iter(judgement.digests.values()))[0]
+    if len(digests) == 1:
+        return f"{len(judgement.digests)} equal at index {index:,}, digest {next(iter(digests))[:16]}"
+    return f"DIFFERENT at index {index:,}"
+
+
+def _escaped(text: str) -> str:
+    return text.replace("[", "\\[")

@@ -1,0 +1,174 @@
+"""Clients that speak to a target through its own driver while the nemesis works, and the verdict.
+
+Every second client only reads: writers hang while a system waits for its replicas, and what it shows
+meanwhile is the most telling. Nothing is sent twice, and every error leaves the outcome unknown.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from typing import Any
+
+from comity.chaos.cluster import NotConverged
+from comity.chaos.faults import CALM_S, FaultEvent, Nemesis
+from comity.chaos.run import Run
+from comity.chaos.scenario import READ_PATIENCE_S
+from comity.chaos.targets.anomalies import ANOMALIES, anomalies
+from comity.chaos.targets.target import Connection, Target
+from comity.chaos.verdict import Evidence, Judgement, judge
+from comity.chaos.workload import OPERATIONS_PER_CONNECTION
+from comity.chaos.workload_keys import Keys, Kind
+from comity.checkers.inputs import JsonLinesWriter
+from comity.checkers.recorder import Recorder
+
+RECONNECT_PAUSE_S = 0.2
+
+
+class Clients:
+    """So many clients, which together make `rate` operations a second at most."""
+
+    def __init__(self, target: Target, recorder: Recorder, count: int, rate: float, seed: int) -> None:
+        self._target = target
+        self._recorder = recorder
+        self._draws = [random.Random(f"client {number} {seed}") for number in range(count)]
+        self._rate = rate / count
+        self._keys = Keys()
+        self._values = itertools.count(1)
+        self._latest: deque[str] = deque(maxlen=count)
+        """The keys of the ledger that were sent last, answered or not."""
+        self._finish = threading.Event()
+
+    @contextmanager
+    def working(self) -> Iterator[None]:
+        """They work while the block lasts; raises what one of them raised."""
+        with ThreadPoolExecutor(len(self._draws), "client") as pool:
+            try:
+                ends = pool.map(self._work, self._draws, itertools.cycle((False, True)))
+                yield
+            finally:
+                self._finish.set()
+            list(ends)
+
+    def _work(self, draw: random.Random, reader: bool) -> None:
+        step = self._read if reader else self._write
+        while not self._finish.wait(RECONNECT_PAUSE_S):
+            with suppress(ConnectionError), closing(self._target.connect(draw, reader)) as connection:
+                connection.get("probe")  # A node that cannot be reached is no operation.
+                for _ in range(draw.randrange(1, OPERATIONS_PER_CONNECTION)):
+                    if self._finish.wait(draw.expovariate(self._rate)):
+                        return
+                    step(connection, draw)
+
+    def _read(self, connection: Connection, draw: random.Random) -> None:
+        if self._latest and draw.random() < 0.7:
+            self._get(connection, self._latest[-1] if draw.random() < 0.5 else draw.choice(self._latest))
+        else:
+            self._get(connection, self._keys.pick(Kind.REGISTER, draw))
+
+    def _write(self, connection: Connection, draw: random.Random) -> None:
+        kind = Kind.LEDGER if draw.random() < 0.6 else Kind.REGISTER
+        key, new = self._keys.pick(kind, draw), str(next(self._values))
+        if kind is Kind.LEDGER:
+            self._latest.append(key)
+        elif draw.random() < 0.5 and (old := self._get(connection, key)) is not None:
+            self._finish.wait(draw.expovariate(self._rate))
+            self._record("cas", key, (old, new), lambda: connection.swap(key, old, new))
+            return
+        self._record("SET", key, new, lambda: connection.set(key, new))
+
+    def _get(self, connection: Connection, key: str) -> str | None:
+        found: str | None = self._record("GET", key, None, lambda: connection.get(key))
+        return found
+
+    def _record(self, f: str, key: str, value: object, send: Callable[[], object]) -> Any:
+        recorder = self._recorder
+        process = recorder.process_of(threading.current_thread())
+        recorder.invoke(process, f, key, value, time_ns=time.monotonic_ns())
+        try:
+            answer = send()
+        except ConnectionError:
+            recorder.info(process, time_ns=time.monotonic_ns())
+            raise
+        if answer is False:
+            recorder.fail(process, time_ns=time.monotonic_ns())
+        else:
+            recorder.ok(process, answer if f == "GET" else "OK", time_ns=time.monotonic_ns())
+        return answer
+
+    def read_everything(self) -> dict[str, str | None]:
+        """Read every key as a writer would; NotConverged when none is answered for a minute."""
+        left = list(dict.fromkeys(operation.key for operation in self._recorder.history().operations))
+        final, answered = {}, time.monotonic()
+        while left:
+            try:
+                with closing(self._target.connect(self._draws[0], False)) as connection:
+                    while left:
+                        found = self._get(connection, left[-1])
+                        final[left.pop()], answered = found, time.monotonic()
+            except ConnectionError as error:
+                if time.monotonic() > answered + READ_PATIENCE_S:
+                    raise NotConverged(f"reads still fail after all faults were healed: {error}") from None
+                time.sleep(RECONNECT_PAUSE_S)
+        return final
+
+
+class TargetRun(Run):
+    """One run on a target that serves."""
+
+    cluster: Target
+    kept = "linearizable, and no acknowledged write was lost"
+    broken = " of linearizability, which these settings may not guarantee"
+
+    def go(self, seconds: float) -> Judgement:
+        """Run it all; the verdict."""
+        target = self.cluster
+        settings = " ".join(f"{name}={value}" for name, value in target.settings.items())
+        self.console.print(f"{target.version()} with {settings}")
+        self.announce()
+        with self.history_file.open("wb") as stream, self.progress() as progress:
+            recorder = Recorder(JsonLinesWriter(stream).write)
+            task = progress.add_task("chaos", total=seconds, status="")
+
+            def note(event: FaultEvent) -> None:
+                kind = "heal" if event.healed_ns else event.kind
+                recorder.fault(kind, event.detail, time_ns=event.healed_ns or event.began_ns)
+                progress.update(task, status=f"{len(self.events)} faults; {kind} ({event.detail})")
+
+            clients = Clients(target, recorder, self.clients, self.rate, self.seed)
+            nemesis = Nemesis(target, self.families, self.seed, note, target.faults())
+            self.events = nemesis.events
+            with clients.working():
+                began = time.monotonic()
+                nemesis.start()
+                try:
+                    while (passed := time.monotonic() - began) < seconds and nemesis.is_alive():
+                        progress.update(task, completed=passed)
+                        time.sleep(0.1)
+                finally:
+                    nemesis.finish()
+                if nemesis.error is not None:
+                    raise nemesis.error
+                missed = nemesis.recoveries_missed + self.settle()
+                time.sleep(CALM_S)
+            progress.add_task("reading every key and checking the history", total=None, status="")
+            final = clients.read_everything()
+            history = recorder.history()
+            self.counts = Counter(operation.outcome for operation in history.operations)
+            self.anomalies = anomalies(history, final)
+            told = {name: f"{count:,} {ANOMALIES[name]}" for name, count in self.anomalies.items()}
+            faults = [(event.began_ns, event.healed_ns) for event in self.events]
+            return judge(
+                Evidence(history, final, crashes=nemesis.crashes, missed=missed, faults=faults, losses=told)
+            )
+
+    def to_json(self, judgement: Judgement) -> dict[str, object]:
+        """With what was tried."""
+        target = {"version": self.cluster.version(), "settings": self.cluster.settings}
+        return super().to_json(judgement) | {"target": target, "anomalies": self.anomalies}

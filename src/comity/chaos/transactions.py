@@ -1,0 +1,118 @@
+"""Transactions over keyspaces of several kinds, by stock clients: money that moves, and lists that grow."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+import redis
+
+from comity.chaos.guarantees import KEYSPACE_TIMEOUT_S, Addresses, Promises, Worker, create_keyspaces
+from comity.chaos.outcomes import outcome_of
+from comity.checkers.history import Outcome
+from comity.checkers.recorder import Recorder
+
+NAME = "transactions"
+CLIENTS = 8
+KINDS = {"bank": ("raft", "SHARDS", "4"), "till": ("chain",), "safe": ("primary-backup",)}
+ACCOUNTS = tuple(f"{name}:account{number}" for name in KINDS for number in range(4))
+LISTS = tuple(f"{name}:list{number}" for name in KINDS for number in range(3))
+LEFT = '"event": "transaction left undecided"'
+"""A node says so that sees to what another one has begun."""
+
+
+class _Teller(Worker):
+    """Moves money, counts all of it, and appends to lists and reads them."""
+
+    def __init__(self, number: int, recorder: Recorder, *session: Any) -> None:
+        super().__init__(f"{NAME} {number}", *session)
+        self.number = number
+        self.wrong: list[str] = []
+        self._recorder = recorder
+        self._appended = 0
+
+    def ask(self, client: redis.Redis) -> bool:
+        """One transaction; False where the session is over."""
+        what = self.draw.random()
+        try:
+            if what < 0.4:
+                self._transfer(client)
+            elif what < 0.6:
+                self._count(client)
+            else:
+                return self._lists(client)
+        except redis.RedisError as error:
+            return outcome_of(error) is Outcome.FAIL
+        return True
+
+    def _transfer(self, client: redis.Redis) -> None:
+        source, target = self.draw.sample(ACCOUNTS, 2)
+        with client.pipeline(transaction=True) as pipe:
+            pipe.decrby(source, 7)
+            pipe.incrby(target, 7)
+            pipe.execute()
+
+    def _count(self, client: redis.Redis) -> None:
+        with client.pipeline(transaction=True) as pipe:
+            for account in ACCOUNTS:
+                pipe.get(account)
+            found = pipe.execute()
+        if sum(int(each or 0) for each in found):
+            self.wrong.append(f"the account balances must sum to zero, but a client read {found}")
+
+    def _lists(self, client: redis.Redis) -> bool:
+        steps: list[list[Any]] = []
+        with client.pipeline(transaction=True) as pipe:
+            for key in self.draw.sample(LISTS, self.draw.randint(1, 3)):
+                if self.draw.random() < 0.5:
+                    self._appended += 1
+                    steps.append(["append", key, self.number * 1_000_000 + self._appended])
+                    pipe.rpush(key, steps[-1][2])
+                else:
+                    steps.append(["r", key, None])
+                    pipe.lrange(key, 0, -1)
+            process = self._recorder.process_of((self.number, self.sessions))
+            self._recorder.invoke(process, "txn", None, steps, time_ns=time.monotonic_ns())
+            try:
+                found = pipe.execute()
+            except redis.RedisError as error:
+                refused = outcome_of(error) is Outcome.FAIL
+                (self._recorder.fail if refused else self._recorder.info)(
+                    process, time_ns=time.monotonic_ns()
+                )
+                return refused
+        told = [
+            [f, key, [int(each) for each in answer] if f == "r" else value]
+            for (f, key, value), answer in zip(steps, found, strict=True)
+        ]
+        self._recorder.ok(process, told, time_ns=time.monotonic_ns())
+        return True
+
+
+class Transactions(Promises):
+    """Clients whose transactions have keys in several keyspaces."""
+
+    def __init__(self, addresses: Addresses, seed: int) -> None:
+        super().__init__([NAME])
+        self.address = addresses[0]
+        session = addresses, seed, KEYSPACE_TIMEOUT_S
+        self.tellers = [_Teller(number, self.recorders[NAME], *session) for number in range(CLIENTS)]
+        self.clients = [*self.tellers]
+
+    def create(self) -> None:
+        """Create the keyspaces. Raises `NotConverged` where one is not there in time."""
+        create_keyspaces(
+            self.address,
+            {name: ("KEYSPACE", "CREATE", name, "REPLICATION", *words) for name, words in KINDS.items()},
+        )
+
+    def wrong(self) -> list[str]:
+        """Money that came or went."""
+        return [found for teller in self.tellers for found in teller.wrong[:1]]
+
+    def left(self, logs: Path) -> int:
+        """How many transactions were brought to an end by others than the node that had begun them."""
+        names = {line for log in logs.glob("*.log") for line in log.read_text().splitlines() if LEFT in line}
+        return len({str(json.loads(line)["transaction"]) for line in names})

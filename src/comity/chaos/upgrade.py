@@ -1,0 +1,163 @@
+"""Chaos between two versions: nodes of an earlier wheel are upgraded, taken back, upgraded and finalized."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+import zipfile
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import redis
+
+from comity.chaos.cluster import Cluster, Node
+from comity.chaos.faults import FaultEvent, Nemesis
+from comity.formats.versions import READ, WITH_REVISIONS
+
+BUILD_TIMEOUT_S = 300.0
+FINALIZE_TIMEOUT_S = 10.0
+REST_S = 0.5
+"""Between two nodes, at least: clients find their way to the one that is back."""
+PAUSE_MS = 15_000
+PASSING = "LOADING"
+"""What Redis too says while it starts, and its clients take for a failed connection."""
+
+
+class NoSuchVersion(ValueError):
+    """What was named as the earlier version cannot be run."""
+
+
+def unpacked(source: str, directory: Path) -> Path:
+    """Unpack a wheel, or the one built from a revision of the repository here; where its package is then."""
+    wheel, target = Path(source), directory / "earlier"
+    if wheel.suffix != ".whl":
+        archive = directory / "earlier.tar"
+        _build(source, "git", "archive", "--prefix=comity/", "-o", archive, "--end-of-options", source)
+        _build(source, sys.executable, "-m", "pip", "wheel", "--no-deps", "-w", directory, archive)
+        wheel = next(directory.glob("*.whl"))
+    try:
+        with zipfile.ZipFile(wheel) as packed:
+            packed.getinfo("comity/__init__.py")  # Without it, this version would be run in its place.
+            packed.extractall(target)
+    except (OSError, KeyError, zipfile.BadZipFile) as error:
+        raise NoSuchVersion(f"--earlier {source} is not a comity wheel: {error}") from None
+    if not (target / "comity" / "formats" / "versions.py").exists():
+        raise NoSuchVersion(
+            f"--earlier {source} uses cluster format version 1 and cannot run alongside later "
+            "versions; upgrading it requires stopping the whole cluster (see "
+            "docs/operating/upgrades.md)"
+        )
+    return target
+
+
+def _build(source: str, *command: str | Path) -> None:
+    try:
+        subprocess.run(command, capture_output=True, text=True, check=True, timeout=BUILD_TIMEOUT_S)
+    except (OSError, subprocess.SubprocessError) as error:
+        said = str(getattr(error, "stderr", "") or error).strip().splitlines()[-1]
+        raise NoSuchVersion(
+            f"cannot build a wheel from --earlier {source} ({said}); pass a .whl file, or pass a git "
+            "revision and run from the root of the comity repository"
+        ) from None
+
+
+class Upgrade(Nemesis):
+    """Before each fault one node changes its version: all go forth, then all back, and so on. However short
+    the time, all go forth, back and forth again; then the upgrade is finalized.
+
+    The cluster runs the earlier version when this is made, see `Node.package`.
+    """
+
+    _cluster: Cluster
+
+    def __init__(
+        self, cluster: Cluster, families: Sequence[str], seed: int, on_event: Callable[[FaultEvent], None]
+    ) -> None:
+        super().__init__(cluster, families, seed, on_event)
+        self._earlier = cluster.nodes[0].package
+        self._format = max(self._formats())
+        self._passes = 0
+        self._left: list[Node] = []
+        """The nodes that this pass has not come to yet."""
+
+    def _one_round(self) -> None:
+        self._change_one()
+        if self._families:
+            super()._one_round()
+
+    def finish(self) -> None:
+        """End the faults, bring the upgrade to its end, and finalize it."""
+        super().finish()
+        self._recover(self.events[-1:])
+        while not (self.error or self.crashes or self.recoveries_missed):
+            time.sleep(REST_S)
+            if not self._left and self._passes >= 3 and self._passes % 2:
+                self._finalize()
+                return
+            self._change_one()
+
+    def _change_one(self) -> None:
+        if not self._left:
+            self._passes += 1
+            self._left = self._draw.sample(self._cluster.nodes, len(self._cluster.nodes))
+        node, forth = self._left.pop(), self._passes % 2
+        self._note_crashes()
+        event = self._begin("upgrade" if forth else "roll back", node.name)
+        if self._families and self._draw.random() < 0.5:
+            node.kill()  # The other version finds a log to replay.
+        else:
+            # Versions before format 6 refuse commands while they stop.
+            if node.package is not None and self._format < WITH_REVISIONS:
+                with suppress(redis.RedisError), node.client() as client:
+                    client.client_pause(PAUSE_MS)
+            node.stop()
+        node.package = None if forth else self._earlier
+        node.start()
+        self._recover([event])
+        self._end(event)
+        if self._formats() - {self._format}:
+            self.recoveries_missed.append(
+                f"the cluster format version changed from {self._format} before the upgrade was finalized"
+            )
+
+    def _finalize(self) -> None:
+        event, said = self._begin("finalize", f"format {READ.newest}"), ""
+        deadline = time.monotonic() + FINALIZE_TIMEOUT_S
+        while self._formats() != {READ.newest}:
+            if time.monotonic() > deadline:
+                self.recoveries_missed.append(f"the upgrade could not be finalized: {said}")
+                break
+            try:
+                with self._draw.choice(self._cluster.nodes).client() as client:
+                    client.execute_command("COMITY.FINALIZE")
+            except redis.RedisError as error:
+                said = str(error)
+            time.sleep(REST_S)
+        self._end(event)
+
+    def _begin(self, kind: str, detail: str) -> FaultEvent:
+        self.events.append(FaultEvent(kind, detail, time.monotonic_ns()))
+        self._on_event(self.events[-1])
+        return self.events[-1]
+
+    def _end(self, event: FaultEvent) -> None:
+        event.healed_ns = time.monotonic_ns()
+        self._on_event(event)
+
+    def _formats(self) -> set[int]:
+        return {status["format"] for node in self._cluster.nodes if (status := node.status())}
+
+    def verdict(self, errors: Counter[str]) -> tuple[str, list[str]]:
+        """(what was seen, what is wrong). errors: the error replies that clients got. Where there were no
+        faults, only a node that starts may have refused anything."""
+        seen = "; ".join(f"{count:,} times {error}" for error, count in errors.most_common())
+        wrong = [
+            f"a client got an error although no fault was injected: {error}"
+            for error in errors
+            if not error.startswith(PASSING)
+        ]
+        formats = f"from format {self._format} to {max(self._formats(), default=self._format)}"
+        return (formats, []) if self._families else (f"{formats}; error replies: {seen or 'none'}", wrong)

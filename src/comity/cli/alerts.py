@@ -1,0 +1,94 @@
+"""`comity alerts`: what somebody should see to, and of what nobody is told for a while."""
+
+from __future__ import annotations
+
+import json
+import time
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import typer
+
+from comity.cli.options import AsJson, Url, among, seconds_of
+from comity.observe.messages import shown_subject
+from comity.ops.redis_connection import ask, fail
+
+SETTING = "comity-alerts-off"
+
+
+def _rules() -> list[str]:
+    from comity.node.status.alert_rules import RULES
+
+    return [rule.name for rule in RULES]
+
+
+def alerts(
+    url: Url = "",
+    silence: Annotated[
+        str,
+        typer.Option(metavar="ALERT", help="Silence this alert.", autocompletion=_rules),
+    ] = "",
+    duration: Annotated[
+        str,
+        typer.Option(
+            "--for", help="Duration of the silence: 30m, 2h, 7d.", autocompletion=among("30m", "2h", "1d")
+        ),
+    ] = "2h",
+    hear: Annotated[
+        str,
+        typer.Option(
+            "--unsilence",
+            "--unsilence",
+            metavar="ALERT",
+            help="End the silence of this alert.",
+            autocompletion=_rules,
+        ),
+    ] = "",
+    as_json: AsJson = False,
+) -> None:
+    """List active alerts and how to resolve them.
+
+    Exits with status 1 if any alert is active.
+
+    \b
+    Example:
+        comity alerts
+        comity alerts --silence slow-disk --for 2h
+    """
+    if silence or hear:
+        _change(url, silence, duration, hear)
+    told: dict[str, Any] = json.loads(ask("alerts", url, "COMITY.CLUSTER"))
+    if as_json:
+        typer.echo(json.dumps({"alerts": told["alerts"], "silences": told["silences"]}))
+    else:
+        for each in told["alerts"]:
+            rule, _, subject = each["name"].partition(" ")
+            subject = shown_subject(subject)
+            typer.secho(f"{_time(each['since_ms'] // 1000)}  {rule}, {subject}: {each['text']}", fg="red")
+            if remedy := told["remedies"].get(rule):  # A node of another version may have found it.
+                typer.echo(f"    {remedy}")
+        if not told["alerts"]:
+            typer.echo("no active alerts")
+        for rule, until_s in told["silences"].items():
+            typer.echo(f"{rule} is silenced" + (f" until {_time(until_s)}" if until_s else ""))
+    raise typer.Exit(1 if told["alerts"] else 0)
+
+
+def _change(url: str, silence: str, duration: str, hear: str) -> None:
+    """Begin a silence, or end one."""
+    for rule in filter(None, (silence, hear)):
+        if rule not in _rules():
+            fail("alerts", f"unknown alert {rule!r}; choose one of {', '.join(_rules())}", 2)
+    length_s = seconds_of(duration)
+    if length_s is None:
+        fail("alerts", f"--for {duration!r} must be a number with s, m, h or d, such as 2h", 2)
+    silences: dict[str, int] = json.loads(ask("alerts", url, "COMITY.CLUSTER"))["silences"]
+    silences.pop(hear, None)
+    if silence:
+        silences[silence] = int(time.time()) + length_s
+    words = [f"{rule}@{until_s}" if until_s else rule for rule, until_s in silences.items()]
+    ask("alerts", url, "CONFIG", "SET", SETTING, " ".join(words))
+
+
+def _time(seconds: int) -> str:
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="minutes").replace("+00:00", "Z")

@@ -1,0 +1,141 @@
+"""`comity certs`: certificates of nodes and of people, after `comity init`."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from comity.cli.init import hosts_of
+from comity.cli.options import AsJson
+from comity.observe.tables import aligned
+from comity.ops.redis_connection import fail
+
+if TYPE_CHECKING:
+    from comity.server.pki_dir import PkiDirectory
+
+app = typer.Typer(add_completion=False, help="Issue, renew, list or revoke TLS certificates.")
+Directory = Annotated[
+    Path,
+    typer.Option("--secrets", help="The CA directory created by `comity init`.", envvar="COMITY_AUTHORITY"),
+]
+HERE = Path("comity-secrets")
+Days = Annotated[int, typer.Option(min=1, max=3650, help="Validity period in days.")]
+
+
+def _opened(directory: Path) -> PkiDirectory:
+    from comity.server.errors import SettingsError
+    from comity.server.pki_dir import PkiDirectory
+
+    try:
+        return PkiDirectory(directory)
+    except SettingsError as error:
+        fail("certs", str(error), 2)
+
+
+@app.command()
+def issue(
+    who: Annotated[str, typer.Argument(help="N=HOST[,HOST] for a node, or a user name.")],
+    secrets: Directory = HERE,
+    days: Days = 365,
+) -> None:
+    """Issue a certificate for a node or a user.
+
+    A client that presents a user certificate is logged in as that user, without a password.
+
+    \b
+    Example:
+      comity certs issue 4=db4.example.com,10.0.0.4
+      comity certs issue shop --days 90
+    """
+    keeping = _opened(secrets)
+    try:
+        if "=" in who:
+            ((node, hosts),) = hosts_of([who]).items()
+            created = keeping.issue_node(node, hosts, days)
+            typer.echo(f"created {created}: copy it to node {node} and pass it as --secrets")
+            return
+    except ValueError as error:
+        fail("certs", str(error).replace("--at ", ""), 2)
+    if not who.isprintable() or "/" in who or len(who) > 200:
+        fail(
+            "certs", f"{who!r} is not a valid user name; use at most 200 printable characters, without '/'", 2
+        )
+    path = keeping.issue_user(who, days)
+    typer.echo(
+        f"created {path} and {path.with_suffix('.key').name}: pass them to redis-cli as --cert and --key"
+    )
+
+
+@app.command()
+def renew(
+    secrets: Directory = HERE,
+    within: Annotated[
+        int, typer.Option(min=0, help="Renew certificates that expire within this many days.")
+    ] = 30,
+) -> None:
+    """Renew the certificates that expire soon.
+
+    Copy the new files to each node's secrets directory. Nodes reload them without a restart.
+
+    \b
+    Example:
+      comity certs renew --within 30
+    """
+    renewed = _opened(secrets).renew(within)
+    for each in renewed:
+        typer.echo(f"renewed: {each.kind} {each.name}")
+    if not renewed:
+        typer.echo(f"no certificate expires within {within} days")
+
+
+@app.command("list")
+def list_(secrets: Directory = HERE, as_json: AsJson = False) -> None:
+    """List the issued certificates and their expiry dates.
+
+    \b
+    Example:
+      comity certs list
+    """
+    if as_json:
+        typer.echo(json.dumps([each._asdict() for each in _opened(secrets).issued], indent=1))
+        return
+    rows = [("subject", "serial", "expires", "")]
+    issued = _opened(secrets).issued
+    last = {(each.kind, each.name): each.serial for each in issued}
+    for each in issued:
+        ends = time.strftime("%Y-%m-%d", time.gmtime(each.ends_s))
+        renewed = "" if last[each.kind, each.name] == each.serial else "renewed; valid until it expires"
+        state = "revoked" if each.revoked else "expired" if each.ends_s < time.time() else renewed
+        rows.append((f"{each.kind} {each.name}", each.serial, ends, state))
+    for line in aligned(rows):
+        typer.echo(line.rstrip())
+
+
+@app.command()
+def revoke(
+    number: Annotated[
+        str,
+        typer.Argument(help="A serial number from `comity certs list`, or a subject such as 'node 3'."),
+    ],
+    secrets: Directory = HERE,
+) -> None:
+    """Revoke one certificate, or all certificates of a node or user.
+
+    The revocation takes effect on a node when you copy the new revoked.crl to its secrets directory.
+
+    \b
+    Example:
+      comity certs revoke 'node 3'
+      comity certs revoke 'user shop'
+    """
+    try:
+        revoked = _opened(secrets).revoke(number)
+    except KeyError:
+        fail("certs", f"no unrevoked certificate matches {number!r}; see comity certs list", 2)
+    for each in revoked:
+        typer.echo(f"revoked: {each.kind} {each.name}, {each.serial}")
+    typer.echo(f"copy {secrets}/revoked.crl to the secrets directory of each node")

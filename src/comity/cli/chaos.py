@@ -1,0 +1,335 @@
+"""`comity chaos`: real processes, real faults, stock clients, and a verdict."""
+
+from __future__ import annotations
+
+import json
+import random
+import signal
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from types import FrameType
+from typing import Annotated, NoReturn
+
+import typer
+from rich.console import Console
+from rich.progress import Progress
+
+from comity.chaos import exit_codes
+from comity.chaos.byzantine import VAULT, ByzantineRun
+from comity.chaos.cluster import Cluster, NotConverged
+from comity.chaos.faults import CALM_S, FAMILIES, Families, FaultEvent, Nemesis
+from comity.chaos.guarantees import Keyspaces, Levels
+from comity.chaos.network import CannotCutLinks, Loopback, Namespaces, Network
+from comity.chaos.processes import ProcessFailed
+from comity.chaos.run import Run
+from comity.chaos.scenario import Trial
+from comity.chaos.targets import target_called
+from comity.chaos.targets.scenario import TargetRun
+from comity.chaos.targets.target import Unusable
+from comity.chaos.transactions import NAME, Transactions
+from comity.chaos.upgrade import NoSuchVersion, Upgrade, unpacked
+from comity.chaos.verdict import Evidence, Judgement, judge
+from comity.checkers.history import Outcome
+from comity.cli.options import AsJson, Engine
+from comity.ops import login
+
+
+def chaos(
+    minutes: Annotated[float, typer.Option(min=0.05, help="How long to inject faults, in minutes.")] = 5.0,
+    nodes: Annotated[
+        int | None, typer.Option(min=1, max=9, help="Number of nodes (default: 3, or 4 with --byzantine).")
+    ] = None,
+    cut_links: Annotated[
+        bool, typer.Option(help="Also inject network partitions (needs Linux, root, ip and iptables).")
+    ] = False,
+    clients: Annotated[int, typer.Option(min=1, help="Number of concurrent clients.")] = 10,
+    rate: Annotated[
+        float, typer.Option(min=1, help="Maximum operations per second, across all clients.")
+    ] = 300.0,
+    seed: Annotated[
+        int | None, typer.Option(help="Seed for faults and operations (default: random).")
+    ] = None,
+    faults: Annotated[
+        str,
+        typer.Option(
+            help=f"Comma-separated fault types: {', '.join(FAMILIES)}. With --earlier, none is also "
+            "accepted. Each --target has its own types.",
+            metavar="LIST",
+        ),
+    ] = "",
+    all_keyspaces: Annotated[
+        bool,
+        typer.Option(
+            "--all-keyspaces", help="Also test a keyspace of every replication mode against its guarantee."
+        ),
+    ] = False,
+    transactions: Annotated[
+        bool,
+        typer.Option(
+            "--transactions",
+            help="Also test transactions that span keyspaces of different replication modes.",
+        ),
+    ] = False,
+    byzantine: Annotated[
+        bool,
+        typer.Option(
+            "--byzantine",
+            help="Make one node malicious; clients verify replies from a quorum of a Byzantine keyspace.",
+        ),
+    ] = False,
+    earlier: Annotated[
+        str,
+        typer.Option(
+            metavar="WHEEL|REVISION",
+            help="Test a rolling upgrade from this version: upgrade, roll back, upgrade again and finalize.",
+        ),
+    ] = "",
+    secure: Annotated[
+        bool,
+        typer.Option(
+            "--secure", help="Enable TLS on all ports and user authentication, as comity init does."
+        ),
+    ] = False,
+    target: Annotated[
+        str, typer.Option(metavar="NAME", help="Test another system instead, such as etcd or postgresql.")
+    ] = "",
+    setting: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=VALUE", help="Setting for --target, such as replication=synchronous. Repeatable."
+        ),
+    ] = None,
+    engine: Engine = "rocksdb",
+    keep: Annotated[
+        bool, typer.Option(help="Keep the nodes' data and logs. They are always kept after a violation.")
+    ] = False,
+    history: Annotated[Path, typer.Option(help="File to write the history to.")] = Path(
+        "results/chaos-history.jsonl"
+    ),
+    as_json: AsJson = False,
+) -> None:
+    """Inject faults into a temporary local cluster and check its guarantees.
+
+    redis-py clients send commands while nodes are killed, paused, restarted and, with --cut-links,
+    partitioned. The command then heals the cluster, reads every key, checks linearizability, looks for
+    lost writes and compares the replicas.
+
+    Exit codes: 0 all guarantees held; 1 violation; 2 usage error, or links cannot be cut on this machine;
+    3 unknown; 4 no write was acknowledged; 70 the cluster did not start.
+
+    \b
+    Example:
+        comity chaos --minutes 1 --faults kill,pause --seed 7
+    """
+    seed = random.SystemRandom().randrange(1 << 32) if seed is None else seed
+    nodes = nodes or (4 if byzantine else 3)
+    if byzantine and (nodes < 4 or secure):
+        raise typer.BadParameter("--byzantine needs at least four nodes and cannot be combined with --secure")
+    if byzantine and earlier:
+        raise typer.BadParameter("--byzantine cannot be combined with --earlier")
+    if target and (all_keyspaces or transactions or byzantine or earlier or secure or engine != "rocksdb"):
+        raise typer.BadParameter(
+            "--target cannot be combined with --all-keyspaces, --transactions, --byzantine, "
+            "--earlier, --secure or --engine, which apply only to comity nodes"
+        )
+    if setting and not target:
+        raise typer.BadParameter("--setting needs --target")
+    if target and clients < 2:
+        raise typer.BadParameter("--target needs at least two clients: a writer and a reader")
+    console = Console(stderr=as_json, highlight=False, soft_wrap=True)
+    history.parent.mkdir(parents=True, exist_ok=True)
+    signal.signal(signal.SIGTERM, _interrupt)
+    network: Network | None = None
+    try:
+        kind = target_called(target) if target else None
+        known = kind.faults() if kind else FAMILIES
+        families = [] if earlier and faults == "none" else _families(faults, cut_links, nodes, known)
+        given = (families, seed, clients, rate, history, console)
+        network = Namespaces(range(1, nodes + 1)) if cut_links else Loopback(range(1, nodes + 1))
+        if kind is not None:
+            with kind(nodes, network, **dict(each.partition("=")[::2] for each in setting or ())) as other:
+                other.keep = keep
+                _carry_out(TargetRun(other, *given), minutes, as_json)
+        with Cluster(nodes, network=network, engine=engine, secure=secure) as cluster:
+            cluster.keep = keep
+            login.use(cluster.login)
+            package = unpacked(earlier, cluster.directory) if earlier else None
+            for node in cluster.nodes:
+                node.package = package
+            treason = ByzantineRun(cluster) if byzantine else None
+            _carry_out(_Run(cluster, *given, all_keyspaces, transactions, treason), minutes, as_json)
+    except (CannotCutLinks, NoSuchVersion, Unusable) as error:
+        _fail(str(error), exit_codes.UNUSABLE)
+    except (ProcessFailed, NotConverged) as error:
+        _fail(str(error), exit_codes.CRASHED)
+    except KeyboardInterrupt:
+        _fail("interrupted; all processes that it started have been stopped", exit_codes.INTERRUPTED)
+    finally:
+        if network is not None:
+            network.close()
+
+
+def _carry_out(run: Run, minutes: float, as_json: bool) -> NoReturn:
+    judgement = run.go(minutes * 60)
+    run.cluster.keep |= judgement.exit_status != exit_codes.HELD
+    if as_json:
+        typer.echo(json.dumps(run.to_json(judgement), indent=2))
+    else:
+        run.show(judgement)
+    raise typer.Exit(judgement.exit_status)
+
+
+def _families(faults: str, cut_links: bool, nodes: int, known: Families) -> list[str]:
+    wanted = [name.strip() for name in faults.split(",") if name.strip()]
+    for name in wanted:
+        if name not in known:
+            raise typer.BadParameter(f"unknown fault type {name!r}: choose from {', '.join(known)}")
+    if "cut" in wanted and not cut_links:
+        raise typer.BadParameter("the fault type 'cut' needs --cut-links")
+    if cut_links and nodes < 2:
+        raise typer.BadParameter("--cut-links needs at least two nodes")
+    usual = [name for name in known if name != "move"]  # A move is no fault, but what has to bear them.
+    return wanted or [name for name in usual if cut_links or name != "cut"]
+
+
+def _interrupt(number: int, frame: FrameType | None) -> NoReturn:
+    raise KeyboardInterrupt
+
+
+def _fail(reason: str, code: int) -> NoReturn:
+    typer.echo(f"comity chaos: {reason}", err=True)
+    raise typer.Exit(code)
+
+
+@dataclass
+class _Run(Run):
+    """One run on a cluster of comity."""
+
+    cluster: Cluster
+    all_keyspaces: bool = False
+    transactions: bool = False
+    treason: ByzantineRun | None = None
+
+    def go(self, seconds: float) -> Judgement:
+        """Run it all; the verdict."""
+        cluster = self.cluster
+        cluster.start()
+        self.announce()
+        addresses = [(node.endpoint.host, node.endpoint.redis_port) for node in cluster.nodes]
+        with (
+            Trial(
+                self.treason.addresses if self.treason else addresses,
+                prefix=f"{VAULT}:" if self.treason else "",
+                clients=self.clients,
+                rate=self.rate,
+                seed=self.seed,
+                history_file=self.history_file,
+            ) as trial,
+            self.progress() as progress,
+        ):
+            levels = Levels(addresses, self.seed)
+            keyspaces = Keyspaces(addresses, self.seed) if self.all_keyspaces else None
+            transactions = Transactions(addresses, self.seed) if self.transactions else None
+            if keyspaces is not None:
+                keyspaces.create()
+            if transactions is not None:
+                transactions.create()
+            given = (cluster, self.families, self.seed, self._noting(trial))
+            upgrade = Upgrade(*given) if cluster.nodes[0].package else None
+            nemesis = upgrade or Nemesis(*given)
+            self.events = nemesis.events
+            task = progress.add_task("chaos", total=seconds, status="")
+            trial.start()
+            levels.start()
+            if keyspaces is not None:
+                keyspaces.start()
+            if transactions is not None:
+                transactions.start()
+            nemesis.start()
+            began = time.monotonic()
+            while (passed := time.monotonic() - began) < seconds and nemesis.is_alive():
+                progress.update(task, completed=passed, status=self._status(trial))
+                time.sleep(0.1)
+            progress.update(task, completed=seconds, status="healing")
+            nemesis.finish()
+            missed = list(nemesis.recoveries_missed)
+            if nemesis.error is not None:
+                raise nemesis.error
+            missed += self.settle()
+            time.sleep(CALM_S)
+            trial.finish()
+            levels.finish()
+            self.level_files = levels.save(self.history_file)
+            losses: dict[str, str] = {}
+            if upgrade is not None:
+                losses["upgrade"], errors = upgrade.verdict(trial.errors())
+                missed += errors
+            if transactions is not None:
+                transactions.finish()
+                self.level_files |= transactions.save(self.history_file)
+                missed += transactions.wrong()
+                left = transactions.left(cluster.directory)
+                losses[NAME] = f"{left:,} transactions were resolved by a node other than their coordinator"
+            if keyspaces is not None:
+                keyspaces.finish()
+                self.level_files |= keyspaces.save(self.history_file)
+                progress.add_task("comparing keyspaces", total=None, status="")
+                too_much, lost = keyspaces.losses()
+                losses |= lost
+                missed += [*keyspaces.apart(cluster), *too_much]
+            missed += self._find_out(trial, progress)
+            if self.treason is not None:
+                losses[VAULT], wronged = self.treason.finish()
+                missed += wronged
+            digests, apart = self._digests(progress)
+            progress.add_task("checking linearizability", total=None, status="")
+            self.counts = trial.counts
+            evidence = Evidence(
+                trial.history(),
+                trial.final,
+                digests,
+                trial.unexpected(),
+                nemesis.crashes,
+                [*missed, *apart],
+                [(event.began_ns, event.healed_ns) for event in self.events],
+                levels.histories(),
+                {
+                    name: history
+                    for each in (keyspaces, transactions)
+                    if each is not None
+                    for name, history in each.histories().items()
+                },
+                losses,
+            )
+            return judge(evidence)
+
+    def _noting(self, trial: Trial) -> Callable[[FaultEvent], None]:
+        def note(event: FaultEvent) -> None:
+            trial.note("heal" if event.healed_ns else event.kind, event.detail)
+
+        return note
+
+    def _status(self, trial: Trial) -> str:
+        last = self.events[-1] if self.events else None
+        doing = f"{last.kind} ({last.detail})" if last is not None and not last.healed_ns else "no fault"
+        ok, fail, info = (trial.counts[outcome] for outcome in (Outcome.OK, Outcome.FAIL, Outcome.INFO))
+        return f"{ok:,} ok, {fail:,} failed, {info:,} unknown; {len(self.events)} faults; {doing}"
+
+    def _find_out(self, trial: Trial, progress: Progress) -> list[str]:
+        task = progress.add_task("reading every key", total=None, status="")
+        try:
+            trial.read_everything(lambda done, total: progress.update(task, completed=done, total=total))
+        except NotConverged as silent:
+            return [str(silent)]
+        return []
+
+    def _digests(self, progress: Progress) -> tuple[dict[int, tuple[int, str]], list[str]]:
+        progress.add_task("comparing replicas", total=None, status="")
+        try:
+            if self.treason is not None:
+                return self.cluster.digests(keyspace=VAULT, nodes=self.treason.honest), []
+            return self.cluster.digests(), []
+        except NotConverged as apart:
+            return {}, [str(apart)]

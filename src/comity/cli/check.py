@@ -1,0 +1,283 @@
+"""`comity check`: what does a recorded history really guarantee?"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+
+import typer
+from rich.console import Console
+
+from comity.chaos import exit_codes
+from comity.cli.options import Address, AsJson, Backend, Jobs
+from comity.cli.progress import progress_of
+
+if TYPE_CHECKING:
+    from comity.checkers import Analysis, Limits, Reading
+
+SWELLING = 6
+"""About so many times its size a file takes in memory."""
+COMPRESSION = 10
+
+
+def _models() -> list[str]:
+    from comity.checkers.analysis import KNOWN
+
+    return list(KNOWN)
+
+
+def check(
+    files: Annotated[
+        list[Path], typer.Argument(help="History files in any supported format, or - for standard input.")
+    ],
+    data_type: Annotated[
+        str | None,
+        typer.Option("--type", help="Data type, such as register or kv (default: inferred)."),
+    ] = None,
+    model: Annotated[
+        list[str] | None,
+        typer.Option(help="Check only this consistency model. Repeatable.", autocompletion=_models),
+    ] = None,
+    format_name: Annotated[
+        str | None, typer.Option("--format", help="Input format (default: detected from the content).")
+    ] = None,
+    initial: Annotated[
+        str | None, typer.Option(help="Initial value of each key, as JSON; null for no value.")
+    ] = None,
+    nil_read: Annotated[
+        str | None,
+        typer.Option(help="Meaning of a nil read: initial (the initial value) or wildcard (any value)."),
+    ] = None,
+    failed_cas: Annotated[
+        str | None, typer.Option(help="Meaning of a failed cas: compare-failed or did-not-happen.")
+    ] = None,
+    seconds: Annotated[
+        float, typer.Option(help="Time limit per file, or per partition with --by-key.")
+    ] = 60.0,
+    memory: Annotated[int, typer.Option(min=1, help="Memory limit in MiB.")] = 1024,
+    states: Annotated[int, typer.Option(min=1, help="Maximum number of cached search states.")] = 5_000_000,
+    jobs: Jobs = 1,
+    backend: Backend = "loky",
+    address: Address = "",
+    by_key: Annotated[
+        bool | None,
+        typer.Option(
+            "--by-key/--whole",
+            help="Split the history by key on disk and check only linearizability, or load it all "
+            "into memory. By default, files too large for --memory are split.",
+        ),
+    ] = None,
+    html: Annotated[
+        Path | None, typer.Option(help="Write a self-contained HTML report for the last file.")
+    ] = None,
+    svg: Annotated[
+        Path | None,
+        typer.Option(
+            help="Write an SVG timeline of the last file. Above 36 operations, it shows only the "
+            "witness and nearby operations."
+        ),
+    ] = None,
+    as_json: AsJson = False,
+    progress: Annotated[bool, typer.Option(help="Show progress on standard error.")] = True,
+) -> None:
+    """Check a recorded history against consistency models.
+
+    Reads JSON Lines and the formats of Jepsen, Maelstrom, Knossos, Elle and Porcupine. Without --model,
+    it checks every model that applies.
+
+    Exit codes: 0 all checked models hold; 1 violation; 2 invalid input; 3 unknown (a limit was reached);
+    4 no operation received a response. With several files, the precedence is 2, 1, 3, 4.
+
+    \b
+    Example:
+        comity check history.jsonl --model linearizable --html report.html
+    """
+    from comity.checkers import Limits
+
+    if address or backend != "loky":
+        from comity.workers import backend_at
+
+        try:
+            backend = backend_at(backend, address)
+        except ValueError as error:
+            raise typer.Exit(_refuse(files[0], str(error), as_json)) from None
+    options = {"initial": initial, "nil_read": nil_read, "failed_cas": failed_cas}
+    limits = Limits(time_ns=int(seconds * 1e9), memory_bytes=memory << 20, states=states)
+    asked = _Asked(data_type, model, format_name, options, limits, jobs, backend, html, svg, progress)
+    codes = [_one(file, asked, by_key, as_json) for file in files]
+    raise typer.Exit(exit_codes.worst(codes))
+
+
+class _Asked(NamedTuple):
+    """What is wanted of every file."""
+
+    data_type: str | None
+    models: list[str] | None
+    format_name: str | None
+    options: dict[str, str | None]
+    limits: Limits
+    jobs: int
+    backend: str
+    html: Path | None
+    svg: Path | None
+    progress: bool
+
+
+def _one(file: Path, asked: _Asked, by_key: bool | None, as_json: bool) -> int:
+    from comity.checkers import CheckerError
+
+    try:
+        needed = _size(file) * SWELLING * (COMPRESSION if file.suffix == ".gz" else 1)
+        if by_key is None and needed > asked.limits.memory_bytes:
+            by_key = True
+            _warn(f"{file} needs about {needed >> 20:,} MiB, more than --memory: splitting it by key")
+        reading, analysis, outcomes = _by_key(file, asked) if by_key else _whole(file, asked)
+    except CheckerError as error:
+        return _refuse(file, str(error), as_json)
+    except OSError as error:
+        return _refuse(file, f"{file}: {error.strerror}", as_json)
+    if as_json:
+        typer.echo(json.dumps({"file": str(file), "format": reading.format, **analysis.to_json()}))
+    else:
+        from comity.checkers.report.terminal import show
+
+        show(Console(highlight=False, soft_wrap=True), str(file), reading, analysis, asked.html, outcomes)
+        if asked.svg is not None:
+            typer.echo(f"SVG timeline: {asked.svg}")
+    return analysis.exit_status
+
+
+def _whole(file: Path, asked: _Asked) -> tuple[Reading, Analysis, dict[str, int] | None]:
+    from comity.checkers import analyse, open_history
+
+    with _reading(file, asked.progress) as tell:
+        reading = open_history(str(file), asked.format_name, tell)
+    with _checking(asked.progress):
+        semantics = _semantics(reading, asked.options)
+        analysis = analyse(
+            reading.history,
+            _type_of(reading, asked),
+            semantics=semantics,
+            models=asked.models,
+            limits=asked.limits,
+            jobs=asked.jobs,
+            backend=asked.backend,
+        )
+    if asked.html is not None:
+        from comity.checkers.report.html import write_page
+
+        write_page(asked.html, str(file), reading.history, analysis)
+    if asked.svg is not None:
+        from comity.checkers.report.picture import picture
+
+        asked.svg.write_text(picture(reading.history, analysis, semantics=semantics), encoding="utf-8")
+    return reading, analysis, None
+
+
+def _by_key(file: Path, asked: _Asked) -> tuple[Reading, Analysis, dict[str, int] | None]:
+    from comity.checkers import UnsuitableHistory
+    from comity.checkers.by_key import WHOLE, ByKey, unseen
+    from comity.checkers.inputs import stream_history
+
+    if asked.html or asked.svg:
+        raise UnsuitableHistory(
+            f"--html and --svg are not available for a history that is split by key: {WHOLE}"
+        )
+    progress = partial(progress_of, console=Console(stderr=True)) if asked.progress else unseen
+    with ExitStack() as bar:
+        tell = bar.enter_context(_reading(file, asked.progress))
+        with stream_history(file, asked.format_name, tell) as (reading, batches):
+
+            def until_read() -> Iterator[Any]:
+                with bar:
+                    yield from batches
+
+            semantics, jobs = _semantics(reading, asked.options), asked.jobs or os.cpu_count() or 1
+            judge = ByKey(_type_of(reading, asked), semantics, asked.models, asked.limits, jobs)
+            return reading, judge.run(until_read(), asked.backend, _warn, progress), judge.outcomes
+
+
+def _type_of(reading: Reading, asked: _Asked) -> str:
+    from comity.checkers import UnsuitableHistory
+
+    chosen = asked.data_type or reading.data_type or ("register" if not reading.history.operations else None)
+    if chosen is None:
+        raise UnsuitableHistory(
+            "cannot infer the data type from the operations: pass --type register, kv, set, queue, "
+            "stack, counter, mutex, bank, kafka, ..."
+        )
+    return chosen
+
+
+def _size(file: Path) -> int:
+    return os.path.getsize(file) if str(file) != "-" and file.exists() else 0
+
+
+def _warn(sentence: str) -> None:
+    Console(stderr=True, highlight=False, markup=False, soft_wrap=True).print(sentence)
+
+
+def _semantics(reading: Reading, options: dict[str, str | None]) -> Any:
+    import msgspec
+
+    from comity.checkers import UnsuitableHistory
+    from comity.checkers.history import freeze
+
+    changes: dict[str, Any] = {}
+    given = options["initial"]
+    if given is not None:
+        try:
+            changes["initial"] = freeze(json.loads(given))
+        except ValueError:
+            changes["initial"] = None if given == "nil" else given
+    for name, allowed in (
+        ("nil_read", ("initial", "wildcard")),
+        ("failed_cas", ("compare-failed", "did-not-happen")),
+    ):
+        value = options[name]
+        if value is not None:
+            if value not in allowed:
+                flag = name.replace("_", "-")
+                raise UnsuitableHistory(f"--{flag} must be {' or '.join(allowed)}, not {value!r}")
+            changes[name] = value
+    return msgspec.structs.replace(reading.semantics, **changes)
+
+
+@contextmanager
+def _reading(file: Path, wanted: bool) -> Iterator[Callable[[int], None] | None]:
+    """Progress over the bytes of a file."""
+    size, done = _size(file) >> 20, 0
+    if not wanted or not size:
+        yield None
+        return
+    with progress_of(size, Console(stderr=True)) as advance:
+
+        def tell(read: int) -> None:
+            nonlocal done
+            advance((read >> 20) - done, "MiB read")
+            done = read >> 20
+
+        yield tell
+
+
+@contextmanager
+def _checking(wanted: bool) -> Iterator[None]:
+    console = Console(stderr=True)
+    if not wanted or not console.is_terminal:
+        yield
+        return
+    with console.status("checking"):
+        yield
+
+
+def _refuse(file: Path, reason: str, as_json: bool) -> int:
+    if as_json:
+        typer.echo(json.dumps({"file": str(file), "status": "unusable", "error": reason}))
+    else:
+        typer.echo(f"comity check: {reason}", err=True)
+    return exit_codes.UNUSABLE

@@ -1,0 +1,131 @@
+"""`comity doctor`: which checks there are, and what they look at."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, NamedTuple
+
+import redis
+import typer
+
+from comity.cli.options import AsJson, Config, Url
+from comity.node import NodeLimits
+from comity.ops.doctor import cluster, machine
+from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
+from comity.ops.local.data_dir import addresses_at, places_in, url_of
+from comity.ops.node_status import NobodyAnswers, Seen, survey
+from comity.ops.redis_connection import DEFAULT_NODES, explained, fail, nodes_at
+from comity.server.config import ServerConfig, load
+from comity.server.datadir import first_addresses, identity_of, user_of
+from comity.server.errors import StartError
+from comity.server.replacement import successor_in
+
+COLOURS = {FINE: "green", WARNING: "yellow", PROBLEM: "red"}
+
+
+class Local(NamedTuple):
+    """A node of this machine."""
+
+    place: int
+    directory: Path
+    addresses: list[str]
+    """On which it listens, as far as that is known."""
+
+
+def doctor(
+    url: Url = "",
+    data: Annotated[
+        str | None,
+        typer.Option(help="Data directory of `comity up` or `comity serve`. Defaults to comity-data."),
+    ] = None,
+    config: Config = None,
+    as_json: AsJson = False,
+) -> None:
+    """Check ports, clocks, disks, limits, versions and leftover files, and suggest fixes.
+
+    Checks this machine, even before a node has run on it, and the cluster if it is reachable. Changes
+    nothing. Exits with code 1 if it finds a problem; warnings do not affect the exit code.
+
+    \b
+    Example:
+      comity doctor
+      comity doctor --config /etc/comity/node.toml
+    """
+    try:
+        settings = load(config, {"data": data})
+        configured = bool(config or {"COMITY_CONFIG", "COMITY_REDIS"} & os.environ.keys())
+        here, own_url = _served(settings) if configured else _found(Path(settings.data), bool(url))
+        nodes_at(url or own_url)
+    except (StartError, ValueError) as error:
+        fail("doctor", str(error), 2)
+    findings = list(dict.fromkeys(_findings(settings, here, url, own_url)))
+    if as_json:
+        typer.echo(json.dumps([each._asdict() for each in findings], indent=1))
+    else:
+        for each in findings:
+            typer.echo(
+                f"{typer.style(f'{each.level:8}', fg=COLOURS[each.level])} {each.subject:10} {each.text}"
+            )
+            if each.remedy:
+                typer.echo(f"{'':19} -> {each.remedy}")
+    raise typer.Exit(int(any(each.level == PROBLEM for each in findings)))
+
+
+def _served(settings: ServerConfig) -> tuple[list[Local], str]:
+    """The node of these settings, and where its cluster is."""
+    addresses = [settings.redis, settings.peer, settings.admin, settings.cluster_address]
+    url = ",".join([settings.redis, *(member.redis for member in settings.membership())])
+    return [Local(settings.node, Path(settings.data), list(filter(None, addresses)))], url
+
+
+def _found(data: Path, elsewhere: bool) -> tuple[list[Local], str]:
+    """The same of a directory alone. elsewhere: whether a cluster was named, so none is to begin here."""
+    if identity := identity_of(str(data)):
+        successor = successor_in(data)
+        place = successor.place if successor else identity.get("node", 1)
+        return [Local(place, data, [])], ",".join(first_addresses(str(data)))
+    url, places = url_of(data), places_in(data)
+    if not places and not elsewhere:
+        places = {place: data / f"node-{place}" for place in (1, 2, 3)}
+    return [
+        Local(place, directory, list(addresses_at(url or DEFAULT_NODES[0], place).values()))
+        for place, directory in places.items()
+    ], url
+
+
+def _findings(settings: ServerConfig, here: list[Local], url: str, own_url: str) -> Iterator[Finding]:
+    data = Path(settings.data)
+    processes = {each.place: user_of(str(each.directory)) for each in here}
+    seen: list[Seen] = []
+    try:
+        seen = survey(url or own_url)
+    except NobodyAnswers as error:
+        if url or any(processes.values()):
+            yield Finding(PROBLEM, "nodes", "cannot query the cluster", str(error))
+        else:
+            yield Finding(FINE, "nodes", "no node is reachable; checking only this machine")
+    clients = settings.bounds.get("connections", NodeLimits().connections)
+    checks = [
+        ("ports", machine.ports([at for each in here if not processes[each.place] for at in each.addresses])),
+        ("limits", machine.limits(max(processes.values(), default=0), clients)),
+        ("disk", machine.disk(data)),
+        ("leftovers", machine.large_logs(data)),
+    ]
+    for each in here:
+        rebuild = f"comity rebuild {each.place} --data {data}"
+        checks.append(("data", machine.log(each.directory, rebuild)))
+        checks.append(("leftovers", machine.leftovers(each.directory, rebuild, [one.node for one in seen])))
+    if any(each.status for each in seen):
+        asked = (cluster.nodes, cluster.links, cluster.versions, cluster.clocks_and_alerts)
+        checks += [("nodes", check(seen)) for check in asked]
+    for subject, check in checks:
+        try:
+            yield from check
+        except StartError as error:
+            yield Finding(PROBLEM, subject, error.what, error.remedy)
+        except (OSError, redis.RedisError) as error:
+            remedy = "fix the error, or run this command as the user that runs the node"
+            yield Finding(PROBLEM, subject, f"cannot be checked: {explained(error)}", remedy)

@@ -1,0 +1,54 @@
+"""`comity down`: the end of a `comity up`, from any terminal."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from comity.ops.local.data_dir import LOCK, places_in, runner_of
+from comity.ops.redis_connection import fail
+from comity.server.datadir import user_of
+
+TIMEOUT_S = 30.0
+"""`comity up` kills nodes that do not stop well before that."""
+
+
+def down(
+    data: Annotated[Path, typer.Option(help="The data directory that was passed to `comity up`.")] = Path(
+        "comity-data"
+    ),
+) -> None:
+    """Stop the cluster that `comity up` started and wait for its nodes to exit. The data is kept.
+
+    \b
+    Example:
+      comity down
+      comity down --data ./cluster
+    """
+    if not os.path.exists(data / LOCK):
+        fail("down", f"found no `comity up` cluster in {data}; pass its directory with --data", 1)
+    if not os.access(data / LOCK, os.W_OK):
+        fail("down", f"the cluster in {data} belongs to another user; run this command as that user", 1)
+    if process := runner_of(data):
+        with suppress(ProcessLookupError):
+            os.kill(process, signal.SIGTERM)
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while runner_of(data) == process:
+            if time.monotonic() > deadline_s:
+                fail(
+                    "down",
+                    f"the cluster did not stop within {TIMEOUT_S:g} s; `kill -9 {process}` stops it "
+                    "without losing acknowledged writes",
+                    1,
+                )
+            time.sleep(0.02)
+    typer.echo(f"stopped; the data remains in {data}" if process else f"no `comity up` is running in {data}")
+    for place, directory in places_in(data).items():
+        if other := user_of(str(directory)):
+            typer.echo(f"node {place} was started separately and is still running as process {other}")

@@ -1,0 +1,43 @@
+"""`comity keys`: the keys with which a node's data are sealed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from comity.ops.redis_connection import fail
+
+app = typer.Typer(add_completion=False, help="Rotate the keys for encryption at rest.")
+
+
+@app.command("rotate")
+def change(
+    data: Annotated[Path, typer.Option(help="The node's data directory.")],
+    encryption_key: Annotated[
+        str, typer.Option(help="The current master key: file:PATH, env:NAME or command:COMMAND.")
+    ],
+    to: Annotated[str, typer.Option(help="The new master key. Default: keep the current one.")] = "",
+) -> None:
+    """Rotate a node's data key and, with --to, its master key.
+
+    New writes use the new data key, and existing data stays readable. A running node loads the new data
+    key within seconds. After --to, restart the node with the new master key.
+
+    \b
+    Example:
+      comity encryption-keys rotate --data /var/lib/comity --encryption-key file:old.key --to file:new.key
+    """
+    from comity.server.encryption import DataKeys, is_sealed
+    from comity.server.errors import StartError
+
+    if not is_sealed(str(data)):
+        fail("encryption-keys", f"{data} is not encrypted; see --encryption-key of comity serve", 2)
+    try:
+        number = DataKeys(str(data), encryption_key, created=False).change(to)
+    except StartError as error:
+        fail("encryption-keys", str(error), 2)
+    typer.echo(
+        f"rotated to data key {number}" + (f"; restart the node with --encryption-key {to}" if to else "")
+    )

@@ -1,0 +1,101 @@
+"""`comity explain`: what a keyspace promises, of a running cluster or of one that could be."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from typing import Annotated
+
+import typer
+
+from comity.cli.options import AsJson, Consistency, KeyspaceName, ProtocolOption, Replication, Sources, Url
+from comity.ops.redis_connection import ask, fail, words_of
+
+
+def explain(
+    keyspace: KeyspaceName = "",
+    url: Url = "",
+    replication: Replication = "",
+    protocol: Sources = None,
+    consistency: Consistency = "",
+    replicas: Annotated[
+        int,
+        typer.Option(min=0, help="Number of replicas. Default: 3, or 4 for byzantine.", show_default=False),
+    ] = 0,
+    option: ProtocolOption = None,
+    voters: Annotated[
+        int,
+        typer.Option(
+            min=0,
+            help="Number of voters in the metadata group. Default: the number of replicas.",
+            show_default=False,
+        ),
+    ] = 0,
+    as_json: AsJson = False,
+) -> None:
+    """Show the guarantees of a keyspace.
+
+    Prints a summary, then the details: CAP and PACELC class, quorums, fault tolerance, round trips, possible
+    data loss and stale reads, behaviour during a partition, and supported commands. Pass KEYSPACE to query a
+    running cluster, or --replication to describe a configuration without a cluster.
+
+    \b
+    Example:
+      comity explain carts
+      comity explain --replication quorum --replicas 5 --option r=2 --option w=4
+    """
+    described = bool(replicas or voters or option or consistency or protocol)
+    if keyspace and (replication or described):
+        fail(
+            "explain",
+            f"keyspace {keyspace!r} already has its settings in the cluster; omit either the name or "
+            "--replication, --protocol, --consistency, --replicas, --option and --voters",
+            2,
+        )
+    if not keyspace and not replication:
+        fail("explain", "name a keyspace of a running cluster, or describe one with --replication", 2)
+    if keyspace:
+        answer = ask("explain", url, "KEYSPACE", "EXPLAIN", keyspace, "JSON" if as_json else "TEXT")
+        text = answer if as_json else "\n".join(answer)
+    else:
+        text = _described(
+            replication.lower(), replicas, voters, option, consistency.lower(), as_json, protocol
+        )
+    typer.echo(text.rstrip())
+
+
+def _described(
+    replication: str,
+    replicas: int,
+    voters: int,
+    options: list[str] | None,
+    level: str,
+    as_json: bool,
+    sources: list[str] | None,
+) -> str:
+    from comity.keyspaces import explain
+    from comity.keyspaces import options as choices
+    from comity.keyspaces.catalogue import KeyspaceError
+    from comity.protocols.plugins import with_outside
+
+    protocols, troubles = with_outside(sources or ())
+    if troubles:
+        fail("explain", troubles[0], 2)
+    try:
+        protocol = choices.find_protocol(protocols, replication)
+        replicas = replicas or choices.usual_replicas(protocol)
+        checked = choices.checked_options(protocol, words_of(options))
+        given = choices.chosen_level(protocol, checked, replicas, level or None)
+        explained = explain.explain("", protocol, checked, given, replicas, voters)
+    except (KeyspaceError, ValueError) as error:
+        fail("explain", str(error), 2)
+    if choices.is_foreign(protocol):
+        from comity.protocols.engine.contract import EngineError
+        from comity.server.external import connect
+
+        try:
+            with closing(connect(checked["url"])) as engine:
+                explained = explain.looked_into(explained, engine)
+        except EngineError as error:
+            explained = explain.unseen(explained, error)
+    return json.dumps(explained, indent=1) if as_json else explain.as_text(explained)

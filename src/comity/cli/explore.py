@@ -1,0 +1,292 @@
+"""`comity explore`: every run of a small world."""
+
+from __future__ import annotations
+
+import gc
+import json
+import signal
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+import typer
+from rich.console import Console
+
+from comity.chaos import exit_codes
+from comity.cli.options import AsJson, ProtocolOption, among, ending_in
+from comity.cli.progress import many
+from comity.explorer import Model, Result, Unexplorable, counterexample, search
+from comity.explorer.cores import Cores
+from comity.explorer.models import MODELS
+from comity.keyspaces.catalogue import KeyspaceError
+from comity.keyspaces.options import AnyProtocol, checked_options, chosen_level, find_protocol
+from comity.observe.process import resident_bytes
+from comity.ops.redis_connection import fail, words_of
+from comity.protocols import load, plugins
+from comity.replica import LINEARIZABLE
+from comity.simulator.mutants import MUTANTS, Mutant, inserted
+
+app = typer.Typer(add_completion=False)
+
+CODES = {
+    search.HELD: exit_codes.HELD,
+    search.BROKEN: exit_codes.BROKEN,
+    search.UNDECIDED: exit_codes.UNDECIDED,
+    search.NOTHING_TESTED: exit_codes.NOTHING_TESTED,
+}
+INTERRUPT = "Ctrl-C"
+LARGER = "A bug may need larger bounds: try --operations 3 --duplicates 1, or more --crashes or --timeouts."
+GUARD_SECONDS = 0.25
+
+
+class Overrun(BaseException):
+    """Names the limit that is used up. No `Exception`, which would count as a flaw of the model."""
+
+
+class Subject(NamedTuple):
+    """What one search is about."""
+
+    name: str
+    model: Model[Any]
+    mutant: str = ""
+    bug: Mutant | None = None
+    """Of a core; the mutant of a model is a model."""
+
+
+class Watcher:
+    """Shows how far a search is, and ends it when time or memory is used up."""
+
+    def __init__(self, seconds: float, megabytes: int) -> None:
+        self.seconds, self.megabytes = seconds, megabytes
+        self.began = self.shown = time.monotonic()
+        self.console = Console(stderr=True)
+        self.status = self.console.status("")
+        self.result = Result()
+
+    def __call__(self, result: Result) -> str:
+        self.result, now, megabytes = result, time.monotonic(), resident_bytes() >> 20
+        if now - self.shown > (0.2 if self.console.is_terminal else 10):
+            self.shown = now
+            show = self.status.update if self.console.is_terminal else self.console.print
+            show(f"  depth {result.depth}, {result.states:,} states, {megabytes:,} MB")
+        return self._used_up(now, megabytes)
+
+    def _used_up(self, now: float, megabytes: int) -> str:
+        return (
+            "memory" if megabytes > self.megabytes else "seconds" if now - self.began > self.seconds else ""
+        )
+
+    @contextmanager
+    def guarding(self) -> Iterator[None]:
+        """Raise `Overrun` within a step that does not end. The search has one period to stop by itself."""
+        limit = ""
+
+        def look(*_: object) -> None:
+            nonlocal limit
+            if limit:
+                raise Overrun(limit)
+            limit = self._used_up(time.monotonic(), resident_bytes() >> 20)
+
+        before = signal.signal(signal.SIGPROF, look)
+        signal.setitimer(signal.ITIMER_PROF, GUARD_SECONDS, GUARD_SECONDS)
+        try:
+            yield
+        finally:
+            signal.setitimer(signal.ITIMER_PROF, 0)
+            signal.signal(signal.SIGPROF, before)
+
+
+@app.command()
+def explore(
+    model: Annotated[
+        str,
+        typer.Argument(
+            help=f"{', '.join(MODELS)}, or a Python file that sets MODEL (default: all built-in models).",
+            autocompletion=among(*MODELS),
+        ),
+    ] = "",
+    protocol: Annotated[
+        str, typer.Option(help="Check your own protocol: a file, directory or entry point.")
+    ] = "",
+    replication: Annotated[
+        str, typer.Option(help="Check a built-in replication mode, such as raft or paxos.")
+    ] = "",
+    option: ProtocolOption = None,
+    mutant: Annotated[str, typer.Option(help="Inject this known bug.")] = "",
+    mutants: Annotated[
+        bool, typer.Option("--mutants", help="Inject each known bug in turn; exit 0 if all are found.")
+    ] = False,
+    nodes: Annotated[int | None, typer.Option(min=1, max=9, help="Number of nodes.")] = None,
+    operations: Annotated[
+        int | None, typer.Option(min=0, max=8, help="Maximum operations per execution.")
+    ] = None,
+    clients: Annotated[int | None, typer.Option(min=1, help="Maximum concurrent operations.")] = None,
+    crashes: Annotated[int | None, typer.Option(min=0, help="Maximum crashes per execution.")] = None,
+    timeouts: Annotated[int | None, typer.Option(min=0, help="Maximum timeouts per execution.")] = None,
+    duplicates: Annotated[int | None, typer.Option(min=0, help="Maximum duplicated messages.")] = None,
+    depth: Annotated[int | None, typer.Option(min=0, help="Maximum steps per execution.")] = None,
+    states: Annotated[int, typer.Option(min=1, help="Maximum states per search.")] = 10_000_000,
+    seconds: Annotated[float, typer.Option(min=0, help="Time limit per search.")] = 300,
+    memory: Annotated[int, typer.Option(min=1, help="Memory limit of the process, in MB.")] = 2000,
+    symmetry: Annotated[bool, typer.Option(help="Merge states that differ only in node IDs.")] = True,
+    reduction: Annotated[bool, typer.Option(help="Skip equivalent orders (partial-order reduction).")] = True,
+    diagram: Annotated[
+        Path | None,
+        typer.Option(help="Write the first counterexample to this SVG file.", callback=ending_in(".svg")),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Model-check a protocol and print a shortest counterexample.
+
+    Explores every order of messages, crashes and timeouts within the given bounds. Bounds that you omit
+    come from the model.
+
+    Exit codes: 0 no violation; 1 violation; 2 usage error; 3 a limit stopped the search; 4 no execution
+    completed an operation or decided a value.
+
+    \b
+    Example:
+        comity explore abd --mutant no-write-back --diagram explore.svg
+    """
+    if sum(map(bool, (model, protocol, replication))) > 1:
+        fail("explore", "pass only one of a model, --protocol and --replication", exit_codes.UNUSABLE)
+    if option and not (protocol or replication):
+        fail("explore", "--option requires --protocol or --replication", exit_codes.UNUSABLE)
+    sizes = {"nodes": nodes, "operations": operations, "clients": clients}
+    sizes |= {"crashes": crashes, "timeouts": timeouts, "duplicates": duplicates}
+    given = {name: size for name, size in sizes.items() if size is not None}
+    try:
+        known = (
+            _cores(protocol, replication, words_of(option), given)
+            if protocol or replication
+            else _models(model)
+        )
+    except (plugins.UnusableProtocol, KeyspaceError, Unexplorable, ValueError) as error:
+        fail("explore", str(error), exit_codes.UNUSABLE)
+    subjects = [each for each in known if (each.mutant if mutants and not mutant else each.mutant == mutant)]
+    if not subjects:
+        names = ", ".join(each.mutant for each in known if each.mutant) or "none"
+        fail("explore", f"unknown mutant; available mutants: {names}", exit_codes.UNUSABLE)
+    rows, codes, picture = [], [], ""
+    for subject in subjects:
+        bounds = subject.model.bounds._replace(**given)
+        title = subject.name + (subject.mutant and f" with the bug {subject.mutant}")
+        if not as_json:
+            typer.echo(f"{title}: {', '.join(f'{name} {size}' for name, size in bounds._asdict().items())}")
+        gc.collect()
+        watch = Watcher(seconds, memory)
+        try:
+            with inserted(subject.bug), watch.status, watch.guarding():
+                result = search.explore(
+                    subject.model,
+                    bounds,
+                    depth=depth,
+                    states=states,
+                    symmetry=symmetry,
+                    reduction=reduction,
+                    watch=watch,
+                )
+        except Unexplorable as error:
+            fail("explore", f"{title}: {error}", exit_codes.UNUSABLE)
+        except SystemExit:
+            fail(
+                "explore", f"{title}: the model called exit; raise an exception instead", exit_codes.UNUSABLE
+            )
+        except Overrun as limit:
+            result, watch.result.cut_by = watch.result, str(limit)
+        except KeyboardInterrupt:
+            result, watch.result.cut_by = watch.result, INTERRUPT
+        took = round(time.monotonic() - watch.began, 1)
+        about = {"model": subject.name, "mutant": subject.mutant, "bounds": bounds._asdict(), "seconds": took}
+        rows.append(about | asdict(result))
+        if not as_json:
+            typer.echo("".join(f"  {line}\n" for line in _told(result, took)))
+        if result.violation and not picture:
+            picture = counterexample.draw(title, bounds.nodes, result.counterexample, result.violation)
+        if result.cut_by == INTERRUPT:
+            codes.append(exit_codes.INTERRUPTED)
+            break
+        code = CODES[result.verdict]
+        codes.append(
+            {exit_codes.HELD: exit_codes.BROKEN, exit_codes.BROKEN: exit_codes.HELD}.get(code, code)
+            if mutants
+            else code
+        )
+    if as_json:
+        typer.echo(json.dumps(rows, indent=2))
+    elif mutants:
+        typer.echo(f"{codes.count(exit_codes.HELD)} of {len(subjects)} mutants were found.")
+        if exit_codes.BROKEN in codes:
+            typer.echo(LARGER)
+    if diagram:
+        _write(diagram, picture)
+    raise typer.Exit(exit_codes.worst(codes))
+
+
+def _models(name: str) -> list[Subject]:
+    if not name:
+        return [subject for each in MODELS for subject in _models(each)]
+    if name not in MODELS and not plugins.is_path(name):
+        raise Unexplorable(
+            f"unknown model {name!r}: choose from {', '.join(MODELS)}. For a file, pass ./{name}.py; for "
+            "a built-in replication mode, pass --replication NAME"
+        )
+    with plugins.blamed(name):
+        module = MODELS.get(name) or plugins.from_path(Path(name).resolve())
+    model, mutants = getattr(module, "MODEL", None), getattr(module, "MUTANTS", {})
+    if not isinstance(model, Model):
+        raise Unexplorable(
+            f"{name} must set MODEL to an instance of comity.explorer.Model; a core needs --protocol"
+        )
+    if not isinstance(mutants, dict) or not all(isinstance(each, Model) for each in mutants.values()):
+        raise Unexplorable(f"{name}: MUTANTS must be a dictionary from names to instances of Model")
+    return [Subject(name, each, mutant) for mutant, each in {"": model, **mutants}.items()]
+
+
+def _cores(source: str, name: str, words: Mapping[str, str], sizes: Mapping[str, int]) -> list[Subject]:
+    protocol: AnyProtocol
+    if source:
+        found = plugins.read(source)
+        protocol, bugs = found.protocol, found.declared("MUTANTS", Mutant, "mutants")
+    else:
+        protocol, bugs = find_protocol(load(), name), tuple(each for each in MUTANTS if each.protocol == name)
+    options = checked_options(protocol, words)
+    model = Cores(protocol, msgspec.convert(options, protocol.options), slow_disks=bool(sizes.get("crashes")))
+    chosen_level(protocol, options, sizes.get("nodes", model.bounds.nodes), LINEARIZABLE)
+    return [Subject(protocol.name, model), *(Subject(protocol.name, model, bug.name, bug) for bug in bugs)]
+
+
+def _told(result: Result, seconds: float) -> list[str]:
+    alike = f"up to {result.symmetries}-fold symmetry" if result.symmetries > 1 else "no symmetry"
+    lines = [
+        f"{many(result.states, 'state')} ({alike}), {many(result.steps, 'step')} taken, "
+        f"{result.commuted:,} skipped, {seconds} s"
+    ]
+    for number, line in enumerate(result.counterexample, 1):
+        lines += [f"{number:4}  {line.words}", *(f"        -> {fact}" for fact in line.facts)]
+    limit = INTERRUPT if result.cut_by == INTERRUPT else f"--{result.cut_by}"
+    depth, length = many(result.depth, "step"), many(len(result.counterexample), "step")
+    verdicts = {
+        search.HELD: f"HELD in every execution within these bounds: no new state after {depth}.",
+        search.BROKEN: f"BROKEN in {length} (shortest counterexample): {result.violation}",
+        search.UNDECIDED: f"UNDECIDED: {limit} stopped the search. "
+        f"No execution of up to {depth} violates a property; a longer one may.",
+        search.NOTHING_TESTED: "NOTHING TESTED: no execution completes an operation or decides a value. "
+        "Try more --operations or --timeouts.",
+    }
+    return [*lines, verdicts[result.verdict]]
+
+
+def _write(file: Path, picture: str) -> None:
+    if not picture:
+        typer.echo(f"{file} was not written: there is no counterexample to draw.", err=True)
+        return
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(picture, encoding="utf-8")
+    except OSError as error:
+        fail("explore", f"cannot write {file}: {error.strerror}", exit_codes.UNUSABLE)

@@ -1,0 +1,80 @@
+"""`comity fix-clock`: recover after all clocks were ahead."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import Annotated
+
+import typer
+
+from comity.cli.options import Url
+from comity.ops.node_status import NobodyAnswers, survey
+from comity.ops.redis_connection import connect, fail
+
+app = typer.Typer(add_completion=False)
+
+COMMAND = "fix-clock"
+TIMEOUT_S = 30
+POLL_S = 0.2
+
+ShortTtl = Annotated[
+    int,
+    typer.Option(
+        min=0,
+        max=10**9,
+        metavar="SECONDS",
+        help="Keys with at most this much time left keep their TTL. The others keep their deadline.",
+    ),
+]
+
+
+@app.command()
+def fix_clock(url: Url = "", short_ttl: ShortTtl = 3600) -> None:
+    """Restore key expiration after the clocks of all nodes were set too far ahead.
+
+    Resets the time of every replicated log that is ahead of the node clocks. Correct the system clocks
+    first. Exits with code 1 if a log is still ahead or a node is unreachable.
+
+    \b
+    Example:
+      comity fix-clock
+    """
+    try:
+        seen = survey(url)
+    except ValueError as error:
+        fail(COMMAND, str(error), 2)
+    except NobodyAnswers as error:
+        fail(COMMAND, str(error), 1)
+    addresses = [each.redis for each in seen if each.status is not None]
+    found: dict[str, int] = {}
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while ahead := _reset(addresses, short_ttl):
+        found = ahead | found
+        if time.monotonic() > deadline_s:
+            fail(COMMAND, f"still ahead: {', '.join(sorted(ahead))}; see `comity doctor`", 1)
+        time.sleep(POLL_S)
+    for name, ahead_ms in sorted(found.items()):
+        typer.echo(f"{name}: set back by {ahead_ms // 1000:,} s")
+    if missing := [str(each.node) for each in seen if each.status is None]:
+        fail(COMMAND, f"node {', '.join(missing)} is unreachable; run this command again when it is back", 1)
+    typer.echo("no log is ahead of the clocks")
+
+
+def _reset(addresses: list[str], short_ttl_s: int) -> dict[str, int]:
+    """Ask each node to reset the logs that it leads. Return how far each log was ahead before that."""
+    import redis
+
+    found: dict[str, int] = {}
+    for address in addresses:
+        try:
+            with connect(address) as client:
+                ahead = json.loads(client.execute_command("COMITY.CLUSTER")).get("logs_ahead_ms")
+                if ahead is None:
+                    fail(COMMAND, f"{address} runs an older version: finish the upgrade first", 1)
+                if ahead:
+                    client.execute_command("COMITY.RESETCLOCK", short_ttl_s)
+        except (redis.RedisError, OSError) as error:
+            fail(COMMAND, f"{address}: {error}", 1)
+        found |= ahead
+    return found

@@ -1,0 +1,68 @@
+"""`comity init`: what a cluster that is open to other machines needs to begin with."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from comity.ops.redis_connection import fail
+
+
+def init(
+    directory: Annotated[
+        Path, typer.Argument(help="The directory to create. It must not contain a CA.")
+    ] = Path("comity-secrets"),
+    at: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--at",
+            metavar="N=HOST[,HOST]",
+            help="A node ID and the host names or IP addresses in its certificate. Repeat for each node. "
+            "Default: three nodes on localhost.",
+        ),
+    ] = None,
+    cluster: Annotated[str, typer.Option(help="The cluster name.")] = "comity",
+) -> None:
+    """Create a certificate authority (CA), node certificates, a cluster key and an admin user.
+
+    Start each node with its own subdirectory: comity serve --secrets DIRECTORY/node-N.
+
+    \b
+    Example:
+      comity init --at 1=db1.example.com --at 2=db2.example.com --at 3=db3.example.com
+    """
+    from comity.server.errors import SettingsError
+    from comity.server.pki_dir import ADMIN, begin
+
+    try:
+        nodes = hosts_of(at or [f"{number}=localhost,127.0.0.1" for number in (1, 2, 3)])
+        _, password = begin(directory, cluster, nodes)
+    except (SettingsError, ValueError) as error:
+        fail("init", str(error), 2)
+    first, hosts = next(iter(nodes.items()))
+    typer.echo(
+        f"""created {directory}: a CA and certificates for nodes {", ".join(map(str, nodes))}
+
+password of the user {ADMIN} (shown only once): {password}
+
+next steps:
+  copy only {directory}/node-N to node N; keep {directory}/ca.key off the nodes
+  comity serve --node {first} --secrets {directory}/node-{first} --redis {hosts[0]}:6379 ...
+  export COMITY_CA={directory}/ca.crt COMITY_URL='rediss://{ADMIN}:{password}@{hosts[0]}:6379'
+  comity status
+"""
+    )
+
+
+def hosts_of(words: list[str]) -> dict[int, list[str]]:
+    """{node: where it is reached} of `1=HOST,HOST`s. Raises `ValueError`."""
+    found: dict[int, list[str]] = {}
+    for word in words:
+        number, equals, hosts = word.partition("=")
+        named = [host.strip() for host in hosts.split(",") if host.strip()]
+        if not equals or not number.isdigit() or not int(number) or not named:
+            raise ValueError(f"--at {word!r} must be N=HOST, such as 1=db1.example.com,10.0.0.1")
+        found[int(number)] = named
+    return found

@@ -1,0 +1,220 @@
+"""`comity keyspace`: the KEYSPACE command of a running cluster, with the same words."""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import Annotated
+
+import typer
+
+from comity.cli.options import AsJson, Consistency, KeyspaceName, ProtocolOption, Replication, Url, among
+from comity.observe.tables import aligned
+from comity.ops.keyspace_status import is_watched, overview, wait_for
+from comity.ops.redis_connection import again, ask, fail, words_of
+
+app = typer.Typer(add_completion=False, help="Create, list, describe, alter or drop keyspaces.")
+
+NewName = Annotated[
+    str, typer.Argument(help="Keyspace name. The keyspace holds the keys that start with 'NAME:'.")
+]
+Replicas = Annotated[int, typer.Option(min=0, help="Number of replicas of each key.", show_default=False)]
+Partition = Annotated[
+    str,
+    typer.Option(
+        help="How to shard the keys: by 'hash' slot or by key 'range'.",
+        autocompletion=among("hash", "range"),
+    ),
+]
+ShardCount = Annotated[int, typer.Option("--shards", min=0, help="Number of shards.", show_default=False)]
+Nodes = Annotated[str, typer.Option(metavar="1,2,3|any", help="IDs of the nodes that may hold replicas.")]
+Wait = Annotated[
+    bool | None,
+    typer.Option(
+        "--wait/--no-wait",
+        help="Wait until the migration has finished. This is the default on a terminal.",
+        show_default=False,
+    ),
+]
+
+
+@app.command()
+def create(
+    name: NewName,
+    url: Url = "",
+    replication: Replication = "raft",
+    consistency: Consistency = "",
+    replicas: Replicas = 0,
+    partition: Partition = "",
+    shards: ShardCount = 0,
+    nodes: Nodes = "",
+    option: ProtocolOption = None,
+    wait: Wait = None,
+) -> None:
+    """Create a keyspace: a key prefix ('NAME:') with its own replication.
+
+    Existing keys with the prefix migrate into it online. Without --replicas, every member holds a replica.
+
+    \b
+    Example:
+      comity keyspace create carts --replication gossip --consistency causal
+      comity keyspace create orders --partition hash --shards 8 --replicas 3
+    """
+    words = _words(replication, consistency, replicas, partition, shards, nodes, option)
+    ask("keyspace", url, "KEYSPACE", "CREATE", name, *words)
+    if _is_over(name, url, wait):
+        typer.echo(f"created: {name}; run `comity explain {name}{again(url)}` to see its guarantees")
+
+
+@app.command("list")
+def list_(url: Url = "", as_json: AsJson = False) -> None:
+    """List keyspaces with their replication mode, consistency level, shard count and state.
+
+    \b
+    Example:
+      comity keyspace list
+    """
+    known = overview("keyspace", url)
+    names = ("name", "replication", "level", "shards", "state")
+    rows = [(each.name, each.replication, each.level, each.count, each.state) for each in known]
+    if as_json:
+        typer.echo(json.dumps([dict(zip(names, row, strict=True)) for row in rows], indent=1))
+        return
+    for line in aligned([("name", "replication", "consistency", "shards", "state"), *rows]):
+        typer.echo(line)
+
+
+@app.command()
+def info(name: KeyspaceName, url: Url = "", as_json: AsJson = False) -> None:
+    """Print the definition, shards and state of a keyspace as JSON.
+
+    \b
+    Example:
+      comity keyspace info orders
+    """
+    typer.echo(ask("keyspace", url, "KEYSPACE", "INFO", name))
+
+
+@app.command()
+def alter(
+    name: KeyspaceName,
+    url: Url = "",
+    replication: Replication = "",
+    consistency: Consistency = "",
+    replicas: Replicas = 0,
+    partition: Partition = "",
+    shards: ShardCount = 0,
+    nodes: Nodes = "",
+    option: ProtocolOption = None,
+    wait: Wait = None,
+) -> None:
+    """Change the replication, consistency, sharding or placement of a keyspace online.
+
+    \b
+    Example:
+      comity keyspace alter orders --shards 16 --wait
+    """
+    words = _words(replication, consistency, replicas, partition, shards, nodes, option)
+    if not words:
+        fail("keyspace", "nothing to change; pass an option such as --consistency or --shards", 2)
+    ask("keyspace", url, "KEYSPACE", "ALTER", name, *words)
+    if _is_over(name, url, wait):
+        typer.echo(f"altered: {name}")
+
+
+@app.command()
+def lead(
+    name: KeyspaceName,
+    node: Annotated[int, typer.Argument(help="ID of the new leader.", min=1)],
+    url: Url = "",
+) -> None:
+    """Make a node the leader of every shard of a keyspace that it has a replica of.
+
+    \b
+    Example:
+      comity keyspace lead orders 2
+    """
+    ask("keyspace", url, "KEYSPACE", "LEAD", name, str(node))
+    typer.echo(f"transferring leadership of {name} to node {node}")
+
+
+@app.command()
+def drop(
+    name: KeyspaceName,
+    url: Url = "",
+    delete: Annotated[
+        bool | None,
+        typer.Option(
+            "--delete/--keep",
+            help="Delete the keys, or keep them by moving them to 'default'.",
+            show_default=False,
+        ),
+    ] = None,
+    wait: Wait = None,
+) -> None:
+    """Drop a keyspace, and either delete its keys or move them to 'default'.
+
+    \b
+    Example:
+      comity keyspace drop carts --delete
+    """
+    if delete is None:
+        delete = _ask_what_becomes(name, url)
+    ask("keyspace", url, "KEYSPACE", "DROP", name, "DELETE" if delete else "KEEP")
+    if _is_over(name, url, wait, gone=True):
+        typer.echo(f"dropped: {name}")
+
+
+def _ask_what_becomes(name: str, url: str) -> bool:
+    """Whether the keys are to be deleted, or kept."""
+    known = overview("keyspace", url, name)[0]
+    counts = [shard["keys"] for shard in known.shards]
+    # A node that lags may know of none where there are some.
+    keys = f"has {sum(counts):,} keys" if counts and all(counts) else "may have keys"
+    if not (sys.stdin.isatty() and is_watched()):
+        fail(
+            "keyspace",
+            f"{name!r} {keys}; pass --delete to delete them, or --keep to move them to 'default'",
+            2,
+        )
+    answer = typer.prompt(f"{name!r} {keys}. Delete them, or keep them in 'default'? [delete/keep]", err=True)
+    if answer.strip().lower() not in ("delete", "keep"):
+        fail("keyspace", f"{answer!r} is neither 'delete' nor 'keep': nothing was done", 2)
+    return bool(answer.strip().lower() == "delete")
+
+
+def _is_over(name: str, url: str, wanted: bool | None, *, gone: bool = False) -> bool:
+    """Whether a change is over, waited for where that is wanted; else it is said how to see how far it is."""
+    if is_watched() if wanted is None else wanted:
+        wait_for("keyspace", url, name, gone=gone)
+        return True
+    known = overview("keyspace", url, name)[0]
+    if known.state in ("", "active"):
+        return True
+    typer.echo(f"started: {name} is {known.state}; run `comity shards{again(url)}` to see the progress")
+    return False
+
+
+def _words(
+    replication: str,
+    consistency: str,
+    replicas: int,
+    partition: str,
+    shards: int,
+    nodes: str,
+    option: list[str] | None,
+) -> list[str]:
+    """What KEYSPACE CREATE and ALTER take, of what was said."""
+    said = {
+        "REPLICATION": replication,
+        "CONSISTENCY": consistency,
+        "REPLICAS": replicas,
+        "PARTITION": partition,
+        "SHARDS": shards,
+        "NODES": nodes,
+    }
+    words = [word for name, value in said.items() if value for word in (name, str(value))]
+    try:
+        return words + [word for pair in words_of(option).items() for word in ("OPTION", *pair)]
+    except ValueError as error:
+        fail("keyspace", str(error), 2)

@@ -1,0 +1,40 @@
+"""`comity kill`: the end of a node without warning, for whoever wants to see what the others do."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from comity.ops.local.data_dir import number_at, places_in
+from comity.ops.redis_connection import fail
+from comity.server.datadir import user_of
+
+
+def kill(
+    node: Annotated[int, typer.Argument(min=1, help="The node ID.")],
+    data: Annotated[Path, typer.Option(help="The data directory that was passed to `comity up`.")] = Path(
+        "comity-data"
+    ),
+) -> None:
+    """Kill a node of the local cluster with SIGKILL, to simulate a crash.
+
+    `comity up` restarts the node unless it was started with --no-restart.
+
+    \b
+    Example:
+      comity kill 1
+    """
+    place = next((place for place in places_in(data) if number_at(data, place) == node), node)
+    process = user_of(str(data / f"node-{place}"))
+    if not process:
+        fail(
+            "kill",
+            f"no node is running in {data}/node-{node}; pass the directory of `comity up` with --data",
+            1,
+        )
+    os.kill(process, signal.SIGKILL)
+    typer.echo(f"killed: node {node}, process {process}")

@@ -1,0 +1,129 @@
+"""`comity logs`: what has happened at all nodes, as one story."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import typer
+
+from comity.cli.options import AsJson, Keyspace, Url, among, seconds_of
+from comity.observe.log import LEVELS
+from comity.observe.messages import message_of, shown_fields
+from comity.ops.node_status import NobodyAnswers, survey
+from comity.ops.redis_connection import connect, fail
+
+POLL_S = 0.5
+HELD_BACK_S = 1.0
+"""What is as young as that may still have a cause that another node has not told."""
+_COLOURS = {"warning": typer.colors.YELLOW, "error": typer.colors.RED}
+
+
+def logs(
+    url: Url = "",
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
+    log_level: Annotated[
+        str,
+        typer.Option(help="Minimum level: info, warning or error.", autocompletion=among(*LEVELS)),
+    ] = "info",
+    keyspace: Keyspace = "",
+    since: Annotated[
+        str,
+        typer.Option(help="Show only events newer than this: 30s, 10m, 2h, 1d.", show_default="all events"),
+    ] = "",
+    as_json: AsJson = False,
+) -> None:
+    """Show the recent log events of all nodes.
+
+    Each node keeps its last 1,000 events. The merged list is in causal order, even if clocks differ.
+
+    \b
+    Example:
+        comity logs --since 10m --log-level warning
+        comity logs --follow --keyspace orders
+    """
+    if log_level not in LEVELS:
+        fail("logs", f"--log-level must be info, warning or error, not {log_level!r}", 2)
+    age_s = seconds_of(since) if since else 0
+    if age_s is None:
+        fail("logs", f"--since {since!r} must be a number with s, m, h or d, such as 10m", 2)
+    first_s = time.time() - age_s if since else 0.0
+    if keyspace and keyspace not in _known(url):
+        fail("logs", f"keyspace {keyspace!r} does not exist; see `comity keyspace list`", 2)
+    known: dict[int, int] = {}
+    """By node, the time of the last event that it has told."""
+    held: list[dict[str, Any]] = []
+    while True:
+        try:
+            held += _ask(url, known)
+        except ValueError as error:
+            fail("logs", str(error), 2)
+        except NobodyAnswers as error:
+            if not follow:
+                fail("logs", str(error), 1)
+        limit = int(1e9 * (time.time() - HELD_BACK_S)) if follow else 1 << 63
+        held.sort(key=lambda event: (event["at"], event["node"]))
+        while held and held[0]["at"] < limit:
+            event = held.pop(0)
+            event["message"] = message_of(event["name"], event["fields"])
+            chosen = LEVELS[event["level"]] >= LEVELS[log_level] and event["at"] >= 1e9 * first_s
+            if chosen and (not keyspace or keyspace in _keyspaces(event["fields"])):
+                typer.echo(json.dumps(event) if as_json else _line(event))
+        if not follow:
+            return
+        time.sleep(POLL_S)
+
+
+def _known(url: str) -> set[str]:
+    """The names of all keyspaces and shards."""
+    try:
+        found = {name for each in survey(url) for name in each.keyspaces}
+    except ValueError as error:
+        fail("logs", str(error), 2)
+    except NobodyAnswers as error:
+        fail("logs", str(error), 1)
+    return found | {name.partition(":")[0] for name in found}
+
+
+def _ask(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:
+    """What each node that answers has to tell since it was last asked."""
+    import redis
+
+    found: list[dict[str, Any]] = []
+    for each in survey(url):
+        if each.status is None:
+            continue
+        try:
+            with connect(each.redis) as client:
+                told = json.loads(client.execute_command("COMITY.EVENTS", str(known.get(each.node, 0))))
+        except (redis.RedisError, OSError):
+            continue
+        names = ("at", "node", "level", "name", "fields")
+        found += [dict(zip(names, event, strict=True)) for event in told]
+        if told:
+            known[each.node] = told[-1][0]
+    return found
+
+
+def _keyspaces(fields: dict[str, Any]) -> set[str]:
+    """That an event is about; a shard of one has its name and a number."""
+    names = {str(fields[name]) for name in ("keyspace", "group") if name in fields}
+    return names | {name.rpartition(":")[0] for name in names}
+
+
+def _plain(text: str) -> str:
+    """Nothing that a terminal would take for an order, or for the end of the line."""
+    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+
+
+def _line(event: dict[str, Any]) -> str:
+    when = datetime.fromtimestamp(event["at"] / 1e9, UTC).isoformat(timespec="milliseconds")
+    fields = " ".join(
+        f"{typer.style(name, dim=True)}={_plain(str(value))}"
+        for name, value in shown_fields(event["fields"]).items()
+    )
+    what = typer.style(_plain(event["message"]), fg=_COLOURS.get(event["level"]))
+    return f"{when.replace('+00:00', 'Z')}  node {event['node']}  {what}  {fields}".rstrip()

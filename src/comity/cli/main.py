@@ -1,0 +1,214 @@
+"""The `comity` command: of its subcommands only the one that is asked for is imported."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+import traceback
+from collections.abc import Collection, Sequence
+from typing import Annotated, Any, Final, cast
+
+import typer
+from typer.core import TyperGroup
+
+from comity.chaos.exit_codes import CRASHED, INTERRUPTED, UNUSABLE
+from comity.cli.deprecated_options import RENAMED_COMMANDS, rewritten
+
+SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
+    "Run": {
+        "up": ("comity.cli.up", "Start a local cluster."),
+        "down": ("comity.cli.down", "Stop the local cluster."),
+        "serve": ("comity.cli.serve", "Run one node."),
+        "kill": ("comity.cli.kill", "Kill a node of the local cluster to test failover."),
+    },
+    "Operate": {
+        "status": ("comity.cli.status", "Show each node's role, health and replication lag."),
+        "top": ("comity.cli.top", "Show live load per node and keyspace."),
+        "logs": ("comity.cli.logs", "Show the events of all nodes in causal order."),
+        "trace": ("comity.cli.trace", "Trace one Redis command across the cluster."),
+        "alerts": ("comity.cli.alerts", "List or silence active alerts."),
+        "doctor": ("comity.cli.doctor", "Diagnose problems on this machine and in the cluster."),
+        "member": ("comity.cli.member", "List, add or remove members, or transfer leadership."),
+        "config": ("comity.cli.config", "Show, change or roll back runtime settings."),
+        "upgrade": ("comity.cli.upgrade", "Check or finalize a rolling upgrade."),
+        "rebuild": ("comity.cli.rebuild", "Rebuild a damaged node from the other nodes."),
+        "recover": ("comity.cli.recover", "Recover a cluster that has permanently lost quorum."),
+        "fix-clock": ("comity.cli.fix_clock", "Restore key expiration after a forward clock jump."),
+        "bench": ("comity.cli.bench", "Measure the throughput and latency of a server."),
+        "debug": ("comity.cli.debug", "Create a support bundle."),
+    },
+    "Secure": {
+        "init": ("comity.cli.init", "Create a CA, node certificates and an admin user."),
+        "certs": ("comity.cli.certs", "Issue, renew, list or revoke TLS certificates."),
+        "user": ("comity.cli.user", "Manage ACL users and their passwords."),
+        "token": ("comity.cli.token", "Issue or revoke expiring access tokens."),
+        "encryption-keys": ("comity.cli.encryption_keys", "Rotate the keys for encryption at rest."),
+        "audit": ("comity.cli.audit", "Read or verify audit logs."),
+        "charter": ("comity.cli.charter", "Manage Byzantine fault-tolerant keyspaces."),
+    },
+    "Data": {
+        "keyspace": ("comity.cli.keyspace", "Create, list, describe, alter or drop keyspaces."),
+        "shards": ("comity.cli.shards", "List shards, their replicas and running migrations."),
+        "explain": ("comity.cli.explain", "Describe the guarantees of a keyspace."),
+        "import": ("comity.ops.importer", "Import data from a Redis server or an RDB file."),
+        "backup": ("comity.cli.backup", "Run, inspect or verify a continuous backup."),
+        "restore": ("comity.cli.restore", "Restore a cluster or keyspace to a point in time."),
+    },
+    "Verify": {
+        "probe": ("comity.cli.probe", "Continuously check the consistency of a live cluster."),
+        "check": ("comity.cli.check", "Check a recorded history against consistency models."),
+        "simulate": ("comity.cli.simulate", "Test protocols in a deterministic fault simulation."),
+        "measure": ("comity.cli.measure", "Measure latency and availability in simulation."),
+        "chaos": ("comity.cli.chaos", "Inject faults into a real cluster and check the results."),
+        "explore": ("comity.cli.explore", "Model-check a protocol on a small configuration."),
+        "workbench": ("comity.cli.workbench", "Test your own program, in any language, under faults."),
+    },
+    "Learn": {
+        "tour": ("comity.cli.tour", "Take a guided tour on a live cluster."),
+        "demo": ("comity.cli.demo", "Demonstrate failover and verify that no write is lost."),
+        "lab": ("comity.cli.lab", "Run classic distributed-systems experiments."),
+        "new": ("comity.cli.new", "Create starter code for a protocol or course exercise."),
+        "grade": ("comity.cli.grade", "Grade a solution to a course exercise."),
+    },
+}
+"""Help heading -> command name -> (module, summary)."""
+
+COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
+
+FUNCTIONS = {"fix-clock": "fix_clock", "import": "import_", "probe": "watch"}
+"""Commands whose function is not named after the command."""
+
+GROUPS = (
+    "member",
+    "keyspace",
+    "charter",
+    "certs",
+    "encryption-keys",
+    "audit",
+    "user",
+    "token",
+    "debug",
+    "new",
+    "lab",
+    "workbench",
+    "backup",
+    "config",
+    "upgrade",
+)
+"""Commands of commands: alone they show their help, as `comity` does."""
+
+UsageError: Final = cast("type[Exception]", typer.BadParameter.__base__)
+"""What typer raises for words that it cannot read; it has no public name for it."""
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """The entry point. What the exit codes mean: `comity.chaos.exit_codes`."""
+    words = list(sys.argv[1:] if arguments is None else arguments)
+    if words[:1] in (["help"], ["version"]):
+        words = [*words[1:], f"--{words[0]}"]
+    if words:
+        words[0] = RENAMED_COMMANDS.get(words[0], words[0])
+    if not words or words in ([group] for group in GROUPS):
+        words.append("--help")
+    if words[0] in COMMANDS:
+        words[1:] = rewritten(words[0], words[1:])
+    try:
+        # A shell that wants a completion has the words in the environment.
+        typed = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS") or ""
+        code = application({*words, *typed.split()})(words, prog_name="comity", standalone_mode=False)
+    except UsageError as error:
+        _say_usage(words[0], error)
+        raise SystemExit(UNUSABLE) from None
+    except (typer.Abort, KeyboardInterrupt):
+        raise SystemExit(INTERRUPTED) from None
+    except Exception:  # noqa: BLE001 - Python would end with 1, which says that a promise was broken
+        traceback.print_exc()
+        print(  # noqa: T201
+            f"comity {words[0]} crashed. This is a bug; please report it with the traceback above.",
+            file=sys.stderr,
+        )
+        raise SystemExit(CRASHED) from None
+    raise SystemExit(code or 0)
+
+
+class _SectionedGroup(TyperGroup):
+    """Lists the commands under the headings of `SECTIONS`."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, COMMANDS))
+        for heading, section in SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), text) for name, (_, text) in section.items()])
+
+
+class _CommandGroup(TyperGroup):
+    """A command with subcommands. Its help wraps their summaries and shows the first one's example."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        shown = {name: each for name, each in self.commands.items() if not each.hidden}
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, each.get_short_help_str(sys.maxsize)) for name, each in shown.items()])
+        _, marker, example = (next(iter(shown.values())).help or "").partition("\b\nExample")
+        if marker:
+            formatter.write_paragraph()
+            formatter.write_text(marker + example)
+
+
+def application(wanted: Collection[str]) -> typer.Typer:
+    """All commands, of which those that are not wanted have a name and a line of help only."""
+    root = typer.Typer(
+        cls=_SectionedGroup,
+        rich_markup_mode=None,
+        pretty_exceptions_enable=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
+    )
+    root.callback(
+        epilog="Run 'comity COMMAND --help' for options and examples. Commands connect to the local cluster "
+        "unless you pass --url or set COMITY_URL."
+    )(_root)
+    for name, (path, text) in COMMANDS.items():
+        if name not in wanted:
+            root.command(name, help=text)(_not_imported)
+            continue
+        module = importlib.import_module(path)
+        if name in GROUPS:
+            root.add_typer(module.app, name=name, help=text, cls=_CommandGroup)
+        else:
+            root.command(name, short_help=text)(getattr(module, FUNCTIONS.get(name, name)))
+    return root
+
+
+def _say_version(wanted: bool) -> None:
+    if wanted:
+        import comity
+
+        typer.echo(f"comity {comity.__version__}")
+        raise typer.Exit
+
+
+def _root(
+    version: Annotated[
+        bool,
+        typer.Option(
+            "--version", "-V", is_eager=True, callback=_say_version, help="Show the version and exit."
+        ),
+    ] = False,
+) -> None:
+    """A replicated key-value store that speaks the Redis protocol."""
+
+
+def _not_imported() -> None:
+    """Stands for a command in a list of commands."""
+
+
+def _say_usage(name: str, error: Any) -> None:
+    """One line: what was wrong with the words for this command, and where to look."""
+    command = error.ctx.command_path if error.ctx else f"comity {name}"
+    text = " ".join(error.format_message().split())
+    stop = "" if text.endswith((".", "?")) else "."
+    typer.echo(f"{command}: {text}{stop} See '{command} --help'.", err=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,415 @@
+"""`comity measure`: what `comity explain` claims, tested in simulation over a topology."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+
+import typer
+from rich.console import Console
+from rich.table import Table
+
+from comity.chaos import exit_codes
+from comity.cli.measure_modes import kind_table, kinds_table
+from comity.cli.options import (
+    Address,
+    AsJson,
+    Backend,
+    Consistency,
+    Jobs,
+    KeyspaceName,
+    Output,
+    ProtocolOption,
+    Replication,
+    Url,
+)
+from comity.cli.progress import progress_of
+from comity.cli.simulate_options import topology_of
+
+if TYPE_CHECKING:
+    from comity.measure.failover import Gap
+    from comity.measure.keyspaces import Kind, Plan
+    from comity.measure.results import Measured
+    from comity.simulator.runtime.topologies import Topology
+
+WIDTH = 160
+
+
+def measure(
+    keyspace: KeyspaceName = "",
+    url: Url = "",
+    replication: Replication = "",
+    consistency: Consistency = "",
+    option: ProtocolOption = None,
+    replicas: Annotated[
+        int,
+        typer.Option(min=0, max=15, help="Number of replicas, one per node (0: all nodes of the topology)."),
+    ] = 0,
+    every: Annotated[
+        bool, typer.Option("--all", help="Compare all modes except byzantine and engine.")
+    ] = False,
+    gap: Annotated[
+        bool, typer.Option("--gap", help="Measure failover time for writes when one node is killed.")
+    ] = False,
+    locality: Annotated[
+        bool,
+        typer.Option("--locality", help="Measure read latency at every node, with one replica per zone."),
+    ] = False,
+    balance: Annotated[
+        bool,
+        typer.Option(
+            "--balance", help="Measure load per node before and after rebalancing, with one slow node."
+        ),
+    ] = False,
+    balancing: Annotated[
+        bool,
+        typer.Option("--balancing", help="Compare the client-side load balancers."),
+    ] = False,
+    topology: Annotated[
+        str,
+        typer.Option(
+            help="Network topology: lan, two-zones, three-regions, five-regions, or a TOML or JSON "
+            "file (default: three-regions; two-zones with --locality; lan with --balance)."
+        ),
+    ] = "",
+    seeds: Annotated[int, typer.Option(min=1, help="Number of simulations per replication mode.")] = 3,
+    jobs: Jobs = 0,
+    backend: Backend = "loky",
+    address: Address = "",
+    as_json: AsJson = False,
+    output: Output = None,
+    svg: Annotated[Path | None, typer.Option(help="Write the chart to this SVG file.")] = None,
+) -> None:
+    """Measure the latency, availability and staleness of a replication mode in simulation.
+
+    Runs a keyspace with and without a network partition, and compares the results with the guarantees that
+    `comity explain` prints.
+
+    Exit status: 0 the results match; 1 they do not, or an invariant was violated; 2 usage error; 4 the
+    protocol declares no guarantees; 70 some results are missing because a worker died.
+
+    \b
+    Example:
+      comity measure --replication raft --topology five-regions
+      comity measure --gap --topology lan
+    """
+    command = _Command(jobs, backend, address, as_json, output, svg)
+    if balancing:
+        if keyspace or replication or every or gap or locality or balance:
+            command.refuse(
+                "--balancing cannot be combined with a keyspace, --replication or another measurement"
+            )
+        command.balancing()
+    described = bool(keyspace) + bool(replication) + every
+    if locality or balance:
+        if backend != "loky":
+            command.refuse("--locality and --balance run in this process; omit --backend")
+        if locality + balance + gap > 1 or keyspace or every or svg:
+            command.refuse(
+                "--locality and --balance cannot be combined with a keyspace, --svg or another measurement"
+            )
+        where = command.topology(topology or ("two-zones" if locality else "lan"), replicas or 4 * balance)
+        kind = command.described(replication.lower() or "raft", option, consistency.lower(), len(where.nodes))
+        if locality:
+            command.locality(kind, where, range(seeds))
+        command.balance(kind, where)
+    if described > 1 or (not described and not gap):
+        command.refuse("pass one of: a keyspace of a running cluster, --replication MODE, --all or --gap")
+    if gap and keyspace:
+        command.refuse("--gap does not take a keyspace; use --replication or --all")
+    where = command.topology(topology or "three-regions", replicas)
+    if keyspace:
+        kinds = [command.running(keyspace, url)]
+    elif replication:
+        kinds = [command.described(replication.lower(), option, consistency.lower(), len(where.nodes))]
+    else:
+        if option or consistency:
+            command.refuse("--option and --consistency require --replication")
+        kinds = command.kinds()
+    if gap:
+        command.gaps(kinds, where, range(seeds))
+    command.measure(kinds, where, range(seeds))
+
+
+class _Command:
+    """One call of `comity measure`. Every method that ends it raises `typer.Exit`."""
+
+    def __init__(
+        self, jobs: int, backend: str, address: str, as_json: bool, output: Path | None, svg: Path | None
+    ) -> None:
+        from comity.simulator import campaign
+        from comity.workers import backend_at
+
+        try:
+            self.backend = backend_at(backend, address)
+        except ValueError as error:
+            self.refuse(str(error))
+        self.jobs = jobs or campaign.cores()
+        self.as_json = as_json
+        self.output = output
+        self.svg = svg
+        self.console = Console(highlight=False, markup=False, quiet=as_json)
+        if not self.console.is_terminal:
+            self.console = Console(highlight=False, markup=False, quiet=as_json, width=WIDTH)
+        self.progress_console = Console(stderr=True, highlight=False)
+
+    def refuse(self, reason: str) -> NoReturn:
+        typer.echo(f"comity measure: {reason}", err=True)
+        raise typer.Exit(exit_codes.UNUSABLE)
+
+    # -- what and where
+
+    def topology(self, name: str, replicas: int) -> Topology:
+        from comity.simulator.runtime.topologies import TopologyError
+
+        try:
+            found = topology_of(name)
+            found = found.with_nodes(replicas) if replicas else found
+            found.minorities()
+        except OSError as error:
+            self.refuse(f"{name}: {error.strerror}")
+        except TopologyError as error:
+            self.refuse(str(error))
+        return found
+
+    def running(self, keyspace: str, url: str) -> Kind:
+        from comity.measure.keyspaces import Kind
+        from comity.ops.redis_connection import ask
+
+        found = json.loads(str(ask("measure", url, "KEYSPACE", "INFO", keyspace)))
+        return Kind(
+            name=keyspace,
+            replication=found["replication"],
+            options=found.get("options", {}),
+            level=found["level"],
+        )
+
+    def described(self, replication: str, options: list[str] | None, level: str, replicas: int) -> Kind:
+        from comity.keyspaces import options as choices
+        from comity.measure.keyspaces import Kind
+        from comity.ops.redis_connection import words_of
+        from comity.protocols import load
+
+        try:
+            protocol = choices.find_protocol(load(), replication)
+            checked = choices.checked_options(protocol, words_of(options))
+            given = choices.chosen_level(protocol, checked, replicas, level or None)
+        except ValueError as error:
+            self.refuse(str(error))
+        return Kind(name=replication, replication=replication, options=checked, level=given)
+
+    def kinds(self) -> list[Kind]:
+        from comity.measure.keyspaces import KINDS
+
+        return list(KINDS.values())
+
+    # -- latency, availability, staleness
+
+    def measure(self, kinds: Sequence[Kind], topology: Topology, seeds: Sequence[int]) -> NoReturn:
+        from comity.measure.campaign import Broken, measure_all, tasks_of
+        from comity.measure.charts import pacelc
+        from comity.measure.keyspaces import Plan
+        from comity.measure.results import agrees
+        from comity.workers import Unfinished
+
+        if any(kind.replication == "byzantine" for kind in kinds):
+            self.refuse("byzantine keyspaces cannot be measured; use comity simulate --replication byzantine")
+        plans = [Plan(kind=kind, topology=topology) for kind in kinds]
+        measured: list[Measured] = []
+        lost = ""
+        try:
+            with self.running_all(tasks_of(plans, seeds)) as advance:
+                for each in measure_all(plans, seeds, jobs=self.jobs, backend=self.backend, tell=self.warn):
+                    if each is None:
+                        advance()
+                    else:
+                        measured.append(each)
+        except Broken as found:
+            typer.echo(f"comity measure: {found}", err=True)
+            raise typer.Exit(exit_codes.BROKEN) from None
+        except Unfinished as unfinished:
+            lost = str(unfinished)
+        promises = {}
+        for plan in plans:
+            promise = plan.kind.promise(plan.replicas)
+            if promise is not None:
+                promises[plan.kind.name] = promise
+        disagreements = [
+            line for each in measured if each.kind in promises for line in agrees(each, promises[each.kind])
+        ]
+        self.console.print(self.head(plans[0], seeds))
+        self.console.print(
+            "latencies: median / p99 of successful requests; RTT: latency in round trips to the nearest "
+            "majority"
+        )
+        for each in measured:
+            self.console.print(kind_table(each, promises.get(each.kind)))
+        if len(measured) > 1:
+            self.console.print(kinds_table(measured, promises))
+        for line in disagreements:
+            self.console.print(f"DISAGREES: {line}", style="red")
+        code, sentences = compared([each.kind for each in measured], promises, disagreements)
+        for sentence in sentences:
+            self.console.print(sentence)
+        if measured:
+            self.write(pacelc(measured, promises, topology.source), measured, disagreements)
+        if lost:
+            typer.echo(f"comity measure: {lost}", err=True)
+            code = exit_codes.CRASHED
+        raise typer.Exit(code)
+
+    def warn(self, sentence: str) -> None:
+        """Say what goes wrong while it runs."""
+        self.progress_console.print(sentence, markup=False)
+
+    def head(self, plan: Plan, seeds: Sequence[int]) -> str:
+        regions = ", ".join(f"{name} {len(plan.topology.nodes_in(name))}" for name in plan.topology.regions)
+        longest_ms = plan.topology.longest_us() / 1000
+        return (
+            f"topology {plan.topology.name}: nodes in {regions}; longest round trip {longest_ms:g} ms; "
+            f"seeds: {len(seeds)}; request deadline {plan.deadline_ms} ms; each minority in turn is "
+            f"partitioned for {plan.partition_ms / 1000:g} s"
+        )
+
+    # -- failover
+
+    def gaps(self, kinds: Sequence[Kind], topology: Topology, seeds: Sequence[int]) -> NoReturn:
+        from comity.measure.campaign import gaps_all, hits_of
+        from comity.measure.charts import failover
+        from comity.workers import Unfinished
+
+        deadline_ms = 5_000
+        gaps: list[Gap] = []
+        running = gaps_all(
+            kinds,
+            topology,
+            seeds,
+            deadline_ms=deadline_ms,
+            jobs=self.jobs,
+            backend=self.backend,
+            tell=self.warn,
+        )
+        try:
+            with self.running_all(hits_of(kinds, topology, seeds)) as advance:
+                for each in running:
+                    if isinstance(each, list):
+                        gaps = each
+                    else:
+                        advance()
+        except Unfinished as unfinished:
+            typer.echo(f"comity measure: the failover time is unknown: {unfinished}", err=True)
+            raise typer.Exit(exit_codes.CRASHED) from None
+        table = Table(
+            title="failover time: longest time without an acknowledged write after one node is killed"
+        )
+        for heading in ("keyspace", "killed", "worst", "median", "no fault", "by killed node"):
+            table.add_column(heading, justify="left" if heading in ("keyspace", "killed") else "right")
+        for gap in gaps:
+            victims = ", ".join(f"{victim}: {longest:,.0f}" for victim, longest in gap.victims.items())
+            table.add_row(
+                gap.kind,
+                gap.way,
+                f"{gap.worst_ms:,.0f} ms",
+                f"{gap.median_ms:,.0f} ms",
+                f"{gap.usual_ms:,.0f} ms",
+                victims,
+            )
+        self.console.print(table)
+        self.write(failover(gaps, deadline_ms=deadline_ms, topology=topology.name), gaps, [])
+        raise typer.Exit(0)
+
+    # -- places
+
+    def locality(self, kind: Kind, topology: Topology, seeds: Sequence[int]) -> NoReturn:
+        from comity.cli.measure_placement import locality_table
+        from comity.measure.locality import places
+        from comity.simulator.errors import ViolationFound
+
+        try:
+            found = places(kind, topology, seeds)
+        except ViolationFound as broken:
+            self.broken(broken)
+        self.console.print(f"topology {topology.name}; latencies are medians; seeds: {len(seeds)}")
+        self.console.print(locality_table(kind.name, found))
+        self.write("", found, [])
+        raise typer.Exit(0)
+
+    def balance(self, kind: Kind, topology: Topology) -> NoReturn:
+        from comity.cli.measure_placement import balance_table
+        from comity.measure.balance import balance
+        from comity.simulator.errors import ViolationFound
+
+        try:
+            found = balance(kind, topology, 0)
+        except ViolationFound as broken:
+            self.broken(broken)
+        self.console.print(balance_table(kind.name, found))
+        self.console.print(f"balanced {found.took_ms / 1000:g} s after rebalancing was enabled:")
+        for decision in found.decisions:
+            self.console.print(f"  {decision}")
+        self.write("", [found], [])
+        raise typer.Exit(0)
+
+    def balancing(self) -> NoReturn:
+        from comity.cli.measure_placement import balancing_table
+        from comity.measure.balancers import SCENES, compare
+        from comity.measure.charts import balancing
+        from comity.placement.balancers import BALANCERS
+
+        with self.running_all(len(BALANCERS) * len(SCENES)) as advance:
+            found, moved = compare(advance, self.jobs, self.backend)
+        self.console.print(balancing_table(found, moved))
+        self.write(balancing(found, moved), found, [])
+        raise typer.Exit(0)
+
+    def broken(self, found: Exception) -> NoReturn:
+        """An invariant broke, or the simulation never began."""
+        typer.echo(f"comity measure: {found}", err=True)
+        raise typer.Exit(exit_codes.BROKEN)
+
+    # -- output
+
+    def write(self, chart: str, figures: Sequence[Any], disagreements: Sequence[str]) -> None:
+        import msgspec
+
+        words = {"figures": msgspec.to_builtins(figures), "disagreements": list(disagreements)}
+        if self.as_json:
+            typer.echo(json.dumps(words, indent=1))
+        if self.output is not None:
+            self.output.parent.mkdir(parents=True, exist_ok=True)
+            self.output.write_text(json.dumps(words, indent=1) + "\n")
+            self.console.print(f"figures: {self.output}")
+        if self.svg is not None:
+            self.svg.parent.mkdir(parents=True, exist_ok=True)
+            self.svg.write_text(chart)
+            self.console.print(f"chart: {self.svg}")
+
+    @contextmanager
+    def running_all(self, total: int) -> Iterator[Callable[[], None]]:
+        """Gives what is called after each of so many simulations."""
+        from comity.workers import BackendMissing
+
+        try:
+            with progress_of(total, self.progress_console) as advance:
+                yield lambda: advance(1, "simulations")
+        except BackendMissing as error:
+            self.refuse(str(error))
+
+
+def compared(
+    measured: Sequence[str], promised: Collection[str], disagreements: Sequence[str]
+) -> tuple[int, list[str]]:
+    """(exit status, sentences). measured: kinds that were; promised: those that promise anything."""
+    sentences = [
+        f"{kind} declares no guarantees, so there was nothing to compare"
+        for kind in measured
+        if kind not in promised
+    ]
+    if disagreements:
+        return exit_codes.BROKEN, sentences
+    if not any(kind in promised for kind in measured):
+        return exit_codes.NOTHING_TESTED, sentences
+    return exit_codes.HELD, [*sentences, "the measurements match the declared guarantees"]

@@ -1,0 +1,136 @@
+"""The options that several commands share, each declared once: one word for one thing.
+
+They are the words of the server's own commands: REPLICATION, CONSISTENCY, REPLICAS and OPTION of KEYSPACE
+CREATE. How they were called before is in `earlier_names`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+
+def among(*words: str) -> Callable[[], list[str]]:
+    """For a shell that completes the value of an option: these words."""
+    return lambda: list(words)
+
+
+def ending_in(*suffixes: str) -> Callable[[Path | None], Path | None]:
+    """Return the callback of a `--diagram` option. It warns if the name suggests another file format."""
+
+    def checked(path: Path | None) -> Path | None:
+        if path is not None and path.suffix.lower() not in ("", *suffixes):
+            typer.echo(f"warning: {path} will contain SVG, although its name ends in {path.suffix}", err=True)
+        return path
+
+    return checked
+
+
+def seconds_of(text: str) -> int | None:
+    """Of a duration such as 30s, 15m, 1h or 7d; None where it is none."""
+    found = re.fullmatch(r"(\d{1,9})([smhd])", text)
+    return None if found is None else int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]]
+
+
+def _protocols() -> list[str]:
+    from comity.protocols import load
+
+    return sorted(load())
+
+
+def _levels() -> list[str]:
+    from comity.keyspaces.options import LEVELS
+
+    return list(LEVELS)
+
+
+def _keyspaces(ctx: typer.Context) -> list[str]:
+    """Those of the cluster that the words typed so far name; none where it does not answer."""
+    from comity.ops.redis_connection import keyspaces_at
+
+    return keyspaces_at(ctx.params.get("url") or "")
+
+
+Url = Annotated[
+    str,
+    typer.Option(
+        "--url",
+        envvar="COMITY_URL",
+        show_envvar=True,
+        metavar="redis://HOST:PORT",
+        help="Redis address of a node, or several comma-separated addresses for failover. "
+        "Defaults to the local cluster of `comity up`.",
+    ),
+]
+KeyspaceName = Annotated[
+    str,
+    typer.Argument(
+        help="Keyspace name. The keyspace holds the keys that start with 'NAME:'.", autocompletion=_keyspaces
+    ),
+]
+Keyspace = Annotated[str, typer.Option(help="Keyspace name.", autocompletion=_keyspaces)]
+Replication = Annotated[
+    str,
+    typer.Option(
+        help="Replication mode: raft, primary-backup, chain, paxos, quorum, gossip or byzantine.",
+        autocompletion=_protocols,
+    ),
+]
+Consistency = Annotated[
+    str,
+    typer.Option(
+        help="Default consistency level: linearizable, sequential, causal, session or eventual. "
+        "Defaults to the strongest that the replication mode supports.",
+        autocompletion=_levels,
+    ),
+]
+ProtocolOption = Annotated[
+    list[str] | None,
+    typer.Option("--option", metavar="NAME=VALUE", help="An option of the replication mode. Repeatable."),
+]
+ENGINE = typer.Option(
+    help="Storage engine: rocksdb, or memory (not persistent).", autocompletion=among("rocksdb", "memory")
+)
+Engine = Annotated[str, ENGINE]
+Config = Annotated[str | None, typer.Option(help="TOML configuration file.")]
+RaftLogs = Annotated[
+    str | None,
+    typer.Option("--keyspaces", help="Static Raft keyspaces in addition to 'default', comma-separated."),
+]
+Wanted = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--keyspace",
+        metavar="NAME=REPLICATION[:CONSISTENCY]",
+        help="Create this keyspace if it is missing, such as carts=gossip:causal. Repeatable.",
+    ),
+]
+Sources = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--protocol",
+        metavar="SOURCE",
+        help="Load a custom protocol from ./file.py, ./folder or an entry point. Repeatable.",
+    ),
+]
+Jobs = Annotated[int, typer.Option(min=0, help="Number of worker processes; 0 means one per CPU core.")]
+Backend = Annotated[
+    str,
+    typer.Option(
+        help="Where workers run: loky (this machine), dask or ray.",
+        autocompletion=among("loky", "dask", "ray"),
+    ),
+]
+Address = Annotated[
+    str,
+    typer.Option(
+        metavar="tcp://HOST:PORT",
+        help="Scheduler address for --backend dask. Without it, workers start locally.",
+    ),
+]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
+Output = Annotated[Path | None, typer.Option(help="Also write the results to this file as JSON.")]

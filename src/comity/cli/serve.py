@@ -1,0 +1,196 @@
+"""`comity serve`: one node from flags, environment and a TOML file."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from comity.cli.options import ENGINE, Config, RaftLogs, Sources, Wanted, among
+from comity.server.errors import StartError
+
+if TYPE_CHECKING:
+    from comity.server.node import Node
+
+Text = Annotated[str | None, typer.Option()]
+
+
+def serve(
+    config: Config = None,
+    node: Annotated[int | None, typer.Option(help="Node ID, 1 or higher.")] = None,
+    cluster: Annotated[
+        str | None, typer.Option(help="Cluster name. Peers with a different name are rejected.")
+    ] = None,
+    data: Annotated[str | None, typer.Option(help="The data directory.")] = None,
+    engine: Annotated[str | None, ENGINE] = None,
+    redis: Annotated[str | None, typer.Option(help="host:port to listen on for Redis clients.")] = None,
+    peer: Annotated[str | None, typer.Option(help="host:port to listen on for peer connections.")] = None,
+    admin: Annotated[
+        str | None,
+        typer.Option(
+            help="host:port for the dashboard, /health, /status and /metrics; '' disables the admin port."
+        ),
+    ] = None,
+    admin_hosts: Annotated[
+        str | None,
+        typer.Option(
+            help="Extra host names that the admin port accepts, such as a proxy's; comma-separated."
+        ),
+    ] = None,
+    members: Annotated[
+        str | None, typer.Option(help="Initial members: 1=PEER/REDIS,2=PEER/REDIS,... (each a host:port).")
+    ] = None,
+    key_file: Annotated[
+        str | None,
+        typer.Option(
+            "--cluster-key-file",
+            help="File with the shared secret that authenticates peers. By default the cluster "
+            "generates one.",
+        ),
+    ] = None,
+    secrets: Annotated[
+        str | None,
+        typer.Option(
+            help="This node's directory from `comity init`. Enables TLS on all ports and authentication."
+        ),
+    ] = None,
+    tls: Annotated[
+        str | None,
+        typer.Option(
+            help="'on' requires TLS. 'optional' also accepts plaintext, for migrating a cluster to TLS.",
+            autocompletion=among("on", "optional"),
+        ),
+    ] = None,
+    insecure: Annotated[
+        bool | None,
+        typer.Option("--insecure", help="Allow non-loopback addresses without TLS and authentication."),
+    ] = None,
+    invitation: Annotated[
+        str | None,
+        typer.Option(
+            "--join-token", help="The join token that `comity member add` printed. Use with --joining."
+        ),
+    ] = None,
+    encryption_key: Annotated[
+        str | None,
+        typer.Option(
+            help="Enable encryption at rest with a 32-byte key from file:PATH, env:NAME or command:COMMAND."
+        ),
+    ] = None,
+    audit: Annotated[
+        str | None,
+        typer.Option(help="Audit log directory, or 'none'. Defaults to DATA/audit with --secrets."),
+    ] = None,
+    labels: Annotated[
+        str | None,
+        typer.Option(help="Location labels, such as zone=a,machine=b. Replicas are spread across them."),
+    ] = None,
+    cluster_port: Annotated[
+        int | None,
+        typer.Option(help="Port for Redis Cluster clients, on the host of --redis; 0 disables it."),
+    ] = None,
+    joining: Annotated[
+        bool | None,
+        typer.Option(
+            "--joining", help="Join the running cluster at --members instead of creating a new one."
+        ),
+    ] = None,
+    gateway: Annotated[
+        bool,
+        typer.Option(
+            "--gateway", help="Run as a gateway that forwards commands to the cluster at --members."
+        ),
+    ] = False,
+    charters: Annotated[
+        str | None,
+        typer.Option(help="Directory with the charters of Byzantine keyspaces and this node's signing key."),
+    ] = None,
+    charters_only: Annotated[
+        bool | None,
+        typer.Option(
+            "--charters-only", help="Serve only Byzantine keyspaces, without trusting the metadata group."
+        ),
+    ] = None,
+    charter: Annotated[
+        str,
+        typer.Option(
+            help="With --gateway: serve this charter's keyspace and verify the nodes' signed replies."
+        ),
+    ] = "",
+    client_key: Annotated[
+        str, typer.Option(help="With --charter: the key file of a client that the charter lists.")
+    ] = "",
+    keyspaces: RaftLogs = None,
+    keyspace: Wanted = None,
+    protocol: Sources = None,
+    log_level: Annotated[
+        str | None,
+        typer.Option(
+            help="Log level: debug, info, warning or error.",
+            autocompletion=among("debug", "info", "warning", "error"),
+        ),
+    ] = None,
+    log_format: Annotated[
+        str | None,
+        typer.Option(
+            help="Log format: auto, json or console.", autocompletion=among("auto", "json", "console")
+        ),
+    ] = None,
+    stop_with_stdin: Annotated[
+        bool,
+        typer.Option(
+            "--stop-with-stdin",
+            help="Stop when standard input is closed, for example when the parent process dies.",
+        ),
+    ] = False,
+) -> None:
+    """Run one node until SIGINT or SIGTERM.
+
+    Flags override COMITY_* environment variables, which override the configuration file.
+
+    \b
+    Example:
+      comity serve --data ./node-1
+      comity serve --config /etc/comity/node.toml
+    """
+    own = {"config", "gateway", "charter", "client_key", "stop_with_stdin"}
+    flags: dict[str, Any] = {name: value for name, value in locals().items() if name not in {*own, "own"}}
+    flags["keyspace"] = keyspace or None
+    flags["protocol"] = protocol or None
+    flags["joining"] = joining or gateway or None
+    try:
+        if charter or client_key:
+            from comity.cli.verifying_gateway import verify
+
+            verify(config, flags, charter if gateway else "", client_key, stop_with_stdin)
+        else:
+            _serve(config, flags, stop_with_stdin, gateway)
+    except StartError as error:
+        print(f"comity: {error}", file=sys.stderr)  # noqa: T201
+        raise typer.Exit(error.code) from None
+
+
+def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gateway: bool) -> None:
+    from comity.observe.log import EventLog, level_of
+    from comity.ops.gateway import join
+    from comity.server.config import load
+    from comity.server.node import serve as run
+
+    settings = load(config, flags).rebuilt()
+    log = EventLog(settings.log_level, settings.log_format)
+    log.bind(node=settings.node)
+
+    def note(event: str, **fields: Any) -> None:
+        log.emit(level_of(event, fields), event, time.monotonic_ns(), **fields)
+
+    def ready(node: Node) -> None:
+        print(  # noqa: T201
+            f"ready node={settings.node} redis={settings.redis} peer={settings.peer} admin={settings.admin}",
+            flush=True,
+        )
+
+    if gateway:
+        join(settings, note)
+    run(settings, note, ready, sys.stdin.fileno() if stop_with_stdin else None)

@@ -1,0 +1,102 @@
+"""`comity shards`: which shards there are, who has them, what moves, and what has been moved and why."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import typer
+
+from comity.cli.options import AsJson, KeyspaceName, Url
+from comity.observe.tables import aligned
+from comity.ops.keyspace_status import Known, overview, progress_of
+from comity.ops.redis_connection import fail
+
+HEADINGS = ("keyspace", "shard", "starts at", "nodes", "leader", "keys", "state")
+
+
+def shards(keyspace: KeyspaceName = "", url: Url = "", as_json: AsJson = False) -> None:
+    """List each shard with its first slot or key, replicas, leader and running migrations.
+
+    Recent automatic actions follow the table, with times in UTC. An unsharded keyspace appears as one
+    shard.
+
+    \b
+    Example:
+      comity shards
+      comity shards orders --json
+    """
+    known = overview("shards", url, keyspace)
+    if keyspace and not known[0].state:
+        fail("shards", known[0].info["trouble"], 2)
+    if as_json:
+        typer.echo(json.dumps([_described(each) for each in known], indent=1))
+        return
+    rows = [row for each in known for row in _rows(each)]
+    headings, *lines = aligned([HEADINGS, *rows])
+    typer.secho(headings, dim=True)
+    for line in [*lines, *_notes(known), *_decisions(known)]:
+        typer.echo(line)
+
+
+def _described(known: Known) -> dict[str, Any]:
+    words: dict[str, Any] = {
+        "name": known.name,
+        "replication": known.replication,
+        "level": known.level,
+        "state": known.state,
+    }
+    told: dict[str, Any] = {
+        key: known.info[key] for key in ("partition", "move", "trouble", "decisions") if key in known.info
+    }
+    return {**words, **told, "shards": known.shards}
+
+
+def _rows(known: Known) -> list[tuple[object, ...]]:
+    return [
+        (
+            known.name,
+            shard["name"],
+            begins_at(known.info.get("partition", ""), shard["start"]),
+            ",".join(map(str, shard["nodes"])),
+            shard["leader"] or "-",
+            "-" if shard["keys"] is None else shard["keys"],
+            known.state,
+        )
+        for shard in known.shards
+    ]
+
+
+def begins_at(partition: str, start: object) -> str:
+    """The first slot or the first key of a shard; a dash where there is nothing before it."""
+    if partition == "hash":
+        return f"slot {start}"
+    return str(start) or "-"
+
+
+def _notes(known: Sequence[Known]) -> list[str]:
+    """What is under way, and what cannot be."""
+    notes = []
+    for each in known:
+        if each.move:
+            notes.append(f"{each.name}: {progress_of(each.move)}")
+        elif each.state == "waiting":
+            notes.append(f"{each.name}: waiting for other migrations to finish")
+        notes += [
+            f"{shard['name']}: migrating to node {', '.join(map(str, shard['to']))}"
+            for shard in each.shards
+            if shard.get("to")
+        ]
+        if "trouble" in each.info:
+            notes.append(f"{each.name}: {each.info['trouble']}")
+    return notes
+
+
+def _decisions(known: Sequence[Known]) -> list[str]:
+    """What was done that nobody had asked for, the oldest first."""
+    made = sorted((each["at_ms"], each["reason"]) for one in known for each in one.info.get("decisions", ()))
+    return [
+        f"{time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(at_ms / 1000))}  {reason}" for at_ms, reason in made
+    ]

@@ -1,0 +1,175 @@
+"""`comity simulate`: clusters in virtual time, under every fault there is, judged."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from comity.cli.options import Address, AsJson, Backend, Jobs, ending_in
+from comity.cli.simulate_2pc import KINDS, play_commitment
+from comity.cli.simulate_all import simulate_every_kind
+from comity.cli.simulate_mutants import hunt_mutants
+from comity.cli.simulate_options import ScenarioOptions
+from comity.cli.simulate_report import Simulations
+
+
+def _kinds() -> list[str]:
+    from comity.simulator.sim_profiles import TRIALS, VARIANTS
+
+    return [*TRIALS, *VARIANTS, *KINDS]
+
+
+def simulate(
+    replication: Annotated[
+        str,
+        typer.Option(
+            help="Replication mode or variant to test, such as primary-backup-async (default: raft). "
+            "two-phase-classic and two-phase simulate a transaction coordinator crash.",
+            autocompletion=_kinds,
+        ),
+    ] = "",
+    protocol: Annotated[
+        str,
+        typer.Option(metavar="SOURCE", help="Load a custom protocol: ./file.py, ./folder or an entry point."),
+    ] = "",
+    everything: Annotated[
+        bool, typer.Option("--all", help="Run the same seeds for all modes except byzantine and engine.")
+    ] = False,
+    transactions: Annotated[
+        bool, typer.Option("--transactions", help="Test cross-keyspace transactions during migrations.")
+    ] = False,
+    mixed: Annotated[
+        bool,
+        typer.Option("--mixed", help="Run a rolling upgrade, downgrade and finalization in every seed."),
+    ] = False,
+    seeds: Annotated[int, typer.Option(min=0, help="Number of seeds to run.")] = 100,
+    nodes: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=15, help="Nodes per cluster (default: 5, or set by the topology or schedule)."
+        ),
+    ] = None,
+    faults: Annotated[
+        str, typer.Option(metavar="LIST", help="Inject only these faults, such as crash,partition, or none.")
+    ] = "",
+    without: Annotated[
+        str, typer.Option(metavar="LIST", help="Never inject these faults, such as rot,clock.")
+    ] = "",
+    topology: Annotated[
+        str, typer.Option(help="Network topology: lan, two-zones, three-regions, five-regions or a file.")
+    ] = "",
+    schedule: Annotated[
+        str, typer.Option(metavar="FILE", help="Run a fixed schedule of faults and requests from this file.")
+    ] = "",
+    seconds: Annotated[
+        float, typer.Option(min=0.5, help="Virtual seconds of fault injection per seed.")
+    ] = 8.0,
+    byzantine: Annotated[int, typer.Option(min=0, help="Number of colluding Byzantine nodes.")] = 0,
+    lies: Annotated[
+        str,
+        typer.Option(
+            metavar="LIST", help="Byzantine behaviours, such as equivocate,forge (default: chosen per seed)."
+        ),
+    ] = "",
+    start_seed: Annotated[int, typer.Option(min=0, help="First seed to run.")] = 0,
+    rate: Annotated[int, typer.Option(min=1, help="Client operations per virtual second.")] = 50,
+    jobs: Jobs = 0,
+    backend: Backend = "loky",
+    address: Address = "",
+    mutants: Annotated[
+        bool,
+        typer.Option("--mutants", help="Check that the simulator detects every mutant (deliberate bug)."),
+    ] = False,
+    mutant: Annotated[str, typer.Option(help="Enable this mutant (deliberate bug) in every seed.")] = "",
+    seed: Annotated[int | None, typer.Option(min=0, help="Run only this seed and print its details.")] = None,
+    replay: Annotated[Path | None, typer.Option(help="Replay a saved case file.")] = None,
+    diagram: Annotated[
+        Path | None,
+        typer.Option(
+            help="Write a space-time diagram (.svg) or an interactive page (.html).",
+            callback=ending_in(".svg", ".html", ".htm"),
+        ),
+    ] = None,
+    window: Annotated[
+        str, typer.Option(help="Time range of the diagram in ms, as FROM:TO (default: automatic).")
+    ] = "",
+    title: Annotated[str, typer.Option(help="Title of the diagram.")] = "",
+    history: Annotated[
+        Path | None,
+        typer.Option(help="Save the client history for comity check. Requires --seed or --replay."),
+    ] = None,
+    out: Annotated[Path, typer.Option(help="Directory for failing cases.")] = Path("results/simulation"),
+    no_shrink: Annotated[
+        bool, typer.Option("--no-shrink", help="Save failing cases without shrinking them.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
+
+    Exit status: 0 no violation; 1 a guarantee was violated or a mutant survived; 2 usage error, or the
+    protocol cannot be started; 3 the checker could not decide some keys; 4 nothing was tested; 70 some seeds
+    have no result because a worker died.
+
+    \b
+    Example:
+      comity simulate --replication raft --seeds 100
+      comity simulate --seed 28 --diagram run.html
+    """
+    if protocol and not replication and protocol in _kinds():
+        replication, protocol = protocol, ""
+    refused = transactions and replication not in ("", "raft")
+    if transactions:
+        replication = "raft-transactions"
+    simulations = Simulations(replication or "raft", start_seed, jobs, backend, out, not no_shrink, as_json)
+    simulations.run_at(address)
+    if refused:
+        simulations.refuse("--transactions uses several replication modes; omit --replication")
+    if protocol:
+        if everything or transactions or replication in KINDS:
+            simulations.refuse("--protocol cannot be combined with --all, --transactions or two-phase")
+        simulations.source = protocol
+        simulations.protocol = replication or simulations.included().trials[0]
+    simulations.world = ScenarioOptions(faults, without, topology, schedule)
+    if (chosen := simulations.world.words) and (mutants or replay is not None or replication in KINDS):
+        simulations.refuse(f"{chosen[0]} cannot be combined with --mutants, --replay or two-phase")
+    simulations.mixed = mixed
+    if mixed and (mutants or mutant or replay is not None or replication in (*KINDS, "byzantine")):
+        simulations.refuse(
+            "--mixed cannot be combined with --mutants, --mutant, --replay, two-phase or byzantine"
+        )
+    if replication in KINDS:
+        if everything or mutants or mutant or byzantine or replay is not None or history is not None:
+            simulations.refuse(f"{replication} supports only --seeds, --seed, --diagram and --json")
+        if diagram is not None and seed is None:
+            simulations.refuse("--diagram requires --seed")
+        play_commitment(simulations, seeds, seed, diagram)
+    simulations.validate(mutant)
+    if everything and (replication or mutant or seed is not None or replay is not None):
+        simulations.refuse("--all cannot be combined with --replication, --mutant, --seed or --replay")
+    one = seed is not None or replay is not None
+    if diagram is not None and not one:
+        simulations.refuse("--diagram requires --seed or --replay")
+    if history is not None and not one:
+        simulations.refuse("--history requires --seed or --replay")
+    if seed is not None and replay is not None:
+        simulations.refuse("--seed cannot be combined with --replay")
+    if (byzantine or lies) and (everything or mutants or mutant or replay is not None):
+        simulations.refuse(
+            "--byzantine and --lies cannot be combined with --all, --mutants, --mutant or --replay"
+        )
+    if mutants:
+        if one or mutant:
+            simulations.refuse("--mutants cannot be combined with --seed, --replay or --mutant")
+        hunt_mutants(simulations, replication)
+    if everything:
+        simulate_every_kind(simulations, nodes or 0, int(seconds * 1000), rate, seeds)
+    plan = simulations.plan(nodes or 0, int(seconds * 1000), rate, mutant)
+    plan = simulations.with_liars(plan, byzantine, tuple(filter(None, lies.split(","))))
+    if seed is not None:
+        simulations.one(plan.case(seed), diagram, window, title, history)
+    elif replay is not None:
+        simulations.one(simulations.read(replay), diagram, window, title, history, replayed=replay)
+    else:
+        simulations.campaign(plan, seeds)

@@ -1,0 +1,46 @@
+"""`comity simulate --replication two-phase-classic`: a transaction whose coordinator crashes."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import NoReturn
+
+import typer
+
+from comity.chaos import exit_codes
+from comity.cli.simulate_files import write_diagram
+from comity.cli.simulate_report import Simulations
+
+KINDS = ("two-phase-classic", "two-phase")
+
+
+def play_commitment(simulations: Simulations, seeds: int, seed: int | None, diagram: Path | None) -> NoReturn:
+    """Have the coordinator crash at many moments, or at one, and tell how long others waited for the keys."""
+    from comity.simulator import two_phase
+
+    protocol, first = simulations.protocol, simulations.start_seed
+    numbers = range(first, first + seeds) if seed is None else (seed,)
+    told = two_phase.summary(protocol, two_phase.run(protocol, numbers))
+    if seed is not None and diagram is not None:
+        from comity.simulator.diagrams.space_time import Window
+
+        window = Window(0, two_phase.ENDS_MS)
+        write_diagram(two_phase.record(protocol, seed), diagram, window, two_phase.TITLES[protocol])
+        told["diagram"] = str(diagram)
+    if simulations.as_json:
+        typer.echo(json.dumps(told, indent=2))
+    else:
+        torn, say = len(told["torn"]), simulations.console.print
+        say(f"{protocol}: {told['transactions']:,} transactions with a one-second coordinator crash")
+        say(f"  {told['committed']:,} committed, {told['aborted']:,} aborted, {torn} partially committed")
+        say(f"  keys blocked until the coordinator restarted: {told['blocked']:,} times")
+        say(f"  longest wait: {told['longest_wait_ms']:.0f} ms")
+        if told["blocked"] and seed is None:
+            one = f"--seed {told['first_blocked']} --diagram blocked.svg"
+            say(f"  example: comity simulate --replication {protocol} {one}")
+        if "diagram" in told:
+            say(f"diagram: {diagram}")
+    if not told["transactions"]:
+        raise typer.Exit(exit_codes.NOTHING_TESTED)
+    raise typer.Exit(exit_codes.BROKEN if told["torn"] else exit_codes.HELD)

@@ -1,0 +1,70 @@
+"""`comity simulate --all`: the same seeds for every kind of keyspace."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, NoReturn
+
+import typer
+from rich.console import Console
+from rich.table import Table
+
+from comity.cli.progress import account_of
+from comity.cli.simulate_mutants import TABLE_WIDTH
+from comity.cli.simulate_report import SHRUNK_FAILURES, Simulations, exit_of
+
+
+def simulate_every_kind(
+    simulations: Simulations, nodes: int, duration_ms: int, rate: int, seeds: int
+) -> NoReturn:
+    """Every kind of keyspace, side by side; then one table of what they came to."""
+    from comity.simulator.sim_profiles import TRIALS
+
+    table = Table()
+    for heading in (
+        "mode",
+        "level",
+        "seeds passed",
+        "faults",
+        "operations",
+        "states",
+        "last new behaviour",
+        "speed",
+    ):
+        table.add_column(heading, no_wrap=True)
+    outcomes: dict[str, Any] = {}
+    codes: list[int] = []
+    plans = []
+    for trial in TRIALS.values():
+        simulations.protocol = trial.name
+        plans.append(simulations.plan(nodes, duration_ms, rate, ""))
+    summaries = simulations.run(plans, seeds)
+    for trial, plan, summary in zip(TRIALS.values(), plans, summaries, strict=True):
+        codes.append(exit_of(summary))
+        outcomes[trial.name] = {"level": trial.level, **summary.to_json()}
+        for number in list(summary.failures)[:SHRUNK_FAILURES]:
+            violation = summary.failures[number]
+            saved = simulations.save(plan.case(number))
+            if not simulations.as_json:
+                simulations.tell_violation(number, violation, f"\n{trial.name}: ")
+                simulations.point_at(saved)
+        if not simulations.as_json:
+            simulations.tell_lost(summary, f"{trial.name}: ")
+        table.add_row(
+            trial.name,
+            trial.level,
+            f"{summary.passed:,} of {summary.seeds:,}",
+            f"{sum(summary.faults.values()):,}",
+            f"{sum(summary.operations.values()):,}",
+            f"{summary.confidence.states.seen:,}",
+            f"seed {summary.confidence.behaviours.last_new_seed}" if summary.covered.behaviours else "",
+            f"{summary.speed:.0f}/s per core",
+        )
+    if simulations.as_json:
+        typer.echo(json.dumps(outcomes, indent=2))
+    else:
+        width = None if simulations.console.is_terminal else TABLE_WIDTH
+        Console(highlight=False, markup=False, width=width).print(table)
+        simulations.console.print(account_of(summaries))
+        simulations.console.print(simulations.meaning(simulations.worst(codes)))
+    raise typer.Exit(simulations.worst(codes))

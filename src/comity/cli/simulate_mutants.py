@@ -1,0 +1,111 @@
+"""`comity simulate --mutants`: is every deliberate bug caught?"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, NoReturn
+
+import typer
+from rich.console import Console
+from rich.table import Table
+
+from comity.chaos import exit_codes
+from comity.cli.progress import many
+
+if TYPE_CHECKING:
+    from comity.cli.simulate_report import Simulations
+    from comity.simulator.campaign import MutantSearch
+
+SEEDS = 300
+TABLE_WIDTH = 220
+"""Of a table in a file or a pipe, where there is room for one line a row."""
+
+
+def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
+    """Run every mutant (of one protocol, or "" for all) until it is caught, and its world without it."""
+    import msgspec
+
+    from comity.simulator.campaign import Plan, hunts
+    from comity.simulator.mutants import MUTANTS, mutant_named
+
+    known = map(mutant_named, simulations.included().mutants) if simulations.source else MUTANTS
+    names = [mutant.name for mutant in known if protocol in ("", mutant.protocol, mutant.trial)]
+    if simulations.source and not names:
+        simulations.refuse(f"{simulations.source} declares no MUTANTS for {simulations.protocol}")
+    if simulations.source:
+        plans = [Plan(mutant=name, source=simulations.source) for name in names]
+        for plan in {plan.trial.name: plan for plan in plans}.values():
+            simulations.require_startup(plan.case(simulations.start_seed))
+    found: dict[str, MutantSearch] = {}
+
+    def take(hunted: MutantSearch) -> str:
+        found[hunted.mutant] = hunted
+        return f"{hunted.mutant}: {_word(hunted)}"
+
+    before = time.perf_counter()
+    running = hunts(
+        names,
+        jobs=simulations.jobs,
+        backend=simulations.backend,
+        first=simulations.start_seed,
+        seeds=SEEDS,
+        source=simulations.source,
+        tell=simulations.warn,
+    )
+    lost = simulations.gather(running, len(names), take)
+    seconds = time.perf_counter() - before
+    hunted_all = [found[name] for name in names if name in found]
+    survivors = [hunted.mutant for hunted in hunted_all if hunted.seed is None]
+    unsound = [hunted.mutant for hunted in hunted_all if hunted.healthy]
+    if simulations.as_json:
+        outcome = {
+            "mutants": msgspec.to_builtins(hunted_all),
+            "survived": survivors,
+            "failing_without_the_bug": unsound,
+            "lost": lost,
+            "seconds": round(seconds, 1),
+        }
+        typer.echo(json.dumps(outcome, indent=2))
+    else:
+        _show(simulations.console, hunted_all)
+        caught = len(hunted_all) - len(survivors)
+        rest = len(names) - len(hunted_all)
+        unknown = f"; {rest} more did not finish" if rest else ""
+        simulations.console.print(
+            f"{caught} of {len(hunted_all)} mutants caught, in {seconds:.0f} s{unknown}"
+        )
+        for name, reason in lost.items():
+            simulations.console.print(f"no result for {name}: {reason}")
+    codes = [exit_codes.HELD] if hunted_all else []
+    codes += [exit_codes.BROKEN] if survivors or unsound else []
+    codes += [exit_codes.CRASHED] if lost else []
+    raise typer.Exit(simulations.worst(codes))
+
+
+def _show(console: Console, hunted_all: Iterable[MutantSearch]) -> None:
+    from comity.simulator.mutants import mutant_named
+
+    table = Table(show_lines=False)
+    table.add_column("mutant", no_wrap=True)
+    for heading in ("bug", "violated rule"):
+        table.add_column(heading, overflow="fold")
+    table.add_column("caught by", no_wrap=True)
+    for hunted in hunted_all:
+        mutant = mutant_named(hunted.mutant)
+        table.add_row(mutant.name, mutant.wrong, mutant.rule, _word(hunted))
+    width = None if console.is_terminal else TABLE_WIDTH
+    Console(highlight=False, markup=False, width=width).print(table)
+    for hunted in hunted_all:
+        for number, violation in hunted.healthy.items():
+            console.print(
+                f"the scenario of {hunted.mutant} fails without the bug at seed {number}: "
+                f"{violation.kind}: {violation.detail}"
+            )
+
+
+def _word(hunted: MutantSearch) -> str:
+    if hunted.violation is None:
+        return f"SURVIVED {many(hunted.seeds, 'seed')}"
+    return f"{hunted.violation.kind}, seed {hunted.seed}"

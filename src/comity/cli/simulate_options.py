@@ -1,0 +1,122 @@
+"""The options of `comity simulate` that choose a world, and the words for how sure a campaign makes one."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from comity.simulator.campaign import Plan
+    from comity.simulator.coverage import Confidence, Novelty
+    from comity.simulator.runtime.topologies import Topology
+
+USUAL_NODES = 5
+STORY_LETTERS = 200_000
+
+
+def topology_of(name: str) -> Topology:
+    """A built-in one, or that of a file. Raises `TopologyError` and `OSError`."""
+    from comity.simulator.runtime.topologies import named, parse
+
+    suffix = Path(name).suffix.lower()
+    if suffix not in (".toml", ".json"):
+        return named(name)
+    return parse(Path(name).read_bytes(), name, json=suffix == ".json")
+
+
+def _story_in(path: Path) -> str:
+    with path.open(encoding="utf-8-sig") as file:
+        text = file.read(STORY_LETTERS + 1)
+    if len(text) > STORY_LETTERS:
+        raise ValueError(f"a schedule may have at most {STORY_LETTERS:,} characters")
+    return text
+
+
+@dataclass(frozen=True)
+class ScenarioOptions:
+    """As they were typed."""
+
+    faults: str = ""
+    without: str = ""
+    topology: str = ""
+    schedule: str = ""
+
+    @property
+    def words(self) -> tuple[str, ...]:
+        """Those that were given."""
+        return tuple(word for name, value in asdict(self).items() if value for word in (f"--{name}", value))
+
+    def applied(self, plan: Plan) -> Plan:
+        """The plan in this world; its nodes are 0 where nobody said. Raises `ValueError` and `OSError`."""
+        from msgspec.structs import replace
+
+        from comity.simulator import schedule_text
+        from comity.simulator.mutants import mutant_named
+        from comity.simulator.scenario import Choice, commands_of, kinds_of, possible
+
+        if not self.words:
+            return replace(plan, nodes=plan.nodes or USUAL_NODES)
+        fixed = mutant_named(plan.mutant).nodes if plan.mutant else plan.nodes
+        topology = topology_of(self.topology) if self.topology else None
+        nodes = fixed or (len(topology.nodes) if topology else USUAL_NODES)
+        told = None
+        if self.schedule:
+            if self.faults or self.without or plan.mixed:
+                raise ValueError("--schedule cannot be combined with --faults, --without or --mixed")
+            try:
+                told = schedule_text.read(_story_in(Path(self.schedule)), nodes, commands_of(plan.trial))
+            except ValueError as error:
+                raise ValueError(f"{self.schedule}: {error}") from None
+            if fixed not in (0, nodes := told.nodes):
+                raise ValueError(
+                    f"{self.schedule} has {nodes} nodes, but {plan.mutant or '--nodes'} requires {fixed}"
+                )
+        if topology and len(topology.nodes) != nodes:
+            topology = topology.with_nodes(nodes)
+        only, without = kinds_of(self.faults) if self.faults else None, kinds_of(self.without)
+        if only and not (only - without).intersection(possible(plan.trial, nodes)):
+            why = (
+                " (membership faults apply to raft only)" if (only - without) & kinds_of("membership") else ""
+            )
+            raise ValueError(
+                f"no fault in --faults {self.faults} applies to {plan.trial.name}{why}; pass other faults, "
+                "or none"
+            )
+        if plan.mixed and "upgrade" in without:
+            raise ValueError("--mixed cannot be combined with --without upgrade")
+        if plan.mixed and only is not None:
+            only |= kinds_of("upgrade")
+        choice = Choice(only=only, without=without, topology=topology, story=told, words=self.words)
+        return replace(plan, nodes=nodes, choice=choice, mixed=plan.mixed or only == kinds_of("upgrade"))
+
+
+def how_sure(confidence: Confidence) -> list[tuple[str, str]]:
+    """Rows for the report of a campaign."""
+    known, share = confidence.yardstick, confidence.failing_share_below
+    rows = [
+        ("states covered", _novelty(confidence.states)),
+        ("behaviours", _novelty(confidence.behaviours)),
+        ("newest behaviour", confidence.newest_behaviour or "none"),
+    ]
+    if share is None:
+        return rows
+    return [
+        *rows,
+        ("failure rate", f"below {100 * share:.3g} % of seeds in this configuration (95 % confidence)"),
+        (
+            "mutant baseline",
+            f"this many seeds catch {known.caught} of {known.mutants} mutants of {known.of}",
+        ),
+        ("", f"with targeted faults, half of them need at most {known.median_seeds} seed(s)"),
+        ("", f"the hardest, {known.hardest}, needs {known.most_seeds}"),
+    ]
+
+
+def _novelty(of: Novelty) -> str:
+    if of.last_new_seed is None:
+        return "none"
+    return (
+        f"{of.seen:,}; last new one in seed {of.last_new_seed}, {of.seeds_since:,} seed(s) before the end; "
+        f"{of.unique_seeds:,} seed(s) found a unique one"
+    )

@@ -1,0 +1,502 @@
+"""Run simulations for people: with a bar while they run, and in the end what they came to.
+
+`comity simulate` decides what is run; `Simulations` runs, shrinks, saves and tells.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+
+import typer
+from rich.console import Console
+
+from comity.chaos import exit_codes
+from comity.cli.progress import account_of, many, progress_of
+from comity.cli.simulate_files import write_case, write_diagram, write_histories
+from comity.cli.simulate_options import ScenarioOptions, how_sure
+
+if TYPE_CHECKING:
+    from comity.simulator.campaign import Plan, Summary
+    from comity.simulator.errors import Violation
+    from comity.simulator.plugins import Included
+    from comity.simulator.settings import Case
+    from comity.simulator.simulation import Result
+
+SHRINK_RUNS = 400
+SHRINK_SECONDS = 120
+SHRUNK_FAILURES = 3
+SHOWN_SEEDS = 10
+Found = TypeVar("Found")
+
+MEANING = {
+    exit_codes.HELD: "no violation, and every seed recovered",
+    exit_codes.BROKEN: "a guarantee was violated",
+    exit_codes.UNDECIDED: "no violation, but the checker could not decide some keys",
+    exit_codes.NOTHING_TESTED: "nothing was tested: no client operation succeeded",
+    exit_codes.CRASHED: "some seeds have no result",
+    exit_codes.INTERRUPTED: "interrupted; no violation so far",
+}
+"""What a campaign's exit status says."""
+
+
+def exit_of(summary: Summary) -> int:
+    """What many simulations say together."""
+    codes = [exit_codes.HELD if summary.operations.get("ok") else exit_codes.NOTHING_TESTED]
+    if summary.failures:
+        codes.append(exit_codes.BROKEN)
+    if summary.unknown_keys:
+        codes.append(exit_codes.UNDECIDED)
+    if summary.lost:
+        codes.append(exit_codes.CRASHED)
+    return exit_codes.worst(codes)
+
+
+class Simulations:
+    """Those of one call of `comity simulate`. Every method that ends the call raises `typer.Exit`."""
+
+    def __init__(
+        self, protocol: str, start_seed: int, jobs: int, backend: str, out: Path, shrinks: bool, as_json: bool
+    ) -> None:
+        from comity.simulator import campaign
+
+        self.protocol = protocol
+        self.source = ""
+        """See `Case.source`."""
+        self.start_seed = start_seed
+        self.jobs = jobs or campaign.cores()
+        self.backend = backend
+        self.out = out
+        self.shrinks = shrinks
+        self.as_json = as_json
+        self.mixed = False
+        """See `Plan.mixed`."""
+        self.world = ScenarioOptions()
+        self.interrupted = False
+        self.story_missed = False
+        self.shrunk_to: dict[int, Violation] = {}
+        """By seed, how the case fails that it was last shrunk to."""
+        self.console = Console(highlight=False, markup=False, soft_wrap=True)
+        self.progress_console = Console(stderr=True, highlight=False)
+
+    def refuse(self, reason: str) -> NoReturn:
+        if self.as_json:
+            typer.echo(json.dumps({"status": "unusable", "reason": reason}))
+        else:
+            typer.echo(f"comity simulate: {reason}", err=True)
+        raise typer.Exit(exit_codes.UNUSABLE)
+
+    def run_at(self, address: str) -> None:
+        from comity.workers import backend_at
+
+        try:
+            self.backend = backend_at(self.backend, address)
+        except ValueError as error:
+            self.refuse(str(error))
+
+    def included(self, advice: str = "") -> Included:
+        """What the source brings."""
+        from comity.protocols.plugins import UnusableProtocol
+        from comity.simulator.plugins import include
+
+        try:
+            return include(self.source)
+        except UnusableProtocol as error:
+            self.refuse(f"{error}{advice}")
+
+    def validate(self, mutant: str) -> None:
+        from comity.protocols import load
+        from comity.simulator import two_phase
+        from comity.simulator.mutants import mutant_named
+        from comity.simulator.sim_profiles import TRIALS, VARIANTS
+
+        own = self.included()
+        if self.source and mutant and mutant not in own.mutants:
+            self.refuse(f"{self.source} has no mutant {mutant!r}; it has {', '.join(own.mutants) or 'none'}")
+        known = own.trials or {*load(), *TRIALS, *VARIANTS, *two_phase.KINDS}
+        if self.protocol not in known:
+            self.refuse(f"unknown protocol {self.protocol!r}; choose from {', '.join(sorted(known))}")
+        if mutant:
+            try:
+                mutant_named(mutant)
+            except KeyError as error:
+                self.refuse(str(error.args[0]))
+
+    def require_startup(self, case: Case) -> None:
+        """End the command, with the cause, if the protocol of this case cannot be started."""
+        from comity.simulator.preflight import startup_failure
+
+        if (cause := startup_failure(case)) is not None:
+            source = f"{case.source}: " if case.source else ""
+            self.refuse(f"{source}protocol {case.protocol} cannot be started (seed {case.seed}): {cause}")
+
+    def plan(self, nodes: int, duration_ms: int, rate: int, mutant: str) -> Plan:
+        from comity.simulator.campaign import Plan
+
+        plan = Plan(
+            protocol=self.protocol,
+            source=self.source,
+            nodes=nodes,
+            duration_ms=duration_ms,
+            per_second=rate,
+            mutant=mutant,
+            mixed=self.mixed,
+        )
+        try:
+            return self.world.applied(plan)
+        except OSError as error:
+            self.refuse(f"{error.filename}: {error.strerror}")
+        except ValueError as error:
+            self.refuse(str(error))
+
+    def with_liars(self, plan: Plan, liars: int, lies: tuple[str, ...]) -> Plan:
+        """The plan in which so many nodes lie; it is said where that is more than the protocol bears."""
+        import msgspec
+
+        from comity.protocols.byzantine.charter import liars_among
+        from comity.simulator.byzantine.attacker import TREASONS
+        from comity.simulator.byzantine.faulty_node import LIES
+        from comity.simulator.sim_profiles import trial_of
+
+        chartered = trial_of(plan.protocol).chartered
+        known, borne = (TREASONS, liars_among(plan.nodes)) if chartered else (LIES, 0)
+        if chartered and not borne:
+            self.refuse(f"{plan.protocol} requires at least 4 nodes; pass --nodes 4")
+        if liars >= plan.nodes or (lies and not liars):
+            self.refuse(f"--byzantine must be 1 to {plan.nodes - 1}, so that at least one node is honest")
+        if unknown := set(lies) - known.keys():
+            ways = "".join(f"\n  {name:12}{what}" for name, what in known.items())
+            self.refuse(
+                f"unknown Byzantine behaviour {min(unknown)!r}; a Byzantine node in {plan.protocol} "
+                f"can:{ways}"
+            )
+        if liars > borne:
+            self.warn(
+                f"{plan.protocol} on {plan.nodes} nodes tolerates {many(borne, 'Byzantine node')}, not "
+                f"{liars}; expect violations"
+            )
+        return msgspec.structs.replace(plan, liars=liars, lies=lies)
+
+    def read(self, path: Path) -> Case:
+        import msgspec
+
+        from comity.simulator.settings import decode_case
+
+        try:
+            case = decode_case(path.read_bytes())
+        except OSError as error:
+            self.refuse(f"{path}: {error.strerror}")
+        except msgspec.DecodeError as error:
+            self.refuse(f"{path} is not a saved case: {error}")
+        self.protocol = case.protocol
+        self.source = self.source or case.source
+        self.included("; pass --protocol with the current path of this case's protocol")
+        self.validate(case.mutant)
+        return msgspec.structs.replace(case, source=self.source)
+
+    # -- one simulation
+
+    def one(
+        self,
+        case: Case,
+        diagram: Path | None,
+        window: str,
+        title: str,
+        history: Path | None = None,
+        replayed: Path | None = None,
+    ) -> NoReturn:
+        """Run a case, tell everything, draw it where asked."""
+        from comity.simulator.campaign import Summary
+        from comity.simulator.diagrams.recording import record
+
+        span = self.window(window)
+        self.require_startup(case)
+        before = time.perf_counter_ns()
+        recording = record(case)
+        wall_ns = time.perf_counter_ns() - before
+        result = recording.result
+        summary = Summary()
+        summary.add(result, wall_ns)
+        self.mind_story(case.protocol, summary)
+        code = self.worst([exit_of(summary)])
+        if diagram is not None:
+            write_diagram(recording, diagram, span, title)
+        saved: dict[str, str] = {}
+        if result.violation is not None and replayed is None:
+            saved = self.save(case)
+        if history is not None:
+            saved |= {
+                f"history of {level}": str(file)
+                for level, file in write_histories(recording, history).items()
+            }
+        if self.as_json:
+            import msgspec
+
+            typer.echo(json.dumps({**msgspec.to_builtins(result), **saved}, indent=2))
+        else:
+            self.tell(case, result, wall_ns, code)
+            if diagram is not None:
+                self.console.print(f"diagram: {diagram}")
+            self.point_at(saved)
+        raise typer.Exit(code)
+
+    def mind_story(self, protocol: str, summary: Summary) -> None:
+        """A story whose delay or loss has met nothing was not played, so it does not pass."""
+        missed = [name for name, count in summary.faults.items() if not count]
+        if self.world.schedule and missed and not summary.failures:
+            self.story_missed = True
+            self.warn(
+                f"{self.world.schedule}: in {protocol} there was no {' and no '.join(missed)}. Check the "
+                "message name, nodes and times. --seed 0 --diagram run.html shows the messages that are "
+                "sent."
+            )
+
+    def meaning(self, code: int) -> str:
+        if self.story_missed and code == exit_codes.NOTHING_TESTED:
+            return "the schedule was not tested: one of its delays or losses matched nothing"
+        return MEANING[code]
+
+    def window(self, words: str) -> Any:
+        from comity.simulator.diagrams.space_time import Window
+
+        if not words:
+            return None
+        try:
+            start, end = (float(word) for word in words.split(":"))
+            return Window(start, end)
+        except ValueError as error:
+            self.refuse(f"--window must be FROM:TO in milliseconds, not {words!r} ({error})")
+
+    def tell(self, case: Case, result: Result, wall_ns: int, code: int) -> None:
+        settings = case.settings
+        bug = f", with mutant {case.mutant}" if case.mutant else ""
+        self.console.print(f"{case.protocol}, seed {case.seed}, {case.nodes} nodes{bug}")
+        if case.liars:
+            self.console.print(
+                f"  Byzantine nodes: {', '.join(map(str, case.liars))} ({', '.join(case.lies)})"
+            )
+        self.console.print(
+            f"  {len(case.operations)} operations from {len(case.clients)} clients, {_faults(case)}, "
+            f"loss {settings.loss:g}, duplicates {settings.duplicate:g}, reordered {settings.reorder:g}, "
+            f"{'leases, ' if settings.lease else ''}{settings.groups} keyspace(s)"
+        )
+        self.console.print(
+            f"  {result.simulated_ms / 1000:.1f} virtual seconds in {wall_ns / 1e9:.2f} s: "
+            f"{result.events:,} events, {result.messages:,} frames, {result.elections} elections, "
+            f"{result.restarts} restarts, {result.entries:,} entries applied"
+        )
+        self.console.print(f"  outcomes: {_counts(result.operations)}")
+        self.console.print(f"  faults: {_counts(result.faults) or 'none'}")
+        self.tell_story(case)
+        self.console.print(f"  trace hash: {result.trace_hash}")
+        if result.violation is None:
+            self.console.print("no violations found" if code == exit_codes.HELD else self.meaning(code))
+        elif case.seed in self.shrunk_to:
+            self.tell_violation(case.seed, result.violation)
+        else:
+            violation = result.violation
+            where = f" at node {violation.node}" if violation.node else ""
+            began = f" (times in the case are relative to {result.began_ms} ms)" if result.began_ms else ""
+            self.console.print(f"VIOLATION of {violation.kind}{where} after {violation.time_ms} ms{began}")
+            self.console.print(violation.detail)
+
+    def tell_violation(self, seed: int, violation: Violation, before: str = "") -> None:
+        """Where it was shrunk, that of the story which was told and the files which were saved."""
+        when = "in the shrunk case" if seed in self.shrunk_to else f"after {violation.time_ms} ms"
+        self.console.print(f"{before}VIOLATION of {violation.kind} {when} of seed {seed}")
+        self.console.print(self.shrunk_to.get(seed, violation).detail)
+
+    def tell_story(self, case: Case) -> None:
+        from comity.simulator.schedule_text import told
+
+        for line in told(case):
+            self.console.print(f"    {line}")
+
+    # -- failures
+
+    def save(self, case: Case) -> dict[str, str]:
+        """Shrink, save and draw a failing case: {"case": file, "diagram": file, "replay": command}."""
+        return write_case(self.shrunk(case) if self.shrinks else case, self.out)
+
+    def shrunk(self, case: Case) -> Case:
+        from rich.progress import BarColumn, Progress, TextColumn
+
+        from comity.simulator.shrinking.shrinker import shrink
+
+        deadline = time.monotonic() + SHRINK_SECONDS
+        with Progress(
+            TextColumn("shrinking"),
+            BarColumn(),
+            TextColumn("{task.completed} runs: {task.description}"),
+            console=self.progress_console,
+            transient=True,
+            disable=self.as_json,
+        ) as bar:
+            task = bar.add_task("", total=SHRINK_RUNS)
+
+            def progress(runs: int, best: Case) -> None:
+                bar.update(task, completed=runs, description=_size(best))
+
+            result = shrink(
+                case, runs=SHRINK_RUNS, expired=lambda: time.monotonic() > deadline, progress=progress
+            )
+        if not self.as_json:
+            rest = "" if result.complete else " (stopped at the shrinking limit)"
+            self.console.print(
+                f"seed {case.seed} shrunk in {result.runs} runs: {_size(case)} -> {_size(result.case)}{rest}"
+            )
+            self.tell_story(result.case)
+        self.shrunk_to[case.seed] = result.violation
+        return result.case
+
+    def point_at(self, saved: dict[str, str]) -> None:
+        for word, what in saved.items():
+            self.console.print(f"  {word}: {what}")
+
+    # -- many simulations
+
+    def campaign(self, plan: Plan, seeds: int) -> NoReturn:
+        """Every seed, then what they came to."""
+        self.require_startup(plan.case(self.start_seed))
+        [summary] = self.run([plan], seeds)
+        saved = {number: self.save(plan.case(number)) for number in list(summary.failures)[:SHRUNK_FAILURES]}
+        if self.as_json:
+            outcome = summary.to_json()
+            for failure in outcome["failures"]:
+                failure.update(saved.get(failure["seed"], {}))
+            typer.echo(json.dumps(outcome, indent=2))
+        else:
+            self.report(plan, summary, saved)
+        raise typer.Exit(self.worst([exit_of(summary)]))
+
+    def run(self, plans: list[Plan], seeds: int) -> list[Summary]:
+        """The same seeds of each plan; what is known of them also where some have no result."""
+        from comity.simulator.campaign import Summary, campaigns
+
+        summaries = [Summary(protocol=plan.trial.replication) for plan in plans]
+        done: list[set[int]] = [set() for _ in plans]
+        numbers = range(self.start_seed, self.start_seed + seeds)
+        cores = max(1, min(self.jobs, seeds * len(plans)))
+        before = time.perf_counter_ns()
+
+        def take(found: tuple[int, Result, int]) -> str:
+            place, result, cpu_ns = found
+            summaries[place].add(result, cpu_ns)
+            done[place].add(result.seed)
+            if result.violation is not None and len(summaries[place].failures) <= SHRUNK_FAILURES:
+                self.warn(f"{plans[place].protocol}, seed {result.seed} fails: {result.violation.kind}")
+            return f"seeds, {sum(len(each.failures) for each in summaries)} with a violation"
+
+        running = campaigns(plans, numbers, jobs=cores, backend=self.backend, tell=self.warn)
+        for (place, seed), why in self.gather(running, seeds * len(plans), take).items():
+            summaries[place].lost[seed] = why
+        wall_ns, cpu_ns = time.perf_counter_ns() - before, sum(each.cpu_ns for each in summaries) or 1
+        for plan, summary, seen in zip(plans, summaries, done, strict=True):
+            # The workers of a cluster come and go: so many were busy on average.
+            summary.cores = -(-cpu_ns // wall_ns) if "@" in self.backend else cores
+            summary.wall_ns = wall_ns * summary.cpu_ns // cpu_ns
+            summary.settle(numbers, seen)
+            self.mind_story(plan.protocol, summary)
+        return summaries
+
+    def gather(self, running: Iterator[Found], total: int, take: Callable[[Found], str]) -> dict[Any, str]:
+        """Hand every result to `take`, whose answer stands beside the bar. Why the others are not there."""
+        from comity.workers import BackendMissing, Unfinished
+
+        try:
+            with progress_of(total, self.progress_console) as advance:
+                for found in running:
+                    advance(1, take(found))
+        except BackendMissing as error:
+            self.refuse(str(error))
+        except Unfinished as error:
+            return dict(error.lost)
+        except KeyboardInterrupt:
+            self.interrupted = True
+            self.shrinks = False
+        return {}
+
+    def worst(self, codes: Iterable[int]) -> int:
+        """The exit status of what these say, some of it cut short perhaps."""
+        codes = [*codes, exit_codes.NOTHING_TESTED] if self.story_missed else codes
+        return exit_codes.worst([*codes, exit_codes.INTERRUPTED] if self.interrupted else codes)
+
+    def warn(self, sentence: str) -> None:
+        """Say what goes wrong while it runs, where no program reads it."""
+        self.progress_console.print(sentence, markup=False, soft_wrap=True)
+
+    def report(self, plan: Plan, summary: Summary, saved: dict[int, dict[str, str]]) -> None:
+        for number, violation in summary.failures.items():
+            self.tell_violation(number, violation, "\n")
+            self.point_at(saved.get(number, {"run": f"comity simulate {_options(plan, number)}"}))
+        rows = [
+            ("seeds passed", f"{summary.passed:,} of {summary.seeds:,}"),
+            ("virtual time", f"{summary.simulated_ms / 1000:,.0f} s in {summary.wall_ns / 1e9:,.1f} s"),
+            (
+                "speed",
+                f"{summary.speed:.1f} virtual seconds per second per core ({many(summary.cores, 'core')}; "
+                f"{summary.simulated_ms * 1e6 / max(1, summary.cpu_ns):.1f} per CPU second)",
+            ),
+            ("operations", f"{_counts(summary.operations)} (fail: had no effect; info: outcome unknown)"),
+            ("faults", _counts(summary.faults) or "none"),
+            ("elections", f"{summary.elections:,} (including the metadata group)"),
+            ("entries applied", f"{summary.entries:,}"),
+            ("frames", f"{summary.messages:,}"),
+            ("restarts", f"{summary.restarts:,}"),
+            ("corrupt logs rejected", f"{summary.refused_logs:,}"),
+            ("keys undecided", f"{summary.unknown_keys:,}"),
+            *how_sure(summary.confidence),
+        ]
+        self.console.print("")
+        for name, value in rows:
+            self.console.print(f"{name:22}{value}")
+        self.console.print("")
+        self.console.print(account_of([summary]))
+        self.tell_lost(summary)
+        if summary.failures:
+            self.console.print(
+                f"{len(summary.failures)} of {many(summary.seeds, 'seed')} violated a guarantee"
+            )
+        else:
+            self.console.print(self.meaning(self.worst([exit_of(summary)])))
+
+    def tell_lost(self, summary: Summary, kind: str = "") -> None:
+        """Which seeds have no result, by reason."""
+        for reason in dict.fromkeys(summary.lost.values()):
+            seeds = [str(seed) for seed, why in summary.lost.items() if why == reason]
+            more = f" and {len(seeds) - SHOWN_SEEDS:,} more" if len(seeds) > SHOWN_SEEDS else ""
+            self.console.print(f"{kind}no result for seed {', '.join(seeds[:SHOWN_SEEDS])}{more}: {reason}")
+
+
+def _counts(counts: dict[str, int]) -> str:
+    return ", ".join(f"{name} {count:,}" for name, count in sorted(counts.items()))
+
+
+def _faults(case: Case) -> str:
+    """Each delay or loss that is written in a case counts as one."""
+    of_them = f" ({len(case.delays)} of them delays or losses)" if case.delays else ""
+    return f"{many(len(case.faults) + len(case.delays), 'fault')}{of_them}"
+
+
+def _size(case: Case) -> str:
+    clients = many(len(case.clients), "client") + " and the listeners" * case.settings.listeners
+    sizes = _faults(case), many(len(case.operations), "operation"), clients, many(case.nodes, "node")
+    return f"{', '.join(sizes)}, {case.duration_ms} ms"
+
+
+def _options(plan: Plan, seed: int) -> str:
+    words = ["--replication", plan.protocol, "--nodes", str(plan.nodes), "--seed", str(seed)]
+    words += ["--seconds", f"{plan.duration_ms / 1000:g}", "--rate", str(plan.per_second)]
+    if plan.source:
+        words += ["--protocol", shlex.quote(plan.source)]
+    if plan.mixed:
+        words.append("--mixed")
+    if plan.liars:
+        words += ["--byzantine", str(plan.liars), *(["--lies", ",".join(plan.lies)] if plan.lies else [])]
+    if plan.mutant:
+        words += ["--mutant", plan.mutant]
+    return " ".join([*words, *map(shlex.quote, plan.choice.words)])

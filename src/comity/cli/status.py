@@ -1,0 +1,119 @@
+"""`comity status`: what the nodes of a cluster say of themselves."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from comity.cli.options import AsJson, Keyspace, Url
+from comity.observe.tables import aligned
+from comity.ops.node_status import NobodyAnswers, Seen, survey
+from comity.ops.redis_connection import fail
+
+HEADINGS = ("node", "redis", "role", "term", "applied", "behind", "clients")
+
+
+def status(
+    url: Url = "",
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            help="Use the cluster that `comity up --data` started in this directory. Overrides --url."
+        ),
+    ] = None,
+    keyspace: Keyspace = "default",
+    as_json: AsJson = False,
+    watch: Annotated[float, typer.Option(min=0, help="Refresh at this interval, in seconds.")] = 0.0,
+) -> None:
+    """Show each node's health, and its role and replication lag in one keyspace.
+
+    Exits with code 1 if a node is unreachable or not ready.
+
+    \b
+    Example:
+      comity status
+      comity status --url redis://10.0.0.1:6379 --keyspace orders
+    """
+    if data is not None:
+        from comity.ops.local.data_dir import url_of
+
+        if not (url := url_of(data)):
+            fail("status", f"found no `comity up` cluster in {data}; check --data, or pass --url", 1)
+    while True:
+        try:
+            seen = survey(url)
+        except ValueError as error:
+            fail("status", str(error), 2)
+        except NobodyAnswers as error:
+            if not watch:
+                fail("status", str(error), 1)
+            seen = []
+            typer.echo(f"comity status: {error}", err=True)
+        if as_json:
+            typer.echo(
+                json.dumps({each.redis or f"node {each.node}": each.status for each in seen}, indent=1)
+            )
+        elif seen:
+            _show(seen, keyspace)
+        if not watch:
+            break
+        time.sleep(watch)
+        typer.echo()
+    bad = any(each.status is None or not each.status["ready"] for each in seen)
+    raise typer.Exit(1 if bad else 0)
+
+
+def _show(seen: Sequence[Seen], keyspace: str) -> None:
+    """A line for every node, then what keeps it from serving."""
+    known = {name: group for each in seen for name, group in each.keyspaces.items()}
+    if keyspace not in known:
+        fail("status", f"unknown keyspace {keyspace!r}; available keyspaces: {', '.join(sorted(known))}", 2)
+    groups = [each.keyspaces.get(keyspace, {}) for each in seen]
+    furthest = max((group.get("commit", 0) for group in groups), default=0)
+    rows = [_row(each, group, furthest) for each, group in zip(seen, groups, strict=True)]
+    typer.echo(f"keyspace {keyspace}, {known[keyspace]['protocol']}")
+    headings, *lines = aligned([HEADINGS, *rows])
+    typer.secho(headings, dim=True)
+    for each, group, line in zip(seen, groups, lines, strict=True):
+        leads = group.get("leader") == each.node
+        ready = each.status is not None and each.status["ready"]
+        typer.secho(line, bold=leads or None, fg=None if ready else "yellow" if each.status else "red")
+    for note in _notes(seen):
+        typer.echo(note)
+    others = sorted(known.keys() - {keyspace}, key=lambda name: (name != "default", name))
+    if others:
+        typer.secho(f"other keyspaces: {', '.join(others)}", dim=True)
+
+
+def _row(each: Seen, group: dict[str, Any], furthest: int) -> tuple[object, ...]:
+    if each.status is None:
+        return (each.node, each.redis or "-", "unreachable", *"----")
+    role = group.get("role", "no replica")
+    behind = furthest - group["applied"] if "commit" in group else None
+    figures = (group.get("term"), group.get("applied"), behind, each.status["connections"])
+    return (each.node, each.redis, role, *("-" if figure is None else figure for figure in figures))
+
+
+def _notes(seen: Sequence[Seen]) -> list[str]:
+    notes = [
+        f"node {each.node} is not ready: {each.status['health']}"
+        for each in seen
+        if each.status is not None and not each.status["ready"]
+    ]
+    notes += [reason for each in seen for reason in (each.status or {}).get("lacking", ())]
+    notes += [
+        f"node {each.node}: the external backend of {name!r} is failing: {group['trouble']}"
+        for each in seen
+        for name, group in each.keyspaces.items()
+        if group.get("space") and group.get("trouble")
+    ]
+    if any(each.status.get("insecure") for each in seen if each.status is not None):
+        notes.append("insecure: a node runs with --insecure; see docs/operating/security.md")
+    wanted = [each.status["catalogue"].get("settings", {}) for each in seen if each.status is not None]
+    errors = {name: found["error"] for settings in wanted for name, found in settings.items()}
+    return notes + [f"configured keyspace {name!r}: {error}" for name, error in errors.items() if error]

@@ -1,0 +1,47 @@
+"""`comity token`: passwords that end by themselves."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from comity.cli.options import Url, seconds_of
+from comity.ops.redis_connection import ask, fail
+
+app = typer.Typer(add_completion=False, help="Issue or revoke expiring access tokens.")
+
+
+@app.command()
+def issue(
+    user: Annotated[str, typer.Option(help="The user that the token authenticates.")],
+    ttl: Annotated[str, typer.Option(help="Lifetime, such as 30s, 15m, 1h, 7d.")] = "1h",
+    url: Url = "",
+) -> None:
+    """Issue an expiring access token. Any Redis client can send it as the user's password.
+
+    \b
+    Example:
+      comity token issue --user shop --ttl 1h
+    """
+    seconds = seconds_of(ttl)
+    if seconds is None:
+        fail("token", f"--ttl {ttl!r} must be a number with s, m, h or d, such as 1h", 2)
+    token, number = ask("token", url, "COMITY.TOKEN", "ISSUE", user, str(seconds))
+    typer.echo(token)
+    typer.echo(f"to revoke it: comity token revoke {number}", err=True)
+
+
+@app.command()
+def revoke(
+    number: Annotated[str, typer.Argument(help="The token ID printed by `comity token issue`.")],
+    url: Url = "",
+) -> None:
+    """Revoke an access token on all nodes.
+
+    \b
+    Example:
+      comity token revoke TOKEN_ID
+    """
+    ask("token", url, "COMITY.TOKEN", "REVOKE", number)
+    typer.echo(f"revoked: {number}")

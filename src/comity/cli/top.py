@@ -1,0 +1,193 @@
+"""`comity top`: what every node and keyspace has to do, live."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import nullcontext
+from typing import Annotated, Any
+
+import typer
+
+from comity.cli.options import AsJson, Url
+from comity.ops.redis_connection import ask
+
+Cluster = dict[str, Any]
+Row = dict[str, Any]
+
+FIGURES = ("commands/s", "p50", "p99", "log_write_p99", "busy")
+BROKEN = "BROKEN"
+HEADINGS = {
+    "name": "keyspace",
+    "level": "guarantee",
+    "commands/s": "ops/s",
+    "log_write_p99": "fsync p99",
+    "busy": "CPU",
+    "held": "verified for",
+}
+VALUES = {"serves": "healthy", "no answer": "unreachable", "not watched": "not probed"}
+"""What the table shows for the keys and values of `--json`, which are a released interface."""
+FIRST_S = 0.8
+"""Until a node has heard from the others."""
+
+
+def top(
+    url: Url = "",
+    every: Annotated[float, typer.Option(min=0.2, max=60, help="Refresh interval in seconds.")] = 1.0,
+    once: Annotated[bool, typer.Option("--once", help="Print one sample and exit.")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Show live load per node and keyspace.
+
+    Displays throughput, latency, WAL fsync latency, CPU and memory. Press Ctrl-C to exit.
+
+    \b
+    Example:
+        comity top
+        comity top --once --json
+    """
+    from rich.console import Console
+    from rich.live import Live
+
+    _look(url)
+    time.sleep(FIRST_S)
+    before = _look(url)
+    console = Console()
+    shows = console.is_terminal and not once and not as_json
+    try:
+        with Live(console=console, auto_refresh=False, screen=True) if shows else nullcontext() as live:
+            while True:
+                time.sleep(every)
+                now = _look(url)
+                nodes, keyspaces = _nodes(before, now), _keyspaces(before, now)
+                if as_json:
+                    typer.echo(json.dumps({"nodes": nodes, "keyspaces": keyspaces}))
+                elif live is not None:
+                    live.update(_page(nodes, keyspaces), refresh=True)
+                else:
+                    console.print(_page(nodes, keyspaces))
+                if once:
+                    return
+                before = now
+    except KeyboardInterrupt:
+        return
+
+
+def _look(url: str) -> Cluster:
+    found: Cluster = json.loads(ask("top", url, "COMITY.CLUSTER"))
+    return found
+
+
+def _page(*tables: Sequence[Row]) -> Any:
+    """Each under the other; what is wrong stands out."""
+    from rich.console import Group
+    from rich.markup import escape
+    from rich.table import Table
+
+    shown: list[Any] = []
+    for rows in tables:
+        table = Table(*(HEADINGS.get(name, name) for name in rows[0]), box=None)
+        for row in rows:
+            wrong = row.get("state", "serves") != "serves" or str(row.get("held", "")).startswith(BROKEN)
+            table.add_row(*(escape(_shown(*cell)) for cell in row.items()), style="red" if wrong else "")
+        shown += [table, ""]
+    return Group(*shown)
+
+
+def _shown(column: str, value: object) -> str:
+    text = str(value)
+    return VALUES.get(text, text).replace(BROKEN, "VIOLATED", 1) if column in ("state", "held") else text
+
+
+def _nodes(before: Cluster, now: Cluster) -> list[Row]:
+    """What each has to do."""
+    earlier = {each["node"]: each for each in before["nodes"]}
+    rows = []
+    for each in now["nodes"]:
+        sight, last = each.get("sight"), earlier.get(each["node"], {}).get("sight")
+        state = "no answer" if sight is None else "serves" if sight["ready"] else sight["health"]
+        passed_s = _passed_s(before, earlier.get(each["node"], {}), now, each)
+        same = bool(last and sight) and last["incarnation"] == sight["incarnation"]
+        figures = _figures(last, sight, now["edges_ns"], passed_s) if same and passed_s > 0 else {}
+        memory = f"{sight['memory_bytes'] >> 20} MiB" if sight is not None else "-"
+        clients = sight["clients"] if sight is not None else "-"
+        known = {**dict.fromkeys(FIGURES, "-"), **figures}
+        rows.append({"node": each["node"], "state": state, **known, "memory": memory, "clients": clients})
+    return rows
+
+
+def _keyspaces(before: Cluster, now: Cluster) -> list[Row]:
+    """What each has to do, and whether it keeps its promise."""
+    earlier = {each["node"]: each for each in before["nodes"]}
+    rates: Counter[int] = Counter()
+    verdicts: dict[str, dict[str, Any]] = {}
+    for each in now["nodes"]:
+        last, sight = earlier.get(each["node"], {}), each.get("sight") or {}
+        known = {
+            group["number"]: group.get("commands", 0) for group in last.get("sight", {}).get("groups", ())
+        }
+        passed_s = _passed_s(before, last, now, each)
+        for group in sight.get("groups", ()) if passed_s > 0 else ():
+            new = group.get("commands", 0) - known.get(group["number"], 0)
+            rates[group["number"]] += round(max(0, new) / passed_s)
+        verdicts |= {verdict["keyspace"]: verdict for verdict in sight.get("verdicts", ())}
+    return [
+        {
+            **{name: each[name] for name in ("name", "replication", "level")},
+            "shards": len(each["shards"]),
+            "commands/s": sum(rates[shard["number"]] for shard in each["shards"]),
+            "held": _held(verdicts.get(each["name"]), now["at_ms"] / 1000),
+        }
+        for each in now["keyspaces"]
+    ]
+
+
+def _passed_s(before: Cluster, earlier: Row, now: Cluster, each: Row) -> float:
+    """Between two answers of a node."""
+    if "age_ms" not in earlier or "age_ms" not in each:
+        return 0.0
+    ended_ms, began_ms = now["at_ms"] - each["age_ms"], before["at_ms"] - earlier["age_ms"]
+    return float(ended_ms - began_ms) / 1000
+
+
+def _figures(last: Row, sight: Row, edges_ns: Sequence[int], passed_s: float) -> dict[str, str]:
+    """Commands a second, their latency, that of the log, and how busy the node was."""
+    changes = [_change(last["latency"].get(name, ()), counts) for name, counts in sight["latency"].items()]
+    buckets = [sum(column) for column in zip(*changes, strict=True)]
+    sync = _change(last["sync"], sight["sync"])
+    busy = max(0, sight["spent_ns"] - last["spent_ns"]) / 1e9 / passed_s
+    found = (
+        f"{sum(buckets) / passed_s:,.0f}",
+        *(_percentile(buckets, edges_ns, share) for share in (0.5, 0.99)),
+        _percentile(sync, edges_ns, 0.99),
+        f"{busy:.0%}",
+    )
+    return dict(zip(FIGURES, found, strict=True))
+
+
+def _change(before: Sequence[int], now: Sequence[int]) -> list[int]:
+    """By bucket: the first is the sum of all times."""
+    return [count - last for count, last in zip(now, before or [0] * len(now), strict=True)][1:]
+
+
+def _percentile(buckets: Sequence[int], edges_ns: Sequence[int], share: float) -> str:
+    """About how many milliseconds so large a part took no longer than."""
+    left = share * sum(buckets)
+    if not left:
+        return "-"
+    for edge_ns, count in zip(edges_ns, buckets, strict=False):
+        left -= count
+        if left <= 0:
+            return f"{edge_ns / 1e6:g} ms"
+    return f"over {edges_ns[-1] / 1e9:g} s"
+
+
+def _held(verdict: dict[str, Any] | None, now_s: float) -> str:
+    """What `comity watch` has found."""
+    if verdict is None:
+        return "not watched"
+    if not verdict["holds"]:
+        return f"{BROKEN}, see {verdict['history']}"
+    return f"{int(now_s - verdict['since_s'])} s, {verdict['operations']:,} ops"

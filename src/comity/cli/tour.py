@@ -1,0 +1,218 @@
+"""`comity tour`: says what comes, waits for Enter, runs it, and checks the answer."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import signal
+import sys
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any
+
+import typer
+from rich.console import Console
+from rich.control import Control
+from rich.segment import ControlType
+
+from comity.chaos import exit_codes
+from comity.chaos.processes import ProcessFailed
+from comity.cli.options import AsJson, among
+from comity.learn.tour.playground import Playground
+from comity.learn.tour.steps import STOPS, Step
+from comity.ops.redis_connection import fail
+
+WIDTH = 88
+SOON_S = 60.0
+NUMBERS = {name: number for number, name in enumerate(STOPS, 1)}
+HELP = """\
+  Enter            run the next command of the tour
+  GET city         any Redis command; @2 GET city asks node 2
+  comity status    any comity command, run against this cluster
+  kill 2, start    kill a node (or: kill leader); restart killed nodes
+  cut 2, heal      partition a node from the others; heal the network
+  skip, help, quit skip this step; show this help; exit (or Ctrl-C)"""
+
+
+def tour(
+    stops: Annotated[
+        list[str] | None,
+        typer.Argument(help="Steps to run, by name or number (default: all).", autocompletion=among(*STOPS)),
+    ] = None,
+    listing: Annotated[
+        bool, typer.Option("--list", help="List the steps without starting a cluster.")
+    ] = False,
+    unattended: Annotated[
+        bool, typer.Option("--unattended", help="Run without waiting for Enter (implied by --json).")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Take a 15-minute interactive tour of distributed-systems concepts on a three-node cluster.
+
+    The tour starts a temporary cluster and removes it on exit. Press Enter to continue, or type your own
+    commands. Exit status: 1 a reply was unexpected although you typed no command; 4 no command was run; 70 a
+    node did not start.
+
+    \b
+    Example:
+      comity tour
+      comity tour cap raft --unattended
+    """
+    wanted = {_named(word) for word in stops or STOPS}
+    names = [name for name in STOPS if name in wanted]
+    if listing:
+        rows = [{"number": NUMBERS[name], "name": name, "title": STOPS[name].title} for name in names]
+        lines = "\n".join("{number:2}  {name:13} {title}".format(**row) for row in rows)
+        typer.echo(json.dumps(rows, indent=2) if as_json else lines)
+        return
+    for variable in [name for name in os.environ if name.startswith("COMITY_")]:
+        del os.environ[variable]  # They are meant for another cluster.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else _end)
+    console = Console(stderr=as_json, highlight=False, markup=False, emoji=False)
+    try:
+        with TemporaryDirectory(prefix="comity-tour-") as place, closing(Playground(Path(place))) as cluster:
+            guide = Guide(cluster, console, attended=not (unattended or as_json))
+            guide.lead(names)
+    except (ProcessFailed, TimeoutError) as error:
+        fail("tour", f"{error}; run `comity doctor` to check this machine", exit_codes.CRASHED)
+    except KeyboardInterrupt:
+        console.print()
+        fail("tour", "interrupted; the nodes are stopped and their data removed", exit_codes.INTERRUPTED)
+    guide.take_leave()
+    if as_json:
+        typer.echo(json.dumps(guide.steps, indent=2))
+    raise typer.Exit(guide.exit_status)
+
+
+def _named(word: str) -> str:
+    for name, number in NUMBERS.items():
+        if word in (name, str(number)):
+            return name
+    raise typer.BadParameter(f"unknown step {word!r}; pass 1 to {len(STOPS)}, or one of {', '.join(STOPS)}")
+
+
+def _end(number: int, frame: object) -> None:
+    raise SystemExit(128 + number)
+
+
+class Guide:
+    """One visit."""
+
+    def __init__(self, playground: Playground, console: Console, *, attended: bool) -> None:
+        self.playground, self.console, self.attended = playground, console, attended
+        self.steps: list[dict[str, Any]] = []
+        """What was run for the visitor, and what came of it."""
+        self.meddled = False
+        """Whether the visitor has typed a command, after which any answer may rightly differ."""
+        self.failed = False
+        self.left: list[str] = []
+        """The stops that are not over."""
+        self.at_terminal = attended and console.is_terminal and sys.stdin.isatty()
+
+    @property
+    def exit_status(self) -> int:
+        """See `comity.chaos.exit_codes`."""
+        return (
+            exit_codes.BROKEN if self.failed else exit_codes.HELD if self.steps else exit_codes.NOTHING_TESTED
+        )
+
+    def lead(self, names: list[str]) -> None:
+        """Visit the stops, until the visitor has had enough."""
+        if self.at_terminal:
+            with suppress(ImportError):
+                importlib.import_module("readline")  # With it `input` has arrow keys and a history.
+        self._say("Welcome. The tour is starting a temporary three-node cluster on this machine.", "bold")
+        self.playground.mend()
+        first = self.playground.endpoints[1]
+        self._say(f"Dashboard: http://{first.admin_address}  Connect: redis-cli -p {first.redis_port}")
+        if self.attended:
+            self._say(HELP)
+        self.left = list(names)
+        with suppress(EOFError):
+            while self.left:
+                self._visit(self.left[0])
+                del self.left[0]
+                if not self.left:
+                    self._offer("end the tour and remove the cluster")
+
+    def take_leave(self) -> None:
+        """Say how it went, and what to do next."""
+        agreed = sum(step["as_told"] for step in self.steps)
+        self._say(f"{agreed} of {len(self.steps)} replies were as expected. The cluster was removed.", "bold")
+        if self.left:
+            self._say(f"To continue: comity tour {' '.join(str(NUMBERS[name]) for name in self.left)}")
+            if not sys.stdin.isatty():
+                self._say("Pass --unattended to run without waiting for input.")
+        else:
+            self._say("Next: comity up, or docs/learning/distributed-systems-concepts.md")
+
+    def _visit(self, name: str) -> None:
+        stop = STOPS[name]
+        self.playground.mend()
+        heading = f"── {NUMBERS[name]} of {len(STOPS)}: {stop.title} "
+        self._say(heading.ljust(min(WIDTH, self.console.width), "─"), "bold magenta")
+        for part in stop.parts:
+            if isinstance(part, str):
+                self._say(part)
+            elif self._offer(part.line):
+                self._take(name, part)
+            else:
+                return
+        self._say(f"More: docs/{stop.page}", "dim")
+        if self.left[1:]:
+            self._offer("continue to the next step")
+
+    def _offer(self, coming: str) -> bool:
+        """Carry out what the visitor types, until Enter; False for skip. Raises `EOFError` for quit."""
+        while self.attended:
+            offer = f"Enter: {coming}"
+            self.console.print(f"\n{offer}", style="cyan", soft_wrap=True)
+            match input("> ").strip():
+                case "":
+                    if self.at_terminal:  # The command takes the place of its offer.
+                        erase = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
+                        self.console.control(*[erase] * (3 + (len(offer) - 1) // self.console.width))
+                    break
+                case "skip":
+                    return False
+                case "quit" | "exit" | "q":
+                    raise EOFError
+                case "help" | "?":
+                    self._say(HELP)
+                case line:
+                    self.meddled = True
+                    with suppress(KeyboardInterrupt):  # It ends `comity top` or BLPOP, not the tour.
+                        self._show(self.playground.run(line, captured=False))
+        return True
+
+    def _take(self, name: str, step: Step) -> None:
+        self.console.print(f"\n> {step.line}", style="bold", soft_wrap=True)
+        began_s, answer = time.monotonic(), self.playground.run(step.line)
+        self._show(answer)
+        if step.soon and not step.agrees(answer):
+            self.console.print("Not converged yet. Retrying ...", style="dim")
+            while not step.agrees(answer) and time.monotonic() < began_s + SOON_S:
+                time.sleep(0.2)
+                answer = self.playground.run(step.line)
+            self._show(answer)
+        self.steps.append({"stop": name, "line": step.line, "answer": answer, "as_told": step.agrees(answer)})
+        if step.agrees(answer):
+            return
+        if self.meddled:
+            self._say("The tour expected a different reply, possibly because of your own commands.", "yellow")
+        else:
+            self.failed = True
+            self._say(f"Unexpected reply. It should match: {step.shows}", "red")
+
+    def _say(self, text: str, style: str = "") -> None:
+        self.console.print(f"\n{text}", style=style, width=WIDTH)
+
+    def _show(self, answer: str) -> None:
+        if answer:
+            self.console.print(
+                answer, style="yellow" if answer.startswith("(error)") else "green", soft_wrap=True
+            )

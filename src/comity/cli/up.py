@@ -1,0 +1,240 @@
+"""`comity up`: a local cluster of real processes."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from secrets import token_hex
+from typing import Annotated
+
+import typer
+
+from comity.cli import detached
+from comity.cli.options import Config, Engine, RaftLogs, Sources, Wanted
+from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE, LocalCluster, say
+from comity.ops.local.data_dir import LOG, number_at, places_in, runner_of
+from comity.ops.login import Login, use
+
+DISK_KEY = "secrets/disk.key"
+"""Opens the data of a cluster that has begun with --secure."""
+
+
+def up(
+    context: typer.Context,
+    nodes: Annotated[
+        int | None,
+        typer.Option(min=1, max=9, help="Number of nodes in a new cluster.", show_default="3"),
+    ] = None,
+    base_port: Annotated[
+        int,
+        typer.Option(
+            min=1,
+            max=65000,
+            help="Redis port of node 1. Peer ports start 100 higher, admin ports 200 higher.",
+        ),
+    ] = DEFAULT_BASE_PORT,
+    data: Annotated[Path, typer.Option(help="Directory for the nodes' data and logs.")] = Path("comity-data"),
+    engine: Engine = "rocksdb",
+    keyspaces: RaftLogs = None,
+    keyspace: Wanted = None,
+    protocol: Sources = None,
+    byzantine: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="Create a Byzantine keyspace (needs four or more nodes). Its charter and keys go to "
+            "DATA/charters.",
+        ),
+    ] = "",
+    host: Annotated[str, typer.Option(help="The address to listen on.")] = "127.0.0.1",
+    secure: Annotated[
+        bool,
+        typer.Option(
+            "--secure",
+            help="Enable TLS, an admin user and encryption at rest. Generates certificates and keys "
+            "in DATA/secrets.",
+        ),
+    ] = False,
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Allow a non-loopback --host without TLS and authentication.")
+    ] = False,
+    cluster_ports: Annotated[
+        bool,
+        typer.Option(
+            "--cluster-ports", help="Also listen for Redis Cluster clients, 300 above each Redis port."
+        ),
+    ] = False,
+    watch: Annotated[
+        bool,
+        typer.Option(
+            "--probe/--no-probe", help="Run the consistency probe (`comity probe`) against the cluster."
+        ),
+    ] = True,
+    config: Config = None,
+    restart: Annotated[
+        bool, typer.Option("--restart/--no-restart", help="Restart a node that exits.")
+    ] = True,
+    stop_with_parent: Annotated[
+        int, typer.Option(metavar="PID", help="Stop when this parent process exits; 0 disables the check.")
+    ] = 0,
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach", "-d", help="Run in the background until `comity down`. Output goes to DATA/up.log."
+        ),
+    ] = False,
+) -> None:
+    """Start a local cluster with one process per node.
+
+    Prints a line that starts with 'ready' when the cluster accepts commands, and runs until Ctrl-C or
+    `comity down`. If --data already holds a cluster, its nodes start with their data.
+
+    \b
+    Example:
+      comity up
+      comity up --detach --nodes 5 --base-port 8001 --data ./cluster
+      comity up --secure
+    """
+    if detach:
+        raise typer.Exit(_detach(context, data))
+    if engine == "memory":
+        say("the memory engine loses all data when a node stops")
+    _check(config, keyspaces, keyspace, protocol)
+    shared = ["--engine", engine]
+    if keyspaces:
+        shared += ["--keyspaces", keyspaces]
+    for each in keyspace or ():
+        shared += ["--keyspace", each]
+    for each in protocol or ():
+        shared += ["--protocol", each]
+    if config is not None:
+        shared += ["--config", config]
+    if insecure:
+        shared += ["--insecure"]
+    numbers = _numbers(data, engine, nodes)
+    if byzantine and not (data / "charters" / f"{byzantine}.charter").exists():
+        _charter(data / "charters", byzantine, numbers, host, base_port)
+    if any(data.glob("charters/*.charter")):
+        shared += ["--charters", str(data / "charters")]
+    secrets = _secrets(data, numbers, host) if secure else None
+    if (data / DISK_KEY).exists():  # With or without --secure: what was sealed stays sealed.
+        shared += ["--encryption-key", f"file:{data / DISK_KEY}"]
+    # A node of the memory engine has forgotten whom it voted for, and must not come back as if it had not.
+    again = restart and engine != "memory"
+    local = LocalCluster(
+        host, base_port, data, shared, again, stop_with_parent, secrets, cluster_ports, watch=watch
+    )
+    code = local.run(numbers)
+    # After a Ctrl-C `make` would call it an error that a node had died before.
+    raise typer.Exit(0 if stop_with_parent and local.signalled else code)
+
+
+def _detach(context: typer.Context, data: Path) -> int:
+    """The same command with the same options, in the background."""
+    if context.params["stop_with_parent"]:
+        say("--detach and --stop-with-parent cannot be combined; pass only one")
+        return USAGE
+    if process := runner_of(data):
+        say(
+            f"the cluster in {data} is already running (process {process}); stop it with `comity "
+            f"down --data {data}`"
+        )
+        return 1
+    words = ["up"]
+    for option in context.command.params:
+        value = context.params.get(option.name or "")
+        if option.name == "detach" or value is None or value == option.default:
+            continue
+        if isinstance(value, bool):
+            words.append((option.opts if value else option.secondary_opts)[0])
+        else:
+            words += [f"{option.opts[0]}={each}" for each in (value if option.multiple else [value])]
+    return detached.detach(words, data / LOG)
+
+
+def _charter(directory: Path, name: str, numbers: list[int], host: str, base_port: int) -> None:
+    """All keys are in one place here, which is for trying it."""
+    from comity.cli.charter import founded
+
+    ports = {node: base_port + node - 1 for node in numbers}
+    members = ",".join(f"{node}={host}:{port + 100}/{host}:{port}" for node, port in ports.items())
+    try:
+        say(f"signed {founded(directory, name, members)}; clients sign with {directory / 'client-app.key'}")
+    except (ValueError, OSError) as error:
+        say(f"--byzantine, with --nodes {len(numbers)}: {error}")
+        raise typer.Exit(USAGE) from None
+
+
+def _secrets(data: Path, numbers: list[int], host: str) -> Path:
+    """What nodes that speak TLS start with, made where it is not there; this process then logs in, too."""
+    from comity.server import pki_dir, tls
+    from comity.server.errors import SettingsError
+
+    path, members = data / "secrets", [number_at(data, place) for place in numbers]
+    hosts = list(dict.fromkeys([host, "localhost", "127.0.0.1"]))
+    try:
+        if (path / tls.AUTHORITY).exists():
+            kept = pki_dir.PkiDirectory(path)
+            for node in members:
+                if not (path / f"node-{node}").exists():
+                    kept.issue_node(node, hosts)
+            kept.renew()
+        else:
+            _, password = pki_dir.begin(path, "comity", dict.fromkeys(members, hosts))
+            pki_dir.write(path / pki_dir.PASSWORD, password.encode())
+            if not any((data / f"node-{node}").exists() for node in numbers):
+                pki_dir.write(data / DISK_KEY, token_hex(32).encode())
+            else:
+                say(
+                    "if this cluster already has users, the generated password will not work; write the "
+                    f"admin password to {path / pki_dir.PASSWORD}"
+                )
+        if not (data / DISK_KEY).exists():
+            say(f"the data in {data} is NOT encrypted at rest, because it was created without a key")
+        password = (path / pki_dir.PASSWORD).read_text(encoding="ascii")
+    except (SettingsError, OSError) as error:
+        say(str(error))
+        raise typer.Exit(USAGE) from None
+    use(Login(True, pki_dir.ADMIN, password, str(path / tls.AUTHORITY)))
+    return path
+
+
+def _check(
+    config: str | None, keyspaces: str | None, keyspace: list[str] | None, protocol: list[str] | None
+) -> None:
+    """Say what is wrong once, rather than in the log of every node."""
+    if not (
+        config or keyspaces or keyspace or protocol or any(name.startswith("COMITY_") for name in os.environ)
+    ):
+        return
+    from comity.protocols.plugins import with_outside
+    from comity.server.config import load
+    from comity.server.errors import SettingsError
+
+    try:
+        flags = {"keyspaces": keyspaces, "keyspace": keyspace or None, "protocol": protocol or None}
+        settings = load(config, flags)
+        protocols, troubles = with_outside(settings.protocol)
+        for trouble in troubles:
+            say(f"skipped a protocol that failed to load: {trouble}")
+        for name, table in settings.keyspace.items():
+            if table.get("replication", "raft").lower() not in protocols:
+                raise SettingsError(f"keyspace {name!r} needs that protocol; fix it, or remove the keyspace")
+    except SettingsError as error:
+        say(str(error).replace(" from the command line", ""))
+        raise typer.Exit(USAGE) from None
+
+
+def _numbers(data: Path, engine: str, wanted: int | None) -> list[int]:
+    """The nodes to run. A cluster that has begun decides itself who belongs to it: all nodes that have data
+    are started, and those that were removed are found out."""
+    found = places_in(data)
+    begun = any((data / f"node-{node}" / "identity.json").exists() for node in found)
+    if engine == "memory" or not begun:
+        return list(range(1, (wanted or 3) + 1))
+    if wanted is not None and wanted != len(found):
+        say(
+            f"ignoring --nodes {wanted}: {data} already holds a cluster with nodes "
+            f"{', '.join(map(str, sorted(found)))}; use `comity member` to change its membership"
+        )
+    return sorted(found)

@@ -1,0 +1,100 @@
+"""`comity upgrade`: how far an upgrade is, and its end."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import typer
+
+from comity.cli.options import AsJson, Url
+from comity.observe.tables import aligned
+from comity.ops.node_status import NobodyAnswers, Seen, survey
+from comity.ops.redis_connection import again, ask, fail
+
+app = typer.Typer(add_completion=False)
+
+ADVICE = {
+    "incomplete": "node {waits_for} is unreachable; start it, or remove it with `comity member remove`",
+    "mixed": "upgrade node {waits_for} to support cluster format version {newest}; "
+    "rollback is still possible",
+    "upgraded": "all nodes support cluster format version {newest}, and rollback is still possible; "
+    "to finish, run: comity upgrade finalize{url}",
+    "stranded": "cluster format version {format} is finalized, but node {waits_for} does not support it; "
+    "upgrade that node",
+    "final": "the cluster uses cluster format version {format}, the newest that its nodes support; "
+    "nothing to finalize",
+}
+"""By the state of an upgrade."""
+
+
+@app.command()
+def status(url: Url = "", as_json: AsJson = False) -> None:
+    """Show each node's version, whether a rollback is possible, and the next step.
+
+    Exits with code 1 if a node is unreachable.
+
+    \b
+    Example:
+      comity upgrade status
+    """
+    found = _standing(url)
+    if as_json:
+        typer.echo(json.dumps(found))
+    else:
+        rows = [[cell or "-" for cell in node.values()] for node in found["nodes"]]
+        typer.echo("\n".join([*aligned([list(found["nodes"][0]), *rows]), _advice(found, url)]))
+    raise typer.Exit(1 if found["state"] == "incomplete" else 0)
+
+
+@app.command()
+def finalize(url: Url = "") -> None:
+    """Switch the cluster to the newest cluster format version. After this, nodes cannot be downgraded.
+
+    Fails with exit code 1 unless every member is running and supports that version.
+
+    \b
+    Example:
+      comity upgrade finalize
+    """
+    found = _standing(url)
+    if found["waits_for"]:
+        fail("upgrade", f"nothing was done: {_advice(found, url)}", 1)
+    if found["state"] == "final":
+        typer.echo(_advice(found, url))
+    else:
+        typer.echo(f"finalized: cluster format version {ask('upgrade', url, 'COMITY.FINALIZE')}")
+
+
+def _standing(url: str) -> dict[str, Any]:
+    try:
+        nodes = [_node(each) for each in survey(url)]
+    except ValueError as error:
+        fail("upgrade", str(error), 2)
+    except NobodyAnswers as error:
+        fail("upgrade", str(error), 1)
+    written, newest = (max(node[what] or 0 for node in nodes) for what in ("writes", "reads"))
+    if waits_for := [node["node"] for node in nodes if node["reads"] is None]:
+        state = "incomplete"
+    elif waits_for := [node["node"] for node in nodes if node["reads"] < newest]:
+        state = "mixed" if written < newest else "stranded"
+    else:
+        state = "upgraded" if written < newest else "final"
+    return {"state": state, "format": written, "newest": newest, "waits_for": waits_for, "nodes": nodes}
+
+
+def _node(seen: Seen) -> dict[str, Any]:
+    said = seen.status or {}
+    return {
+        "node": seen.node,
+        "redis": seen.redis,
+        "version": said.get("version"),
+        "writes": said.get("format"),
+        # Versions before format 6 do not tell: they go on to their newest by themselves.
+        "reads": said.get("newest_format", said.get("format")),
+    }
+
+
+def _advice(found: dict[str, Any], url: str) -> str:
+    words = found | {"waits_for": ", ".join(map(str, found["waits_for"])), "url": again(url)}
+    return ADVICE[found["state"]].format_map(words)

@@ -1,0 +1,96 @@
+"""`comity user`: users for people, whose passwords are kept as Argon2."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated
+
+import typer
+
+from comity.cli.options import AsJson, Url
+from comity.observe.tables import aligned
+from comity.ops.redis_connection import ask, fail
+
+app = typer.Typer(add_completion=False, help="Manage users and their passwords.")
+Name = Annotated[str, typer.Argument(help="The user name.")]
+
+
+@app.command()
+def add(
+    name: Name,
+    rules: Annotated[
+        list[str] | None,
+        typer.Argument(help="ACL SETUSER rules, such as '~orders:*' +@read. Default: all permissions."),
+    ] = None,
+    url: Url = "",
+) -> None:
+    """Create a user, or replace one of the same name.
+
+    Prompts for a password and stores it as an Argon2 hash.
+
+    \b
+    Example:
+      comity user add analyst '~orders:*' +@read +@connection
+    """
+    from comity.security.users import RuleError, User, changed
+
+    wanted = rules or ["~*", "&*", "+@all"]
+    try:
+        changed(User(), [rule.encode() for rule in wanted])
+    except RuleError as error:
+        fail("user", str(error), 2)  # Before anybody is asked for a password.
+    _set_password(name, url, ["reset", "on", *wanted])
+    typer.echo(f"created: {name}")
+
+
+@app.command()
+def password(name: Name, url: Url = "") -> None:
+    """Change a user's password.
+
+    \b
+    Example:
+      comity user password analyst
+    """
+    if ask("user", url, "ACL", "GETUSER", name) is None:
+        fail("user", f"there is no user {name!r}; see comity user list", 2)
+    _set_password(name, url, ["resetpass"])
+    typer.echo(f"changed: {name}")
+
+
+def _set_password(name: str, url: str, rules: list[str]) -> None:
+    from comity.security.passwords import slow_hash
+
+    given = typer.prompt("password", hide_input=True, confirmation_prompt=True, err=True)
+    ask("user", url, "ACL", "SETUSER", name, *rules, slow_hash(given))
+
+
+@app.command("list")
+def list_(url: Url = "", as_json: AsJson = False) -> None:
+    """List the users and their ACL rules, without password hashes.
+
+    \b
+    Example:
+      comity user list
+    """
+    rows = [("user", "rules")]
+    for line in ask("user", url, "ACL", "LIST"):
+        _, name, rules = line.split(" ", 2)
+        rows.append((name, " ".join(word for word in rules.split() if word[0] not in "#$")))
+    if as_json:
+        typer.echo(json.dumps(dict(rows[1:]), indent=1))
+        return
+    for text in aligned(rows):
+        typer.echo(text)
+
+
+@app.command()
+def remove(name: Name, url: Url = "") -> None:
+    """Delete a user and close that user's connections on all nodes.
+
+    \b
+    Example:
+      comity user remove analyst
+    """
+    if not ask("user", url, "ACL", "DELUSER", name):
+        fail("user", f"there is no user {name!r}; see comity user list", 2)
+    typer.echo(f"removed: {name}")

@@ -1,0 +1,24 @@
+"""The sheets, in order. Each has a module here, a skeleton, a page and a solution, all of one name."""
+
+from __future__ import annotations
+
+from comity.learn.course.exercises import abd, broadcast, byzantine, checker, clocks, commit, crdts, paxos
+
+SHEETS = {
+    "clocks": clocks.TASKS,
+    "broadcast": broadcast.TASKS,
+    "crdts": crdts.TASKS,
+    "checker": checker.TASKS,
+    "abd": abd.TASKS,
+    "commit": commit.TASKS,
+    "paxos": paxos.TASKS,
+    "byzantine": byzantine.TASKS,
+}
+
+
+def sheet_named(word: str) -> str:
+    """The name of a sheet, from its name or number. Raises `ValueError`."""
+    for number, name in enumerate(SHEETS, 1):
+        if word in (name, str(number)):
+            return name
+    raise ValueError(f"unknown exercise {word!r}; choose 1 to {len(SHEETS)}, or {', '.join(SHEETS)}")

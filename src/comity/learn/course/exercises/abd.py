@@ -1,0 +1,91 @@
+"""Sheet 5: a linearizable register of majorities (Attiya, Bar-Noy and Dolev 1995)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.checkers import Event, EventType, History, Limits, Status, check_history
+from comity.learn.course.network import DUPLICATES, STOPS, Network
+from comity.learn.course.run import Flaw, Task, show
+from comity.replica import SeededRng
+
+WRITERS = "writers"
+
+
+class Register(Network):
+    """Each node has a client with one operation at a time."""
+
+    episodes = 12
+    traps = (
+        "a! ab a a b? ab* c? bc*",  # a reader sees half a write
+        "a! ab a b b? bc* c? ac*",
+        "a! a b? ab* c? bc*",
+        "a! ab a a c! bc* a>a a>b b>a a? ab* c? ac* b? bc* a? ac*",  # two writers find the same tag
+        "a! ab* a! ab* c! bc* b? ab*",  # a writer has missed some writes
+        "c? abc bc* a! ab* c? c c a>c ac*",  # an answer to an earlier question
+        "a! ab* c? cd*",  # two halves
+        "a! abc* d? ddd*",  # one voice, three times
+        "a! aab* c? ccd*",
+    )
+
+    def start(self) -> None:
+        self.open: dict[int, tuple[Event, int]] = {}
+        self.events: list[Event] = []
+        super().start()
+
+    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
+        if node in self.open:
+            for name in dice.shuffled([name for name in self.flying if node in name[1:3]][-4:]):
+                self.do("deliver", name)
+        elif (WRITERS in self.hazards or node == 0) and (sign or dice.pick(("!", "?"))) == "!":
+            self.do("ask", node, "write", self.fresh(dice))
+        else:
+            self.do("ask", node, "read")
+
+    def ask(self, node: int, method: str, *value: str) -> bool:
+        if node in self.open:
+            return False
+        self.events.append(Event(node, EventType.INVOKE, method, None, value[0] if value else None))
+        self.open[node] = self.events[-1], len(self.steps) + 1
+        self.call(node, method, *value)
+        return True
+
+    def output(self, node: int, value: Any) -> None:
+        if node not in self.open:
+            raise Flaw("one answer", f"node {node} outputs {show(value)} with no operation in progress")
+        asked, step = self.open.pop(node)
+        if asked.f == "write":
+            self.events.append(Event(node, EventType.OK, "write", None, asked.value))
+            return
+        if value is not None and not (isinstance(value, str) and value):
+            raise Flaw("linearizability", f"node {node} reads {show(value)}, which was never written")
+        if not self._may_read(node, value):
+            values = dict.fromkeys([None, *(event.value for event in self.events)])
+            right = " or ".join(repr(each) for each in values if self._may_read(node, each))
+            why = f"the earlier results allow only {right}"
+            raise Flaw("linearizability", f"the read started in step {step} returns {show(value)}, but {why}")
+        self.events.append(Event(node, EventType.OK, "read", None, value))
+
+    def _may_read(self, node: int, value: str | None) -> bool:
+        history = History.of([*self.events, Event(node, EventType.OK, "read", None, value)])
+        return check_history(history, "register", Limits(time_ns=None)).status is Status.VALID
+
+    def calm(self) -> None:
+        super().calm()
+        for node in self.alive[:2]:
+            self.do("ask", node, "read")
+            self.drain()
+
+    def finish(self) -> None:
+        for node, (asked, step) in self.open.items():
+            if node in self.alive:
+                raise Flaw(
+                    "progress", f"the {asked.f} in step {step} never completes, although a majority is up"
+                )
+
+
+TASKS = (
+    Task("one-writer", Register, 120, 3, (STOPS,)),
+    Task("many-writers", Register, 120, 3, (WRITERS, STOPS)),
+    Task("duplicates", Register, 50, 4, (WRITERS, STOPS, DUPLICATES)),
+)

@@ -1,0 +1,73 @@
+"""Sheet 2: reliable causal broadcast (Birman, Schiper and Stephenson 1991)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.learn.course.network import DUPLICATES, LOSS, STOPS, Network
+from comity.learn.course.run import Flaw, Task, show
+from comity.learn.course.sandboxes import Reply
+from comity.replica import SeededRng
+
+TICKS = 10
+
+
+class Broadcast(Network):
+    """Every value is output once at every node, after its causes."""
+
+    def start(self) -> None:
+        self.causes: dict[str, set[str]] = {}
+        self.seen: list[set[str]] = [set() for _ in self.nodes]
+        super().start()
+
+    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
+        if LOSS in self.hazards and dice.chance(0.25):
+            self.do("tick", node)
+        else:
+            self.do("broadcast", node, self.fresh(dice))
+
+    def broadcast(self, node: int, value: str) -> None:
+        self.causes[value] = set(self.seen[node])
+        self.call(node, "broadcast", value)
+        if value not in self.seen[node]:
+            raise Flaw("at once", f"node {node} does not output its own {value!r} during broadcast()")
+
+    def observe(self, node: int, reply: Reply) -> None:
+        super().observe(node, reply)
+        if any(sum(f'"{value}"' in message for value in self.causes) > 1 for _, message in reply.sent):
+            raise Flaw("size", f"node {node} sends a message that contains more than one value")
+
+    def output(self, node: int, value: Any) -> None:
+        said = f"node {node} outputs {show(value)}"
+        if not isinstance(value, str) or value not in self.causes:
+            raise Flaw("integrity", f"{said}, which was never broadcast")
+        if value in self.seen[node]:
+            raise Flaw("integrity", f"{said} for the second time")
+        if missing := self.causes[value] - self.seen[node]:
+            raise Flaw("causal order", f"{said} before {min(missing)!r}, which its author had output earlier")
+        self.seen[node].add(value)
+
+    def calm(self) -> None:
+        super().calm()
+        for _ in range(TICKS + len(self.causes) if LOSS in self.hazards else 0):
+            if self._missing():
+                self.tick_all()
+
+    def _missing(self) -> list[tuple[int, str, int]]:
+        return [
+            (a, value, b) for a in self.alive for b in self.alive for value in self.seen[a] - self.seen[b]
+        ]
+
+    def finish(self) -> None:
+        if missing := self._missing():
+            raise Flaw(
+                "progress", "node {} has output {!r}, but node {} never outputs it".format(*min(missing))
+            )
+
+
+TASKS = (
+    Task("order", Broadcast, 50, 4),
+    Task("duplicates", Broadcast, 40, 3, (DUPLICATES,)),
+    Task("loss", Broadcast, 30, 3, (DUPLICATES, LOSS)),
+    Task("stops", Broadcast, 30, 4, (DUPLICATES, LOSS, STOPS)),
+)

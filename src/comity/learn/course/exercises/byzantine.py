@@ -1,0 +1,103 @@
+"""Sheet 8: agreement in rounds among traitors (Berman, Garay and Perry 1989).
+
+A message is 0, 1 or nothing, so the adversary can tell every lie there is, whatever the algorithm.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.learn.course.run import Flaw, Run, Step, Task, show
+from comity.replica import SeededRng
+
+LIES: tuple[tuple[int | None, ...], ...] = ((0,), (1,), (None,), (0, 1), (0, 1, None))
+
+
+def _dealt(nodes: list[int], bits: tuple[int | None, ...], dice: SeededRng) -> dict[int, int | None]:
+    """The bits, spread evenly over the nodes: camps of one size are the hardest to unite."""
+    return dict(zip(nodes, dice.shuffled((dice.shuffled(bits) * len(nodes))[: len(nodes)]), strict=True))
+
+
+class Generals(Run):
+    """The moves write the traitors' script, and `finish` plays it. Traitors are otherwise silent."""
+
+    def start(self) -> None:
+        self.most = (len(self.nodes) - 1) // 3
+        self.rounds = (2 if len(self.nodes) > 4 * self.most else 3) * (self.most + 1)
+        self.entry = "Queen" if len(self.nodes) > 4 * self.most else "King"
+        self.bits: dict[int, int] = {}
+        """What the loyal nodes begin with."""
+        self.lies: dict[tuple[int, int], dict[int, int | None]] = {}
+
+    def attack(self, dice: SeededRng) -> None:
+        suspects = self.nodes[: dice.pick((self.most, self.most, self.most + 1, len(self.nodes)))]
+        traitors = dice.shuffled(suspects)[: self.most]
+        loyal = [node for node in self.nodes if node not in traitors]
+        self.do("cast", _dealt(loyal, dice.pick(((0,), (1,), *[(0, 1)] * 8)), dice))
+        faces: dict[int, int | None] = dict(self.bits)
+        fickle, united = dice.pick((0.0, 0.3, *[1.0] * 6)), dice.chance(0.8)
+        mixed = dice.chance(0.3)
+        for round_ in range(self.rounds):
+            for traitor in traitors:
+                if (traitor == traitors[0] or not united) and dice.chance(fickle):
+                    faces = _dealt(loyal, dice.pick(LIES) if mixed else (0, 1), dice)
+                self.do("lie", round_, traitor, faces)
+
+    def cast(self, bits: dict[int, int]) -> None:
+        self.bits = bits
+
+    def lie(self, round_: int, traitor: int, faces: dict[int, int | None]) -> None:
+        self.lies[round_, traitor] = {node: bit for node, bit in faces.items() if bit is not None}
+
+    def _round(self, round_: int) -> None:
+        heading = Step(None, f"round {round_}")
+        self.steps.append(heading)
+        said = {node: self._bit(node, "speak", round_, silent=True, step=heading) for node in self.bits}
+        heading.effects = [each for each in heading.effects if each.startswith("prints")]
+        told = {}
+        for traitor in self.nodes:
+            if faces := self.lies.get((round_, traitor)):
+                told[traitor] = faces, len(self.steps)
+                words = ", ".join(f"{bit} to node {node}" for node, bit in faces.items())
+                self.steps.append(Step(traitor, f"sends {words}", "fault"))
+        for node in self.bits:
+            heard = [told[each][0].get(node) if each in told else said.get(each) for each in self.nodes]
+            causes = [step for faces, step in told.values() if node in faces]
+            step = Step(node, f"sent {said[node]}; hear({round_}, {heard})", "receive", causes)
+            self.call(node, "hear", round_, heard, step=step)
+
+    def _bit(
+        self, node: int, method: str, *given: int, silent: bool = False, step: Step | None = None
+    ) -> Any:
+        bit = self.call(node, method, *given, step=step)
+        if bit not in (0, 1) and not (silent and bit is None):
+            raise Flaw("error", f"{method} of node {node} returns {show(bit)}, which is not a bit")
+        return None if bit is None else int(bit)
+
+    def finish(self) -> None:
+        for node in self.nodes:
+            if node in self.bits:
+                self.boot(node, self.most, self.bits[node], step=Step(node, f"starts with {self.bits[node]}"))
+            else:
+                self.steps.append(Step(node, "is Byzantine", "fault"))
+        for round_ in range(self.rounds):
+            self._round(round_)
+        deciders = {self._bit(node, "decide"): node for node in self.bits}
+        for bit, node in deciders.items():
+            if bit not in self.bits.values():
+                raise Flaw(
+                    "validity", f"all correct nodes start with {1 - bit}, but node {node} decides {bit}"
+                )
+        if len(deciders) > 1:
+            for step in self.steps[-len(self.bits) :]:
+                step.guilty = step.node in deciders.values()
+            raise Flaw(
+                "agreement", f"correct node {deciders[0]} decides 0, but correct node {deciders[1]} decides 1"
+            )
+
+
+TASKS = (
+    Task("one-of-five", Generals, 120, 5),
+    Task("one-of-four", Generals, 400, 4),
+    Task("two-of-seven", Generals, 60, 7),
+)

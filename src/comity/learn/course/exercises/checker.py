@@ -1,0 +1,135 @@
+"""Sheet 4: histories of a register and of its mutants. comity's own checker knows the answers."""
+
+from __future__ import annotations
+
+from itertools import permutations
+from typing import Any
+
+from comity.checkers import REFUSED, CasRegister, Event, EventType, History, Limits, Status, check_history
+from comity.learn.course.run import Flaw, Run, Step, Task, show
+from comity.replica import SeededRng
+
+CAS, UNKNOWN, LONG = "cas", "unknown", "long"
+STALE, EARLY, FORGETS, ROLLS_BACK = "reads old values", "answers too early", "drops writes", "rolls back"
+BLIND, SHY = "swaps without comparing", "refuses swaps for no reason"
+REGISTER = CasRegister(initial=0, failed_cas="compare-failed")
+
+
+def _apply(operation: dict[str, Any], values: list[int], bug: str) -> None:
+    """Carry an operation out on a store that has held these values."""
+    if bug == ROLLS_BACK:
+        values.append(values[-2:][0])
+    if operation["kind"] == "read":
+        operation["result"] = values[-2:][0] if bug == STALE else values[-1]
+        return
+    if operation["kind"] == CAS:
+        operation["result"] = bug == BLIND or (bug != SHY and values[-1] == operation["expected"])
+    if operation["result"] is not False and bug != FORGETS:
+        values.append(operation["value"])
+
+
+def _named(operation: dict[str, Any]) -> str:
+    given = [operation[key] for key in ("expected", "value") if operation[key] is not None]
+    return f"{operation['kind']}({show(*given)})"
+
+
+class Histories(Run):
+    """A move is an operation, so a history that is judged wrongly shrinks."""
+
+    entry, lane = "", "client"
+
+    def start(self) -> None:
+        self.operations: list[tuple[int, dict[str, Any]]] = []
+        super().start()
+
+    def attack(self, dice: SeededRng) -> None:
+        swaps, long = CAS in self.hazards, LONG in self.hazards
+        mutant = dice.pick(("", STALE, EARLY, FORGETS, ROLLS_BACK, *(BLIND, SHY) * swaps))
+        free, planned = dict.fromkeys(self.nodes, 0), []
+        count = 120 if long else dice.between(4, 8)
+        for place in range(count):
+            client = min(free, key=free.__getitem__)
+            start = free[client] + dice.between(1, 3 if long else 25)
+            end = free[client] = start + dice.between(1, dice.pick((4, 25)))
+            bug = mutant if place >= count - 20 and dice.chance(0.6) else ""
+            kind = dice.pick(("read", "read", "write", CAS if swaps else "write"))
+            unknown = UNKNOWN in self.hazards and dice.chance(0.3)
+            operation = {
+                "kind": kind,
+                "expected": dice.below(3) if kind == CAS else None,
+                "value": None if kind == "read" else dice.below(6 if long else 3),
+                "result": None,
+                "start": start * 10 + client,
+                "end": None if unknown else end * 10 + client,
+            }
+            late = 300 * (unknown or bug == EARLY)
+            planned.append((dice.between(start * 10, end * 10 + late) + client, client, operation, bug))
+        values = [0]
+        for _, _, operation, bug in sorted(planned, key=lambda each: each[0]):
+            _apply(operation, values, bug)
+            if operation["end"] is None:
+                operation["result"] = None
+        for _, client, operation, _ in sorted(planned, key=lambda each: each[2]["start"] or 0):
+            self.do("record", client, operation)
+
+    def record(self, client: int, operation: dict[str, Any]) -> None:
+        self.operations.append((client, operation))
+
+    def _history(self) -> History:
+        """The operations for comity's checker; they become steps on the way."""
+        moments = [
+            (o[key], n) for n, (_, o) in enumerate(self.operations) for key in ("start", "end") if o[key]
+        ]
+        events, began = [], dict[int, int]()
+        for time, number in sorted(moments):
+            client, o = self.operations[number]
+            value = (o["expected"], o["value"]) if o["kind"] == CAS else o["value"]
+            words = f"at {time}, {_named(o)}"
+            if number in began:
+                kind = EventType.FAIL if o["result"] is False else EventType.OK
+                value = o["result"] if o["kind"] == "read" else value
+                effects = [] if o["result"] is None else [show(o["result"])]
+                self.steps.append(Step(client, f"{words} ends", "end", [began[number]], effects))
+            else:
+                kind, began[number] = EventType.INVOKE, len(self.steps)
+                lost = Step(client, f"{words} starts and never returns", "fault")
+                self.steps.append(Step(client, f"{words} starts") if o["end"] else lost)
+            events.append(Event(number, kind, o["kind"], None, value))
+        return History.of(events)
+
+    def _order(self, history: History) -> str:
+        """An order in words, where the history is short enough to try them all."""
+        counted = [each for each in history.operations if REGISTER.counts(each)]
+        for order in permutations(counted) if 0 < len(counted) <= 6 else ():
+            state, now = 0, 0
+            for each in order:
+                after, now = REGISTER.step(state, each), max(now, each.invoked)
+                if after is REFUSED or (each.completed or now) < now:
+                    break
+                state = after
+            else:
+                told = (self.operations[each.index][1] for each in order)
+                return ", in the order " + ", ".join(f"{_named(o)} started at {o['start']}" for o in told)
+        return ""
+
+    def finish(self) -> None:
+        history, given = self._history(), [operation for _, operation in self.operations]
+        status = check_history(history, REGISTER, Limits(time_ns=None)).status
+        assert status is not Status.UNKNOWN
+        answer = self.call(0, "linearizable", given, step=Step(None, "linearizable(history)"))
+        if not isinstance(answer, bool):
+            raise Flaw("error", f"linearizable returns {show(answer)} instead of True or False")
+        if answer and status is Status.VIOLATION:
+            raise Flaw("missed", "the solution accepts a history that is not linearizable")
+        if not answer and status is not Status.VIOLATION:
+            raise Flaw(
+                "false alarm", f"the solution rejects a history that is linearizable{self._order(history)}"
+            )
+
+
+TASKS = (
+    Task("registers", Histories, 250),
+    Task("cas", Histories, 250, 3, (CAS,)),
+    Task("unknown", Histories, 400, 3, (CAS, UNKNOWN)),
+    Task("long", Histories, 30, 5, (CAS, LONG)),
+)

@@ -1,0 +1,93 @@
+"""Sheet 1: stamps are compared with happened-before itself (Lamport 1978, Mattern 1989)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.learn.course.gossip import Gossip
+from comity.learn.course.run import Flaw, Step, Task, same, show
+from comity.replica import SeededRng
+
+
+class Clock(Gossip):
+    """Every call is an event, and returns its stamp."""
+
+    gives, takes = "send", "receive"
+    length = 24
+
+    def start(self) -> None:
+        self.stamps: dict[int, Any] = {}
+        super().start()
+
+    def update(self, dice: SeededRng) -> tuple[Any, ...]:
+        return ("local",)
+
+
+class Lamport(Clock):
+    """A stamp is the length of the longest chain that ends in the event."""
+
+    entry = "Lamport"
+
+    def judge(self, node: int, event: int, result: Any) -> None:
+        due = self.stamps[event] = 1 + max((self.stamps[each] for each in self.past[event]), default=0)
+        if not same(result, due):
+            why = f"the longest causal chain ending at this event has length {due}"
+            raise Flaw("stamp", f"step {event + 1} has timestamp {show(result)}, but {why}")
+
+
+class Vector(Clock):
+    """A stamp counts the past of the event, node by node."""
+
+    entry = "Vector"
+
+    def judge(self, node: int, event: int, result: Any) -> None:
+        places = [self.steps[each].node for each in self.known[node]]
+        due = self.stamps[event] = [places.count(each) for each in self.nodes]
+        if not same(result, due):
+            why = f"the per-node counts of this event and its causal past are {due}"
+            raise Flaw("stamp", f"step {event + 1} has timestamp {show(result)}, but {why}")
+
+    def ask(self, method: str, arguments: list[Any], due: object, why: str) -> None:
+        """Put a question, which stays in the story only if the answer is wrong."""
+        answer = self.call(0, method, *arguments, step=Step(None, f"{method}({show(*arguments)})"))
+        if not same(answer, due):
+            raise Flaw(method, f"{method} returns {show(answer)} instead of {due!r}: {why}")
+        self.steps.pop()
+
+
+class Order(Vector):
+    """Stamps alone tell what happened before what."""
+
+    length = 12
+
+    def finish(self) -> None:
+        for a, b in ((a, b) for a in self.stamps for b in self.stamps):
+            ways = {"same": a == b, "before": a in self.past[b], "after": b in self.past[a]}
+            due = next((way for way in ways if ways[way]), "concurrent")
+            why = f"the arguments are the timestamps of steps {a + 1} and {b + 1}"
+            self.ask("compare", [self.stamps[a], self.stamps[b]], due, why)
+
+
+class Cuts(Vector):
+    """Stamps alone tell whether a cut has an effect without its cause."""
+
+    def finish(self) -> None:
+        lanes = [[each for each in self.stamps if self.steps[each].node == node] for node in self.nodes]
+        dice = SeededRng(0, "cuts")
+        for _ in range(20 if all(lanes) else 0):
+            cut = [dice.pick(lane) for lane in lanes]
+            inside = {each for lane, last in zip(lanes, cut, strict=True) for each in lane if each <= last}
+            missing = [(cause, last) for last in cut for cause in sorted(self.past[last] - inside)]
+            why = "is consistent"
+            if missing:
+                why = f"omits step {missing[0][0] + 1}, which happened before step {missing[0][1] + 1}"
+            why = f"the cut after steps {show(*(each + 1 for each in cut))} {why}"
+            self.ask("consistent", [[self.stamps[each] for each in cut]], not missing, why)
+
+
+TASKS = (
+    Task("lamport", Lamport, 15),
+    Task("vector", Vector, 15, 4),
+    Task("compare", Order, 6),
+    Task("cuts", Cuts, 20),
+)

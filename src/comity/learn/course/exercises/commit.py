@@ -1,0 +1,89 @@
+"""Sheet 6: two-phase commit with cooperative termination (Bernstein, Hadzilacos and Goodman 1987, 7.4)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.learn.course.network import DUPLICATES, LOSS, RESTARTS, STOPS, Network
+from comity.learn.course.run import Flaw, Task, show
+from comity.replica import SeededRng
+
+TICKS = 5
+
+
+class Commit(Network):
+    """Node 0 coordinates, and the others vote."""
+
+    episodes = 12
+
+    def start(self) -> None:
+        self.votes: dict[int, bool] = {}
+        self.decided: dict[int, str] = {}
+        self.excused = False
+        super().start()
+
+    def victims(self, dice: SeededRng) -> list[int]:
+        return [0]
+
+    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
+        if (silent := [each for each in self.nodes[1:] if each not in self.votes]) and dice.chance(0.7):
+            self.do("vote", dice.pick(silent), dice.chance(0.9))
+        elif LOSS in self.hazards:
+            self.do("timeout" if dice.chance(0.25) else "tick", node)
+
+    def vote(self, node: int, yes: bool) -> None:
+        self.votes[node] = yes
+        self.excused |= not yes
+        self.call(node, "vote", yes)
+
+    def timeout(self, node: int) -> None:
+        self.excused = True
+        self.call(node, "timeout")
+        if not self.votes.get(node) and node not in self.decided:
+            raise Flaw(
+                "no needless wait", f"node {node} has not voted yes, but is still undecided after timeout()"
+            )
+
+    def restart(self, node: int) -> None:
+        self.excused = True
+        super().restart(node)
+
+    def output(self, node: int, value: Any) -> None:
+        said = f"node {node} outputs {show(value)}"
+        if value not in ("commit", "abort"):
+            raise Flaw("validity", f"{said} instead of 'commit' or 'abort'")
+        for other, earlier in self.decided.items():
+            if earlier != value:
+                self.blame(other, earlier)
+                raise Flaw("agreement", f"{said}, but node {other} has output {earlier!r}")
+        if value == "commit" and (against := [each for each in self.nodes[1:] if not self.votes.get(each)]):
+            raise Flaw("validity", f"{said}, but node {against[0]} has not voted yes")
+        if value == "abort" and not self.excused:
+            raise Flaw("validity", f"{said}, but no node voted no, timed out or restarted")
+        self.decided[node] = value
+
+    def calm(self) -> None:
+        super().calm()
+        for node in self.nodes[1:]:
+            if node not in self.votes:
+                self.do("vote", node, True)
+        self.drain()
+        for _ in range(TICKS if LOSS in self.hazards else 0):
+            self.tick_all()
+            if self.decided.keys() >= set(self.alive):
+                break
+
+    def finish(self) -> None:
+        knowing = [node for node in self.alive if node in self.decided or self.votes.get(node) is False]
+        for node in self.alive:
+            if node not in self.decided and (knowing or 0 in self.alive):
+                why = f"node {knowing[0]} knows the outcome" if knowing else "all nodes are up and voted"
+                raise Flaw("progress", f"node {node} never decides, although {why}")
+
+
+TASKS = (
+    Task("votes", Commit, 50, 4, (DUPLICATES,)),
+    Task("timeouts", Commit, 80, 3, (DUPLICATES, LOSS)),
+    Task("restarts", Commit, 100, 3, (DUPLICATES, LOSS, RESTARTS)),
+    Task("no-coordinator", Commit, 70, 4, (DUPLICATES, LOSS, RESTARTS, STOPS)),
+)

@@ -1,0 +1,68 @@
+"""Sheet 7: agreement on one value (Lamport 2001)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.learn.course.network import DUPLICATES, LOSS, RESTARTS, STOPS, Network
+from comity.learn.course.run import Flaw, Task, show
+from comity.replica import SeededRng
+
+
+class Consensus(Network):
+    """Any node proposes at any time; in the end one is left to itself."""
+
+    traps = (
+        "a! ab a a b! bc b bc b a! ac* a! ac*",  # promises tell of two values
+        "a! ac a b! ab b bc b a>c c! ac* c! ac*",  # an acceptor misses a prepare, then hears an old accept
+        "a! ab c! bc c bc c a! a! a a b>a ab*",  # a promise for an earlier ballot
+        "c! ac c c a! abc a>a b>a a>a a>b c>a b>a a>a b! bc*",  # a promise after the value was picked
+        "c! ac c c a! abc a>a b>a ab a c>a a>a a>c c! ac*",  # the same, after it was chosen
+        "a! ab a a c! bc c c b# a>b b>a a>a c>b b>c c>c",  # a restart after a promise
+        "a! ab a ab a b# c! bc* c! bc*",  # after accepting
+        "a! bc a bc a a# a! b>>a c>>a abc*",  # after proposing
+        "a! ab* c! cd*",  # two halves
+        "a! aab* c! ccd*",  # one voice, twice
+    )
+
+    def start(self) -> None:
+        self.proposed: list[str] = []
+        self.decided: dict[int, tuple[str, int]] = {}
+        super().start()
+
+    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
+        self.do("propose", node, self.fresh(dice))
+
+    def propose(self, node: int, value: str) -> None:
+        self.proposed.append(value)
+        self.call(node, "propose", value)
+
+    def output(self, node: int, value: Any) -> None:
+        said = f"node {node} outputs {show(value)}"
+        if value not in self.proposed:
+            raise Flaw("validity", f"{said}, which was never proposed")
+        for other, (earlier, step) in self.decided.items():
+            if earlier != value:
+                self.blame(other, earlier)
+                raise Flaw("agreement", f"{said}, but node {other} has output {earlier!r} in step {step}")
+        self.decided.setdefault(node, (value, len(self.steps)))
+
+    def calm(self) -> None:
+        super().calm()
+        self.last = min(self.alive, key=self.decided.__contains__)
+        for _ in range(len(self.proposed) + 3):
+            if self.last not in self.decided:
+                self.do("propose", self.last, "last")
+                self.drain()
+
+    def finish(self) -> None:
+        if self.last not in self.decided:
+            why = "although it is the only proposer, retries repeatedly, and a majority is up"
+            raise Flaw("progress", f"node {self.last} never decides, {why}")
+
+
+TASKS = (
+    Task("rivals", Consensus, 200, 3, (LOSS, STOPS)),
+    Task("duplicates", Consensus, 40, 4, (LOSS, STOPS, DUPLICATES)),
+    Task("restarts", Consensus, 100, 3, (LOSS, STOPS, DUPLICATES, RESTARTS)),
+)

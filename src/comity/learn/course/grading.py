@@ -1,0 +1,101 @@
+"""Play the runs of a task until one fails, and make that one short."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+from comity.learn.course.run import LIMITS, Flaw, Move, Run, Step, Task
+from comity.learn.course.sandboxes import Sandboxes
+from comity.replica import SeededRng
+
+SHRINKING_CALLS = 3000
+
+
+class Grade(NamedTuple):
+    """What became of a task."""
+
+    task: Task
+    verdict: Literal["passed", "failed", "undecided"]
+    runs: int
+    rule: str = ""
+    why: str = ""
+    steps: Sequence[Step] = ()
+
+
+class Failure(NamedTuple):
+    """A run that broke a rule."""
+
+    flaw: Flaw
+    steps: list[Step]
+    moves: list[Move]
+    at_end: bool
+    """Whether only `finish` saw it. The fair moves are then not among `moves`: none may be left out."""
+
+
+def grade(task: Task, seats: Sandboxes, seed: int = 0, effort: int = 1) -> Grade:
+    """The grade, which depends on nothing but the solution, the seed and the effort."""
+    runs, failure = 0, None
+    try:
+        seats.renew()
+        while not failure and runs < task.runs * effort:
+            runs += 1
+            run = task.kind(task, seats)
+            failure = _play(run, SeededRng(seed, f"{task.name} {runs}"))
+            if not failure and runs % task.runs == 0:
+                seats.renew()
+                twin = task.kind(task, seats)
+                failure = _play(twin, SeededRng(seed, f"{task.name} {runs}"))
+                if not failure and _story(twin) != _story(run):
+                    why = "the solution behaved differently when the run was replayed in new processes"
+                    return Grade(task, "failed", runs, "determinism", why, run.steps)
+        if not failure:
+            return Grade(task, "passed", runs)
+        failure = _shrunk(task, seats, failure)
+    except TimeoutError:
+        seats.close()
+        if not failure:
+            return Grade(task, "undecided", runs, "timeout", "grading timed out; increase --timeout")
+    return Grade(task, "failed", runs, failure.flaw.rule, failure.flaw.why, failure.steps)
+
+
+def _story(run: Run) -> list[list[str]]:
+    """Without what was printed, which may have addresses of objects in it."""
+    return [[s.words, *(each for each in s.effects if not each.startswith("prints"))] for s in run.steps]
+
+
+def _play(run: Run, plan: SeededRng | list[Move], to_end: bool = True) -> Failure | None:
+    moves, at_end = run.moves, False
+    try:
+        run.start()
+        if isinstance(plan, SeededRng):
+            run.attack(plan)
+        else:
+            for move in plan:
+                run.play(move)
+        if to_end:
+            hostile = list(run.moves)
+            run.calm()
+            moves, at_end = hostile, True
+            run.finish()
+    except Flaw as flaw:
+        if flaw.rule == LIMITS:
+            run.seats.close()
+        return Failure(flaw, run.steps, moves, at_end)
+    return None
+
+
+def _shrunk(task: Task, seats: Sandboxes, failure: Failure) -> Failure:
+    """Leave out one move after another, and with it all that it caused, while the same rule is broken."""
+    budget, place, kept = seats.calls + SHRINKING_CALLS, 0, 0
+    while failure.flaw.rule != LIMITS and kept < len(failure.moves) and seats.calls < budget:
+        place %= len(failure.moves)
+        fewer = failure.moves[:place] + failure.moves[place + 1 :]
+        other = _play(task.kind(task, seats), fewer, failure.at_end)
+        if other and other.flaw.rule == LIMITS:
+            break
+        if other and other.flaw.rule == failure.flaw.rule:
+            failure, kept = other, 0
+        else:
+            place, kept = place + 1, kept + 1
+    return failure

@@ -1,0 +1,204 @@
+"""Nodes that send messages, and an adversary that decides what becomes of each.
+
+Deliveries in a uniformly random order seldom hurt a protocol of quorums. So the adversary works in episodes:
+it lets one request make some hops within a bare majority, breaks off in the middle of a hop, and keeps the
+rest of the messages for a worse moment.
+
+Even so the classic mistakes show in only one run of hundreds. So half of the runs follow a *trap*: a schedule
+that never looks into a message, with the roles a to d dealt at random. Its words are:
+
+    a! a?   a is asked to change something, or to look
+    a#      a restarts
+    ab      what was sent during the previous word arrives at a and b; `aab`: twice at a
+    ab*     a and b go on with the last request among themselves
+    a>b     all that is on its way from a to b arrives; `a>>b`: all that ever was
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from typing import Any, NamedTuple
+
+from comity.learn.course.run import LIMITS, STEPS, Flaw, Run, Step, show
+from comity.learn.course.sandboxes import Reply
+from comity.replica import SeededRng
+
+DUPLICATES, LOSS, RESTARTS, STOPS = "duplicates", "loss", "restarts", "stops"
+MESSAGE_BYTES, HOP, SAVED_SHOWN = 1000, 25, 100
+SYLLABLES = tuple(first + second for first in "bdklmrst" for second in "aeiou")
+Name = tuple[int, int, int, int]
+"""Of a message: move, sender, target, and which of those. It stays the same when other moves are left out."""
+
+
+class Letter(NamedTuple):
+    """A message that was sent."""
+
+    sender: int
+    target: int
+    message: str
+    step: int
+
+
+class Network(Run):
+    """A sheet says what is asked of nodes (`request`), and judges what they `output`."""
+
+    networked = True
+    episodes = 8
+    traps: tuple[str, ...] = ()
+
+    def start(self) -> None:
+        self.letters: dict[Name, Letter] = {}
+        self.flying: dict[Name, None] = {}
+        self.alive = list(self.nodes)
+        self.unused = list(range(1000))
+        super().start()
+
+    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
+        """Make a move that gives this node something to do. sign: that of a trap."""
+        raise NotImplementedError
+
+    def output(self, node: int, value: Any) -> None:
+        """Judge an output."""
+        raise NotImplementedError
+
+    def victims(self, dice: SeededRng) -> list[int]:
+        """The nodes that stop for good."""
+        return dice.shuffled(self.nodes)[: (len(self.nodes) - 1) // 2]
+
+    def fresh(self, dice: SeededRng) -> str:
+        """A value that is new in this run. No part of it tells when it was made: that would be a clock."""
+        return f"{dice.pick(SYLLABLES)}-{self.unused.pop(dice.below(len(self.unused))):03}"
+
+    def observe(self, node: int, reply: Reply) -> None:
+        effects, counts = self.steps[-1].effects, Counter[int]()
+        if reply.saved:
+            self.saved[node] = reply.saved
+            effects.append(f"saves {reply.saved[:SAVED_SHOWN]}{'...' * (len(reply.saved) > SAVED_SHOWN)}")
+        for target, message in reply.sent:
+            if type(target) is not int or target not in self.nodes:
+                raise Flaw("error", f"node {node} sends to {show(target)}; valid IDs are {show(*self.nodes)}")
+            if len(message) > MESSAGE_BYTES:
+                raise Flaw(LIMITS, f"node {node} sends a message of more than {MESSAGE_BYTES:,} bytes")
+            if len(self.letters) >= STEPS:
+                raise Flaw(LIMITS, f"the nodes send more than {STEPS:,} messages in one run")
+            counts[target] += 1
+            name = self.number, node, target, counts[target]
+            self.letters[name] = Letter(node, target, message, len(self.steps) - 1)
+            self.flying[name] = None
+        if counts:
+            effects.append(f"sends to {show(*counts)}")
+        for value in reply.outputs:
+            if (words := f"outputs {show(value)}") not in effects:
+                effects.append(words)
+            try:
+                self.output(node, value)
+            except Flaw:
+                self.steps[-1].guilty = True
+                raise
+
+    def blame(self, node: int, value: Any) -> None:
+        """Mark the step in which a node first output what the last output contradicts."""
+        words = f"outputs {show(value)}"
+        next(step for step in self.steps if step.node == node and words in step.effects).guilty = True
+
+    def attack(self, dice: SeededRng) -> None:
+        shaky = dice.pick((0.0, 0.15, 0.4)) if RESTARTS in self.hazards else 0
+        traps = [trap for trap in self.traps if ("d" in trap) == (len(self.nodes) == 4)]
+        traps = [trap for trap in traps if ("#" in trap) == (RESTARTS in self.hazards)]
+        if traps and dice.chance(0.5):
+            self._spring(dice.pick(traps), dice)
+        else:
+            for _ in range(dice.between(1, self.episodes)):
+                self._episode(dice, shaky)
+        for node in self.victims(dice) if STOPS in self.hazards else ():
+            self.do("stop", node)
+        if LOSS in self.hazards and dice.chance(0.7):
+            self.do("lose")
+
+    def _spring(self, trap: str, dice: SeededRng) -> None:
+        roles = dict(zip("abcd", dice.shuffled(self.nodes), strict=False))
+        asked = began = 0
+        for word in trap.split():
+            group = [roles[letter] for letter in word if letter in roles]
+            previous, began = began, self.number
+            if word[-1] in "!?":
+                asked = self.number
+                self.request(group[0], dice, word[-1])
+            elif "#" in word:
+                self.do("restart", *group)
+            elif ">" in word:
+                for name in list(self.letters if ">>" in word else self.flying):
+                    if list(name[1:3]) == group:
+                        self.do("deliver", name)
+            else:
+                hops, since, senders = (5, asked, group) if "*" in word else (1, previous, list(self.nodes))
+                for _ in range(hops):
+                    hop = [name for name in self.flying if name[0] > since and name[1] in senders]
+                    for name in dice.shuffled([n for n in hop for node in group if n[2] == node])[:HOP]:
+                        self.do("deliver", name)
+
+    def _episode(self, dice: SeededRng, shaky: float) -> None:
+        first, *others = dice.shuffled(self.nodes)
+        size = len(others) if dice.chance(0.15) else len(self.nodes) // 2
+        stale, since = dice.pick((0.0, 0.0, 0.2, 0.7)), self.number
+        duplicates = DUPLICATES in self.hazards
+        self.request(first, dice)
+        for left in reversed(range(dice.pick((1, 2, 3, 3, 4, 4, 4, 4, 5)))):
+            if dice.chance(0.1):
+                others = dice.shuffled(others)
+            if dice.chance(0.12):
+                self.request(dice.pick(self.nodes), dice)
+            group = {first, *others[:size]}
+            pool = self.letters if duplicates and dice.chance(0.15) else self.flying
+            hop = [name for name in pool if name[2] in group and (name[0] > since or dice.chance(stale))]
+            since, broken = self.number, not left and dice.chance(0.4)
+            for name in dice.shuffled(hop)[: (len(hop) + 1) // 2 if broken else HOP]:
+                for _ in range(1 + (duplicates and dice.chance(0.15))):
+                    self.do("deliver", name)
+        for node in self.nodes:
+            if dice.chance(shaky):
+                self.do("restart", node)
+
+    def drain(self) -> None:
+        """Deliver messages until there are none."""
+        while self.flying:
+            self.do("deliver", next(iter(self.flying)))
+
+    def calm(self) -> None:
+        self.steps.append(Step(None, "fault-free phase begins: every message is delivered"))
+        self.drain()
+
+    def tick_all(self) -> None:
+        """A tick at every node, and all that comes of it."""
+        for node in self.alive:
+            self.do("tick", node)
+            self.drain()
+
+    def deliver(self, name: Name) -> bool:
+        again = "" if name in self.flying else " again"
+        self.flying.pop(name, None)
+        letter = self.letters.get(name)
+        if not letter or letter.target not in self.alive:
+            return False
+        message = json.loads(letter.message)
+        step = Step(
+            letter.target, f"receive({show(letter.sender, message)}){again}", "receive", [letter.step]
+        )
+        self.call(letter.target, "receive", letter.sender, message, step=step)
+        return True
+
+    def tick(self, node: int) -> None:
+        self.call(node, "tick")
+
+    def lose(self) -> None:
+        self.steps.append(Step(None, f"all in-flight messages are dropped ({len(self.flying)})", "fault"))
+        self.flying.clear()
+
+    def stop(self, node: int) -> None:
+        self.alive.remove(node)
+        self.steps.append(Step(node, "crashes permanently", "fault"))
+
+    def restart(self, node: int) -> None:
+        self.seats.kill(node)
+        self.boot(node, step=Step(node, f"restarts with saved state {self.saved[node][:160]}", "fault"))

@@ -1,0 +1,83 @@
+"""Why a task has failed: its steps as lines, and the same beside a space-time diagram. Time runs down."""
+
+from __future__ import annotations
+
+import math
+from textwrap import wrap
+
+from comity.learn.course.grading import Grade
+from comity.learn.course.run import Step, printable
+from comity.svg import Markup, circle, document, element, path, text
+
+GREY, BLUE, RED = "#868e96", "#1c7ed6", "#e03131"
+COLOURS = {"call": BLUE, "end": BLUE, "receive": GREY, "fault": RED}
+LANE, ROW, COLUMNS, LETTER, MOST = 66, 17, 115, 6.8, 90
+STYLE = f".flaw{{fill:{RED};font-weight:600}}"
+
+
+def _shown(grade: Grade) -> list[tuple[int, Step]]:
+    steps = list(enumerate(grade.steps))
+    if len(steps) > MOST:
+        steps[MOST // 2 : -MOST // 2] = [
+            (MOST // 2, Step(None, f"... {len(steps) - MOST} steps omitted ..."))
+        ]
+    return steps
+
+
+def _line(grade: Grade, step: Step) -> str:
+    who = "" if step.node is None else f"{grade.task.kind.lane} {step.node}: "
+    return printable(who + step.words + (" -> " if step.effects else "") + "; ".join(step.effects))
+
+
+def tell(grade: Grade) -> list[str]:
+    """The steps, numbered from 1."""
+    return [f"{place + 1:3}  {_line(grade, step)}" for place, step in _shown(grade)]
+
+
+def _link(start: tuple[int, int], end: tuple[int, int], lasted: bool, colour: str) -> Markup:
+    right, down = end[0] - start[0], end[1] - start[1]
+    if lasted:
+        return path(f"M{start[0]} {start[1]}v{down}", stroke=BLUE, stroke_width=10, opacity=0.35)
+    if not right:
+        return path(f"M{start[0]} {start[1]}q-30 {down / 2} 0 {down}", stroke=colour, fill="none")
+    turned = f"translate({start[0]} {start[1]}) rotate({math.degrees(math.atan2(down, right)):.2f})"
+    arrow = f"M0 0H{math.hypot(right, down) - 6:.1f}m-7-3l7 3l-7 3"
+    return path(arrow, stroke=colour, fill="none", transform=turned)
+
+
+def draw(sheet: str, grade: Grade) -> str:
+    """The SVG. A message that never arrives has no arrow."""
+    title = f"{sheet}, task {grade.task.name}: {grade.rule}"
+    left, y = LANE * grade.task.nodes + 60, 42
+    back, front = [text(24, 36, title, "title")], []
+    for row in wrap(grade.why, COLUMNS):
+        y += ROW
+        back.append(text(24, y, row, "flaw"))
+    top = y = y + 36
+    points: dict[int, tuple[int, int]] = {}
+    for place, step in _shown(grade):
+        y += 5
+        front.append(text(left - 12, y + ROW, str(place + 1), "small", "end"))
+        if step.node is None:
+            across = f"M24 {y + ROW - 4}H{left - 44}"
+            front.append(path(across, stroke=COLOURS[step.kind], stroke_dasharray="4 4"))
+        else:
+            points[place] = point = 50 + LANE * step.node, y + ROW - 4
+            for cause in filter(points.__contains__, step.causes):
+                colour = RED if grade.steps[cause].kind == "fault" else GREY
+                back.append(_link(points[cause], point, step.kind == "end", colour))
+            front.append(circle(*point, 4.5, fill=COLOURS[step.kind]))
+            if step.guilty:
+                front.append(circle(*point, 9, "breaks the rule", fill="none", stroke=RED, stroke_width=2))
+        weight = 700 if any(each.startswith("outputs") for each in step.effects) else ""
+        ink, in_effects = RED if step.guilty else BLUE, False
+        for row in wrap(_line(grade, step), COLUMNS):
+            y += ROW
+            cause_words, arrow, effects = ("", "", row) if in_effects else f" {row} ".partition(" -> ")
+            in_effects |= bool(arrow)
+            after = element("tspan", arrow and " → ", effects, fill=ink, font_weight=weight)
+            front.append(element("text", cause_words, after, x=left, y=y))
+    for node in range(grade.task.nodes):
+        back.append(text(50 + LANE * node, top - 6, f"{grade.task.kind.lane} {node}", "head", "middle"))
+        back.insert(0, path(f"M{50 + LANE * node} {top}V{y + 8}", stroke="#ced4da"))
+    return document(left + COLUMNS * LETTER, y + 28, title, [*back, *front], STYLE)

@@ -1,0 +1,78 @@
+"""Which clock tells what happened before what (Lamport 1978)? Three are held against the truth."""
+
+from __future__ import annotations
+
+from itertools import combinations
+from typing import NamedTuple
+
+from comity.clocks import LamportTime, VectorClock
+from comity.learn.lab.cores import NODES
+from comity.learn.lab.pictures import Arrow, Mark, Panel
+from comity.replica import SeededRng
+
+SKEW = {1: 0, 2: 6, 3: -6}
+"""By how much each wall clock is wrong. One event happens in each unit of time."""
+
+
+class Stamped(NamedTuple):
+    """An event, and what each clock showed."""
+
+    node: int
+    wall: int
+    lamport: LamportTime
+    vector: VectorClock
+    past: frozenset[int] = frozenset()
+    """The numbers of this event and of all from which a path leads to it. No clock is asked for that."""
+    sent: int | None = None
+    """The number of the event whose message it receives."""
+
+
+def talk(seed: int, length: int) -> list[Stamped]:
+    """Nodes send and receive at random."""
+    stream = SeededRng(seed, "talk")
+    last = {node: Stamped(node, 0, LamportTime(0, node), VectorClock()) for node in NODES}
+    mail: dict[int, list[int]] = {node: [] for node in NODES}
+    events: list[Stamped] = []
+    for now in range(length):
+        node = stream.pick(NODES)
+        own = last[node]
+        if mail[node] and stream.chance(0.7):
+            sent = mail[node].pop(0)
+            cause = events[sent]
+            stamps = own.lamport.receive(cause.lamport), own.vector.receive(node, cause.vector)
+            last[node] = Stamped(node, now + SKEW[node], *stamps, own.past | cause.past | {now}, sent)
+        else:
+            mail[stream.pick([other for other in NODES if other != node])].append(now)
+            stamps = own.lamport.tick(), own.vector.tick(node)
+            last[node] = Stamped(node, now + SKEW[node], *stamps, own.past | {now})
+        events.append(last[node])
+    return events
+
+
+def judge(events: list[Stamped], clock: str) -> dict[str, int | str]:
+    """Of all pairs of events, how many the clock (wall, lamport or vector) tells wrongly."""
+    causal, concurrent = [], []
+    for a, b in combinations(events, 2):
+        first, second = getattr(a, clock), getattr(b, clock)
+        if a.past < b.past:
+            causal.append(not first < second)
+        else:
+            concurrent.append(first < second or second < first)
+    return {
+        "clock": clock,
+        "causal_pairs": len(causal),
+        "cause_not_first": sum(causal),
+        "concurrent_pairs": len(concurrent),
+        "ordered_anyway": sum(concurrent),
+    }
+
+
+def panel(events: list[Stamped]) -> Panel:
+    """The events with their stamps."""
+    shown = Panel("Each event shows its Lamport timestamp and its vector clock", [], [])
+    for now, each in enumerate(events):
+        vector = " ".join(str(each.vector.count(node)) for node in NODES)
+        shown.marks.append(Mark(now, each.node, f"{each.lamport.counter} [{vector}]"))
+        if each.sent is not None:
+            shown.arrows.append(Arrow(each.sent, events[each.sent].node, now, each.node))
+    return shown

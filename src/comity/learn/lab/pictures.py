@@ -1,0 +1,65 @@
+"""Small space-time diagrams, one below another. Unlike the simulator's they have steps, and words at each."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from comity.simulator.diagrams.space_time import STYLE
+from comity.svg import circle, document, path, text
+
+GREY, BLUE, RED = "#868e96", "#1c7ed6", "#e03131"
+LEFT, LANE, PANEL = 140, 62, 215
+
+
+class Arrow(NamedTuple):
+    """A message. Lanes count from 1."""
+
+    sent: int
+    sender: int
+    arrived: int
+    target: int
+    colour: str = GREY
+
+
+class Mark(NamedTuple):
+    """An event."""
+
+    time: int
+    lane: int
+    words: str
+    colour: str = GREY
+
+
+class Panel(NamedTuple):
+    """One run."""
+
+    heading: str
+    arrows: list[Arrow]
+    marks: list[Mark]
+    lanes: tuple[str, ...] = ("node 1", "node 2", "node 3")
+
+
+def draw(title: str, panels: Sequence[Panel]) -> str:
+    """The SVG; time runs to the right, at the same pace in all panels."""
+    width = max(1000, LEFT + 60 + 66 * max(len(panel.marks) for panel in panels))
+    scale = (width - LEFT - 60) / max(1, *(mark.time for panel in panels for mark in panel.marks))
+    parts = [text(24, 36, title, "title")]
+    for place, panel in enumerate(panels):
+        top = 48 + place * PANEL
+        parts.append(text(24, top + 22, panel.heading, "head"))
+        for lane, name in enumerate(panel.lanes, 1):
+            y = top + lane * LANE
+            parts += [text(24, y + 4, name), path(f"M{LEFT - 40} {y}H{width - 24}", stroke="#ced4da")]
+        for sent, sender, arrived, target, colour in panel.arrows:
+            across, down = (arrived - sent) * scale, (target - sender) * LANE
+            angle = math.degrees(math.atan2(down, across))
+            turned = f"translate({LEFT + sent * scale:.1f} {top + sender * LANE}) rotate({angle:.2f})"
+            line = f"M0 0H{math.hypot(across, down) - 5:.1f}m-7-3l7 3l-7 3"
+            parts.append(path(line, class_="m", stroke=colour, transform=turned))
+        for time, lane, words, colour in panel.marks:
+            x, y = LEFT + time * scale, top + lane * LANE
+            beside = y + 19 if lane == len(panel.lanes) else y - 10
+            parts += [circle(x, y, 4, fill=colour), text(x, beside, words, "mark", "middle")]
+    return document(width, 60 + len(panels) * PANEL, title, parts, STYLE)

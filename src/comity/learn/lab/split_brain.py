@@ -1,0 +1,64 @@
+"""Two workers take turns at a lease, and add 1 to a counter while they hold it. Sometimes one stands still.
+
+Leases never overlap, and each worker resolves to write early in its own. The pause comes after that.
+"""
+
+from __future__ import annotations
+
+from comity.learn.lab.pictures import BLUE, GREY, RED, Arrow, Mark, Panel
+from comity.replica import SeededRng
+from comity.simulator.runtime.event_loop import EventLoop
+
+LEASE = 10
+TURNS = 4
+STORE = 2
+LANES = ("worker A", "store", "worker B")
+
+
+class Play:
+    """One run. With fencing the store refuses a token below the highest that it has seen, in a read too."""
+
+    def __init__(self, seed: int, fencing: bool) -> None:
+        self.world, self.fencing = EventLoop(), fencing
+        self.counter = self.highest = self.acknowledged = self.refused = 0
+        self.panel = Panel("With fencing" if fencing else "Without fencing", [], [], LANES)
+        stream = SeededRng(seed, "pauses")
+        for token in range(1, TURNS + 1):
+            pause = stream.between(1, LEASE + 4) if stream.chance(0.3) else 0
+            self.world.at((token - 1) * LEASE, self._begin, 1 if token % 2 else 3, token, pause)
+        self.world.run_until((TURNS + 2) * LEASE)
+
+    @property
+    def lost(self) -> int:
+        """Increments that were acknowledged and are not in the counter."""
+        return self.acknowledged - self.counter
+
+    def _begin(self, worker: int, token: int, pause: int) -> None:
+        now = self.world.now_ns
+        self.highest = max(self.highest, token)
+        self.panel.arrows.append(Arrow(now, STORE, now + 1, worker))
+        self.panel.marks.append(Mark(now + 1, worker, f"lease {token}: reads {self.counter}"))
+        if pause > 2:
+            self.panel.marks.append(Mark(now + 3 + pause, worker, "resumes", RED))
+        self.world.after(4 + pause, self._write, worker, token, self.counter + 1)
+
+    def _write(self, worker: int, token: int, value: int) -> None:
+        now = self.world.now_ns
+        if self.fencing and token < self.highest:
+            self.refused += 1
+            words, colour = "rejected", BLUE
+        else:
+            words, colour = f"{self.counter} → {value}", GREY if value > self.counter else RED
+            self.counter, self.acknowledged = value, self.acknowledged + 1
+        self.panel.arrows.append(Arrow(now - 1, worker, now, STORE, colour))
+        self.panel.marks.append(Mark(now, STORE, words, colour))
+
+
+def count(seeds: range, fencing: bool) -> dict[str, int]:
+    """What many runs come to."""
+    counts = {"fencing": fencing, "runs": len(seeds), "acknowledged": 0, "refused": 0, "lost": 0}
+    for seed in seeds:
+        play = Play(seed, fencing)
+        for name in ("acknowledged", "refused", "lost"):
+            counts[name] += getattr(play, name)
+    return counts

@@ -1,0 +1,136 @@
+"""A configuration as Fischer, Lynch and Paterson have it: the nodes' states, and what is on its way.
+
+A step gives one event to one node. Each node has its own clock, which only its own steps move, so steps of
+different nodes commute (their lemma 1), also in protocols with time-outs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+from comity.learn.lab.cores import NODES, Message, Raft, Rounds
+from comity.replica import NEVER, EntryKind, SeededRng
+from comity.replica.logged import MILLISECOND_NS
+
+
+class Refuted(Exception):
+    """A protocol was not safe, or a proof did not hold."""
+
+
+class Event(NamedTuple):
+    """A message on its way, or a time-out. Events are ordered by when they are due."""
+
+    due_ns: int
+    sender: int
+    number: int
+    """How many events the sender had made before."""
+    target: int
+    message: Any
+    """None for a time-out."""
+
+    @property
+    def words(self) -> str:
+        """What it says, in short."""
+        if isinstance(self.message, Message):
+            return f"{self.message.kind} {'?' if self.message.value is None else self.message.value}"
+        return "time-out" if self.message is None else type(self.message).__name__
+
+    def __str__(self) -> str:
+        if self.message is None:
+            return f"node {self.target} times out"
+        message = self.message
+        when = f"round {message.round}" if isinstance(message, Message) else f"term {message.term}"
+        return f"node {self.target} receives from node {self.sender}: {self.words} ({when})"
+
+
+class System:
+    """Three cores and their events. Nothing is ever lost, repeated or changed."""
+
+    def __init__(self, core: type[Rounds | Raft], inputs: Sequence[int], seed: int, even: bool) -> None:
+        self.inputs = inputs
+        self.cores = {node: core(node, value, seed) for node, value in zip(NODES, inputs, strict=True)}
+        stream = SeededRng(seed, "links")
+        self.links_ms = {(a, b): 1 if even else stream.between(1, 5) for a in NODES for b in NODES}
+        """How long a message takes at least."""
+        self.pending: list[Event] = []
+        self.decisions: dict[int, int] = {}
+        self.clocks_ns = dict.fromkeys(NODES, 0)
+        self.made = dict.fromkeys(NODES, 0)
+        self.timeouts = True
+        self.shared: set[int] = set()
+        """Nodes whose cores a fork has too: they are copied before they take a step."""
+        for node in NODES:
+            self.cores[node].start(0)
+            self._carry_out(node)
+
+    @property
+    def decision(self) -> int | None:
+        """What anybody has decided."""
+        return next(iter(self.decisions.values()), None)
+
+    def step(self, event: Event) -> list[Event]:
+        """Let a pending event happen, and return those that it causes."""
+        self.pending.remove(event)
+        node = event.target
+        if node in self.shared:
+            self.shared.remove(node)
+            self.cores[node] = self.cores[node].copy()
+        now_ns = self.clocks_ns[node] = max(self.clocks_ns[node], event.due_ns)
+        if event.message is None:
+            self.cores[node].wake(now_ns)
+        else:
+            self.cores[node].receive(now_ns, event.sender, event.message)
+        return self._carry_out(node)
+
+    def _carry_out(self, node: int) -> list[Event]:
+        core, now_ns, before = self.cores[node], self.clocks_ns[node], len(self.pending)
+        effects = core.take(now_ns)
+        for send in effects.send:
+            self._add(now_ns + self.links_ms[node, send.peer] * MILLISECOND_NS, node, send.peer, send.message)
+        if self.timeouts and (due_ns := core.deadline_ns) != NEVER:
+            timers = (each for each in self.pending if each.message is None and each.target == node)
+            if all(each.due_ns > due_ns for each in timers):
+                self._add(due_ns, node, node, None)
+        for entry in effects.apply:
+            if entry.kind == EntryKind.COMMAND:
+                value = self.decisions.setdefault(node, entry.payload[0])
+                if value != self.decision or value not in self.inputs:
+                    raise Refuted(f"the inputs are {self.inputs}, and the nodes decide {self.decisions}")
+        return self.pending[before:]
+
+    def _add(self, due_ns: int, sender: int, target: int, message: object) -> None:
+        self.pending.append(Event(due_ns, sender, self.made[sender], target, message))
+        self.made[sender] += 1
+
+    def fork(self) -> System:
+        """A system in which steps can be tried without touching this one."""
+        twin = object.__new__(System)
+        twin.__dict__ = dict(self.__dict__)
+        twin.cores, twin.pending, twin.decisions = dict(self.cores), list(self.pending), dict(self.decisions)
+        twin.clocks_ns, twin.made = dict(self.clocks_ns), dict(self.made)
+        self.shared, twin.shared = set(NODES), set(NODES)
+        return twin
+
+    def outcome(self, schedule: Iterable[Event]) -> int | None:
+        """What a fork decides by these steps; None also where one of them is not possible."""
+        twin = self.fork()
+        for event in schedule:
+            if event not in twin.pending:
+                return None
+            twin.step(event)
+        return twin.decision
+
+    def with_coins(self, seed: int) -> System:
+        """A fork with the same past, whose coins will fall by another seed."""
+        twin = self.fork()
+        for node, core in self.cores.items():
+            assert isinstance(core, Rounds)
+            twin.cores[node] = other = core.copy()
+            other.seed = seed
+        return twin
+
+    def end_timeouts(self) -> None:
+        """From now on nobody is suspected, which is right, for nobody has crashed."""
+        self.timeouts = False
+        self.pending = [each for each in self.pending if each.message is not None]

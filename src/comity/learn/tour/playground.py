@@ -1,0 +1,185 @@
+"""Three real nodes, and the lines that can be typed at them."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import socket
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import hiredis
+
+from comity.chaos.cluster import serve_command
+from comity.chaos.network import Loopback
+from comity.chaos.processes import ProcessFailed, wait_until
+from comity.formats import resp
+from comity.learn.tour.tcp_proxy import CHUNK_BYTES, PartitionProxy
+from comity.ops.admin_http import ask
+from comity.ops.local.child import Child
+
+NODES = (1, 2, 3)
+READY_TIMEOUT_S = 60.0
+ANSWER_TIMEOUT_S = 30.0
+COMMAND_TIMEOUT_S = 180.0
+STREAMS = ("monitor", "subscribe", "psubscribe", "ssubscribe")
+"""Redis commands that are answered more than once."""
+OUTLIVING = (["up"], ["backup", "start"])
+"""Commands of comity that could leave a process behind."""
+
+
+class Playground:
+    """The nodes keep their data in the directory, and end with this process however that ends."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        network = Loopback(NODES)
+        self.endpoints = {node: network.endpoint(node) for node in NODES}
+        self.url = "redis://" + ",".join(each.redis_address for each in self.endpoints.values())
+        self.cables = PartitionProxy({node: each.peer_port for node, each in self.endpoints.items()})
+        members = [replace(each, peer_port=self.cables.port(node)) for node, each in self.endpoints.items()]
+        self.children: dict[int, Child] = {}
+        for node, endpoint in self.endpoints.items():
+            command = serve_command(endpoint, members, directory / f"comity-data/node-{node}", "rocksdb")
+            self.children[node] = Child(node, command, directory / f"node-{node}.log")
+        self.connections: dict[int, socket.socket] = {}
+        """They stay open from line to line, as MULTI and AUTH need it."""
+
+    @property
+    def running(self) -> list[int]:
+        """The nodes that have a process."""
+        return [node for node, child in self.children.items() if child.process and child.code is None]
+
+    def mend(self) -> None:
+        """Have all nodes serve, and forget logins and open transactions. Raises `ProcessFailed` and
+        `TimeoutError`."""
+        for node in NODES:
+            self._hang_up(node)
+        self.cables.cut.clear()
+        self._start()
+        wait_until(self._leader, READY_TIMEOUT_S, "a leader", 0.1)
+
+    def close(self) -> None:
+        """Leave nothing running."""
+        for node in self.running:
+            self._kill(node)
+        self.cables.close()
+
+    def run(self, line: str, *, captured: bool = True) -> str:
+        """What a line answers. A command of comity that is not captured has the terminal to itself."""
+        try:
+            match shlex.split(line):
+                case ["comity", *words]:
+                    return self._comity(words, captured)
+                case ["kill", which]:
+                    return self._kill(self._node(which))
+                case ["start"]:
+                    return self._start()
+                case ["cut", which]:
+                    self.cables.cut.add(node := self._node(which))
+                    return f"node {node} is partitioned from the others; clients can still reach it"
+                case ["heal"]:
+                    self.cables.cut.clear()
+                    return "the network is healed"
+                case ["kill" | "start" | "cut" | "heal", *_]:
+                    raise ValueError("expected kill NODE, start, cut NODE or heal")
+                case [at, *words] if at.startswith("@"):
+                    return self._redis(self._node(at[1:]), words)
+                case words:
+                    return self._redis(min(self.running, key=self.cables.cut.__contains__, default=1), words)
+        except (ValueError, subprocess.TimeoutExpired) as error:
+            return f"(error) {error}"
+
+    def _node(self, word: str) -> int:
+        if word in map(str, NODES):
+            return int(word)
+        if word != "leader":
+            raise ValueError(f"unknown node {word!r}; use 1, 2, 3 or leader")
+        if leader := self._leader():
+            return leader
+        raise ValueError("there is no leader at the moment; see comity status")
+
+    def _leader(self) -> int:
+        """The running node that a majority follows, or 0."""
+        told = [ask(self.endpoints[node].admin_address, "/status") for node in self.running]
+        leaders = [status["groups"]["default"]["leader"] for status in told if status]
+        return next((node for node in self.running if 2 * leaders.count(node) > len(NODES)), 0)
+
+    def _kill(self, node: int) -> str:
+        if node not in self.running:
+            raise ValueError(f"node {node} is already down; type start to restart it")
+        self.children[node].wait(0)  # It kills what has not ended by then.
+        self._hang_up(node)
+        return f"node {node} was killed with SIGKILL"
+
+    def _start(self) -> str:
+        dead = [node for node in NODES if node not in self.running]
+        for node in dead:
+            self._hang_up(node)
+            self.children[node].start()
+        if not self.cables.cut:
+            wait_until(lambda: all(map(_serves, self.children.values())), READY_TIMEOUT_S, "the nodes")
+        return "\n".join(f"node {node} restarted" for node in dead) or "all nodes are running"
+
+    def _comity(self, words: list[str], captured: bool) -> str:
+        if any(words[: len(each)] == each for each in OUTLIVING):
+            raise ValueError("that command could outlive the tour; run it in another terminal")
+        done = subprocess.run(
+            [sys.executable, "-u", "-m", "comity.console.main", *words],
+            cwd=self.directory,
+            env=os.environ | {"COMITY_URL": self.url},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE if captured else None,
+            stderr=subprocess.STDOUT,
+            timeout=COMMAND_TIMEOUT_S if captured else None,
+            text=True,
+            check=False,
+        )
+        return (done.stdout or "").strip("\n")
+
+    def _redis(self, node: int, words: Sequence[str]) -> str:
+        """Without redis-py, which rewords errors and hides lost connections."""
+        host, port = self.endpoints[node].host, self.endpoints[node].redis_port
+        if not words:
+            raise ValueError(f"expected a command, as in @{node} PING")
+        if words[0].lower() in STREAMS:
+            raise ValueError(f"run that command in another terminal: redis-cli -p {port}")
+        if node not in self.running:
+            raise ValueError(f"node {node} is down; type start to restart it")
+        reader, reply = hiredis.Reader(encoding="utf-8", errors="backslashreplace"), False
+        try:
+            if node not in self.connections:
+                self.connections[node] = socket.create_connection((host, port), ANSWER_TIMEOUT_S)
+            self.connections[node].sendall(resp.array([resp.bulk(word.encode()) for word in words]))
+            while (reply := reader.gets()) is False:
+                if not (data := self.connections[node].recv(CHUNK_BYTES)):
+                    raise ConnectionError("the node closed the connection")
+                reader.feed(data)
+        except OSError as error:
+            raise ValueError(f"node {node} did not reply: {error}") from None
+        finally:
+            if reply is False:  # A late reply would be taken for that of the next command.
+                self._hang_up(node)
+        return _written(reply)
+
+    def _hang_up(self, node: int) -> None:
+        if node in self.connections:
+            self.connections.pop(node).close()
+
+
+def _serves(child: Child) -> bool:
+    if child.code is not None:
+        raise ProcessFailed(f"node {child.node} exited: {' '.join(child.last_words())}")
+    return child.ready or child.becomes_ready()
+
+
+def _written(reply: object) -> str:
+    if isinstance(reply, list):
+        items = (_written(item).replace("\n", "\n   ") for item in reply)
+        return "\n".join(f"{number}) {item}" for number, item in enumerate(items, 1)) or "(empty)"
+    if isinstance(reply, hiredis.ReplyError):
+        return f"(error) {reply}"
+    return "(nil)" if reply is None else str(reply)

@@ -1,0 +1,86 @@
+"""How long reads take from everywhere where a keyspace has one replica in each zone.
+
+Every node says in which zone it is, so replicas keep apart, and a node without one asks the nearest. At each
+node clients read at every level that the keyspace gives, and write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from comity.measure.clients import OK, READ, Probes
+from comity.measure.keyspaces import MILLISECOND_NS, Kind, Measuring, settings_for
+from comity.simulator.runtime.topologies import Topology
+from comity.simulator.sim_profiles import NAME
+
+PERIOD_MS = 100
+WATCHED_MS = 6_000
+
+
+class Place(msgspec.Struct, frozen=True, kw_only=True):
+    """What clients of one node see. Latencies are medians in milliseconds, -1 where nothing succeeded."""
+
+    node: int
+    zone: str
+    holds: bool
+    """Whether it has a replica."""
+    reads: dict[str, float]
+    """By level."""
+    write: float
+
+
+def places(kind: Kind, topology: Topology, seeds: Sequence[int]) -> list[Place]:
+    """What is seen at every node, over all seeds. Raises `errors.ViolationFound`."""
+    took: dict[tuple[int, str], list[int]] = {}
+    holders: set[int] = set()
+    for seed in seeds:
+        cluster = _cluster(kind, topology, seed)
+        groups = cluster.catalogue().groups_of(NAME)
+        holders.update(node for group in groups for node in group.view.nodes)
+        for level, probes in _asked(cluster, kind, len(topology.regions)).items():
+            for sample in probes.samples:
+                if sample.outcome == OK:
+                    column = level if sample.kind == READ else ""
+                    took.setdefault((sample.node, column), []).append(sample.took_ns)
+    levels = _levels(kind, len(topology.regions))
+    return [
+        Place(
+            node=node,
+            zone=zone,
+            holds=node in holders,
+            reads={level: _median_ms(took.get((node, level), [])) for level in levels},
+            write=_median_ms(took.get((node, ""), [])),
+        )
+        for node, zone in enumerate(topology.nodes, 1)
+    ]
+
+
+def _cluster(kind: Kind, topology: Topology, seed: int) -> Measuring:
+    settings = settings_for(topology, 2_500, zones=topology.nodes, replicas=len(topology.regions))
+    cluster = Measuring(kind, topology, seed, settings)
+    cluster.settle()
+    cluster.begin()
+    return cluster
+
+
+def _levels(kind: Kind, replicas: int) -> tuple[str, ...]:
+    promise = kind.promise(replicas)
+    return promise.levels if promise is not None else (kind.level_of(replicas),)
+
+
+def _asked(cluster: Measuring, kind: Kind, replicas: int) -> dict[str, Probes]:
+    """By level, what was asked at it."""
+    asked = {}
+    for level in _levels(kind, replicas):
+        probes = Probes(cluster, prefix=f"{NAME}:{level}.", level=level, keys=1)
+        probes.marking = False
+        probes.start(PERIOD_MS * MILLISECOND_NS)
+        asked[level] = probes
+    cluster.pass_time(WATCHED_MS)
+    return asked
+
+
+def _median_ms(took_ns: Sequence[int]) -> float:
+    return sorted(took_ns)[len(took_ns) // 2] / MILLISECOND_NS if took_ns else -1.0

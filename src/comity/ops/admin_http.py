@@ -1,0 +1,43 @@
+"""Talking to admin ports."""
+
+from __future__ import annotations
+
+import json
+import urllib.error
+from typing import Any
+
+from comity.ops.login import current
+from comity.server.http_client import open_url
+
+TIMEOUT_S = 20.0
+
+
+def ask(address: str, path: str, timeout_s: float = 2.0) -> dict[str, Any] | None:
+    """GET JSON; None when there is no answer."""
+    try:
+        with _opened(address, path, None, timeout_s) as answer:
+            found = json.loads(answer.read())
+            return found if isinstance(found, dict) else None
+    except (OSError, ValueError, urllib.error.URLError):
+        return None
+
+
+def _opened(address: str, path: str, body: bytes | None, timeout_s: float) -> Any:
+    """The answer to a request by whom this process is logged in as."""
+    login = current()
+    headers = {**login.for_http, **({"Content-Type": "application/json"} if body is not None else {})}
+    return open_url(f"http{'s' * login.secure}://{address}{path}", body, headers, timeout_s, login.context)
+
+
+def order(address: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+    """POST JSON; (HTTP status, answer), status 0 when there is no answer."""
+    try:
+        with _opened(address, path, json.dumps(body).encode(), TIMEOUT_S) as answer:
+            return answer.status, json.loads(answer.read())
+    except urllib.error.HTTPError as error:
+        try:
+            return error.code, json.loads(error.read())
+        except ValueError:
+            return error.code, {"error": str(error)}
+    except (OSError, ValueError, urllib.error.URLError) as error:
+        return 0, {"error": f"the admin port {address} is unreachable: {error}"}

@@ -1,0 +1,125 @@
+"""Checks of a cluster that runs, from where this command is."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator, Mapping, Sequence
+
+from comity.node.groups.peers import LOST_STATE
+from comity.ops import admin_http
+from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, judged
+from comity.ops.node_status import STATUS_TIMEOUT_S, Seen
+from comity.ops.redis_connection import connect
+from comity.version import __version__
+
+APART_MS = 500
+"""Clocks that are kept in time are much closer."""
+ALL_OFF_MS = 5_000
+
+
+def _lost_state(node: Seen) -> bool:
+    return node.status is not None and f"node {node.node} {LOST_STATE}" in node.status.get("health", "")
+
+
+def nodes(seen: Sequence[Seen]) -> Iterator[Finding]:
+    """Whether all members serve."""
+    for each in seen:
+        if each.status is None and not each.redis:
+            text = f"node {each.node} cannot be checked, because the cluster has no Redis address for it"
+            yield Finding(WARNING, "nodes", text, f"comity member update {each.node} PEER REDIS")
+        elif each.status is None:
+            remedy = "start the node; if it exits again, read the last line of its log"
+            yield Finding(PROBLEM, "nodes", f"node {each.node} is unreachable at {each.redis}", remedy)
+        elif not each.status["ready"]:
+            text = f"node {each.node} is not ready: {each.status['health']}"
+            remedy = "start the nodes that are down, and see `comity logs`"
+            if _lost_state(each):
+                remedy = f"restart it on its original data directory, or run `comity rebuild {each.node}`"
+            yield Finding(PROBLEM, "nodes", text, remedy)
+        elif each.status["insecure"]:
+            text = f"node {each.node} runs with --insecure, which does not require TLS or authentication"
+            yield Finding(WARNING, "nodes", text, "create certificates and an admin user with `comity init`")
+    if all(each.status and each.status["ready"] for each in seen):
+        yield Finding(FINE, "nodes", f"all members are healthy: {', '.join(str(each.node) for each in seen)}")
+
+
+def links(seen: Sequence[Seen]) -> Iterator[Finding]:
+    """Whether the nodes that answer reach one another, and their admin ports are reached from here."""
+    answering = [(each, each.status) for each in seen if each.status is not None]
+    found = []
+    for each, status in answering:
+        for other, _ in answering:
+            if _lost_state(each) or _lost_state(other):
+                continue  # The peers refuse this connection on purpose; `nodes` reports why.
+            if other.node in each.addresses and status["links"].get(str(other.node)) is False:
+                address = each.addresses[other.node]["peer"]
+                text = f"node {each.node} cannot reach node {other.node} at {address}"
+                remedy = "open that port in the firewall, or correct the address with `comity member update`"
+                found.append(Finding(PROBLEM, "ports", text, remedy))
+        if not each.admin or (admin_http.ask(each.admin, "/status") or {}).get("node") != each.node:
+            text = f"the admin port of node {each.node} is unreachable from this machine"
+            remedy = (
+                "set a reachable --admin address; `comity member` and `comity rebuild` need the "
+                "leader's admin port"
+            )
+            found.append(Finding(WARNING, "ports", text, remedy))
+    yield from found or [Finding(FINE, "ports", "all responding nodes can reach each other")]
+
+
+def versions(seen: Sequence[Seen]) -> Iterator[Finding]:
+    """Whether all run the same."""
+    running = {__version__: ["this command"]}
+    for each in seen:
+        if each.status is not None:
+            running.setdefault(each.status["version"], []).append(f"node {each.node}")
+    text = "; ".join(f"{version}: {', '.join(names)}" for version, names in running.items())
+    yield judged(len(running) > 1, WARNING, "versions", text, "finish the upgrade, one node at a time")
+
+
+def clocks_and_alerts(seen: Sequence[Seen]) -> Iterator[Finding]:
+    """One answer of each node has both."""
+    ahead_ms: dict[int, tuple[float, float]] = {}
+    alerts: dict[str, Finding] = {}
+    logs_ahead_ms: dict[str, int] = {}
+    for each in seen:
+        if each.status is None:
+            continue
+        with connect(each.redis, STATUS_TIMEOUT_S) as client:
+            client.ping()
+            before_ms = 1000 * time.time()
+            told = json.loads(client.execute_command("COMITY.CLUSTER"))
+            ahead_ms[each.node] = (told["at_ms"] - 1000 * time.time(), told["at_ms"] + 1 - before_ms)
+        logs_ahead_ms |= told.get("logs_ahead_ms", {})
+        for alert in told["alerts"]:
+            remedy = told["remedies"].get(alert["name"].partition(" ")[0], "see `comity alerts`")
+            alerts[alert["name"]] = Finding(PROBLEM, "alerts", f"{alert['name']}: {alert['text']}", remedy)
+        for name, sentences in told.get("ineffective_settings", {}).items():
+            # This replaces the alert of the same name, and does not wait for it to fire.
+            text, remedy = f"keyspace {name}: {'; '.join(sentences)}", told["remedies"]["setting-ineffective"]
+            alerts[f"setting-ineffective keyspace {name}"] = Finding(WARNING, "settings", text, remedy)
+    yield clocks(ahead_ms)
+    if (off_ms := min(max(least, -most) for least, most in ahead_ms.values())) > ALL_OFF_MS:
+        text = f"every node's clock differs from this machine's by {off_ms / 1000:,.0f} s or more"
+        yield Finding(WARNING, "clocks", text, "correct the wrong clocks, then run `comity doctor` again")
+    for name, log_ms in sorted(logs_ahead_ms.items()):
+        text = f"the time of {name} is {log_ms // 1000:,} s ahead of the clocks, so its keys do not expire"
+        yield Finding(PROBLEM, "clocks", text, "correct the clocks, then run `comity fix-clock`")
+    yield from alerts.values() or [Finding(FINE, "alerts", "none")]
+
+
+def clocks(ahead_ms: Mapping[int, tuple[float, float]]) -> Finding:
+    """ahead_ms: by node, how far its clock is ahead of this machine's, at least and at most. A slow answer
+    makes that range wide, and is not taken for a wrong clock."""
+    first = max(ahead_ms, key=lambda node: ahead_ms[node][0])
+    last = min(ahead_ms, key=lambda node: ahead_ms[node][1])
+    if (apart_ms := ahead_ms[first][0] - ahead_ms[last][1]) > APART_MS:
+        text = f"the clock of node {first} is {apart_ms:.0f} ms ahead of that of node {last}"
+        return Finding(
+            WARNING,
+            "clocks",
+            text,
+            "run chronyd or systemd-timesyncd; key expiration depends on these clocks",
+        )
+    ends = [end for both in ahead_ms.values() for end in both]
+    return Finding(FINE, "clocks", f"node clocks agree within {max(ends) - min(ends):.0f} ms")

@@ -1,0 +1,124 @@
+"""Checks of this machine, and of the data directories on it. They need no node that runs."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import statistics
+import tempfile
+import time
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from comity.formats.errors import CorruptLog
+from comity.node import WriteAheadLog
+from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, judged
+from comity.ops.local.preflight import taken
+from comity.server.datadir import identity_of, user_of, written_in
+from comity.server.encryption import is_sealed
+from comity.server.listener import descriptors_for, split_address
+from comity.server.replacement import ASIDE, successor_in
+
+SYNCS = 50
+SYNCS_S = 1.0
+SLOW_SYNC_MS = 10.0
+LARGE_LOG_BYTES = 100_000_000
+FORGETFUL = ("tmpfs", "ramfs", "overlay")
+"""File systems that end with their machine or container."""
+
+
+def ports(addresses: Collection[str]) -> Iterator[Finding]:
+    """Whether nodes that do not run could listen."""
+    reasons = {address: reason for address in addresses if (reason := taken(*split_address(address)))}
+    for address, reason in reasons.items():
+        remedy = "stop the process that uses it (see `ss -ltnp`), or choose another address or --base-port"
+        yield Finding(PROBLEM, "ports", f"cannot listen on {address}: {reason}", remedy)
+    if addresses and not reasons:
+        yield Finding(FINE, "ports", f"all {len(addresses)} ports of stopped nodes are free")
+
+
+def limits(process: int, clients: int) -> Iterator[Finding]:
+    """Those of a node's process; for 0, those that a node would inherit from here."""
+    lines = Path(f"/proc/{process or 'self'}/limits").read_text(encoding="ascii").splitlines()
+    said = {line[:26].strip(): line[26:].split() for line in lines}
+    most, size = int(said["Max open files"][1]), said["Max file size"][0]
+    wanted = descriptors_for(clients)
+    text = f"the open file limit is {most:,}; a node needs {wanted:,} for {clients:,} clients"
+    yield judged(most < wanted, WARNING, "limits", text, "raise `ulimit -Hn`, or LimitNOFILE= of systemd")
+    if size != "unlimited":
+        yield Finding(PROBLEM, "limits", f"the file size limit is {size} bytes", "set `ulimit -f unlimited`")
+
+
+def disk(data: Path) -> Iterator[Finding]:
+    """The room, kind and speed of the disk that a directory is on, or will be."""
+    there = next(path for path in (data.resolve(), *data.resolve().parents) if path.exists())
+    room = shutil.disk_usage(there)
+    text = f"{room.free / 1e9:.1f} of {room.total / 1e9:.1f} GB are free at {there}"
+    yield judged(
+        10 * room.free < room.total,
+        WARNING,
+        "disk",
+        text,
+        "free up space; a node rejects writes when its disk is full",
+    )
+    mounts = [line.split() for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines()]
+    kinds = {Path(words[1]): words[2] for words in mounts}
+    kind = next((kinds[path] for path in (there, *there.parents) if path in kinds), "")
+    if kind in FORGETFUL:
+        text = f"{there} is on {kind}, which loses its data with the machine or container"
+        yield Finding(WARNING, "disk", text, "put the data on a persistent disk or volume")
+    took_ms: list[float] = []
+    with tempfile.TemporaryFile(dir=there, buffering=0) as file:
+        while len(took_ms) < SYNCS and sum(took_ms) < 1000 * SYNCS_S:
+            began_s = time.monotonic()
+            file.write(os.urandom(4096))
+            os.fdatasync(file.fileno())
+            took_ms.append(1000 * (time.monotonic() - began_s))
+    usual_ms = statistics.median(took_ms)
+    text = f"fsync latency: median {usual_ms:.1f} ms, max {max(took_ms):.1f} ms ({len(took_ms)} samples)"
+    remedy = "every write waits for fsync; use a dedicated local SSD"
+    yield judged(usual_ms > SLOW_SYNC_MS, WARNING, "disk", text, remedy)
+
+
+def log(directory: Path, rebuild: str) -> Iterator[Finding]:
+    """Whether a node that does not run could read its log. rebuild: the command that would rebuild it."""
+    path = str(directory)
+    if user_of(path) or is_sealed(path) or not (directory / "wal").is_dir():
+        return
+    segments = [(each.name, each.read_bytes()) for each in sorted(directory.glob("wal/*.wal"))]
+    try:
+        WriteAheadLog.recover(segments, written_in(path))
+    except CorruptLog as error:
+        if not user_of(path):  # A node that has started meanwhile was writing.
+            text = f"{directory}/wal/{error.name} is damaged: {error.reason}"
+            yield Finding(PROBLEM, "data", text, rebuild)
+    else:
+        yield Finding(
+            FINE,
+            "data",
+            f"the write-ahead log in {directory} is intact; the node checks its database at startup",
+        )
+
+
+def leftovers(directory: Path, rebuild: str, members: Collection[int]) -> Iterator[Finding]:
+    """What takes room and is of no use, or was left half done. members: empty where they are not known."""
+    successor, node = successor_in(directory), identity_of(str(directory)).get("node")
+    if successor is not None and (not successor.begun or successor.replaces in members):
+        yield Finding(PROBLEM, "leftovers", f"the rebuild of {directory} is not finished", rebuild)
+        return
+    if node and members and node not in members and not user_of(str(directory)):
+        text = f"{directory} holds the data of node {node}, which is not a member of this cluster"
+        yield Finding(
+            WARNING, "leftovers", text, "if the node was removed from this cluster, delete the directory"
+        )
+    for aside in sorted([*directory.glob(f"{ASIDE}*"), *directory.glob("before-recovery-*")]):
+        size = sum(path.lstat().st_size for path in aside.rglob("*"))
+        text = f"{aside} holds {size / 1e6:.0f} MB from before a rebuild or recovery"
+        yield Finding(WARNING, "leftovers", text, "delete it unless you need it to investigate the damage")
+
+
+def large_logs(data: Path) -> Iterator[Finding]:
+    """`comity up` appends to them for ever."""
+    for path in sorted(data.glob("*.log")):
+        if (size := path.stat().st_size) > LARGE_LOG_BYTES:
+            yield Finding(WARNING, "leftovers", f"{path} has {size / 1e6:.0f} MB", f"truncate -s 0 {path}")

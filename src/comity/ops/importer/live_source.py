@@ -1,0 +1,216 @@
+"""From a Redis that runs, while it is being written."""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any
+
+from comity.ops.importer.target import WORKERS, Target
+
+AT_ONCE = 250
+"""Keys of one round trip."""
+SAMPLE = 1000
+"""Keys that are compared at the end."""
+ELEMENTS = 100
+SHIFT_MS = 2000
+"""Two readings of when a key expires may differ by so much."""
+LISTEN_S = 0.2
+LOGS = (b"raft", b"chain", b"primary-backup")
+
+SIZES = {
+    "list": "LLEN",
+    "hash": "HLEN",
+    "set": "SCARD",
+    "zset": "ZCARD",
+    "stream": "XLEN",
+    "string": "STRLEN",
+}
+CONTENTS = {
+    "string": ("GET", ()),
+    "list": ("LRANGE", (0, ELEMENTS - 1)),
+    "stream": ("XRANGE", ("-", "+", "COUNT", ELEMENTS)),
+}
+"""Values whose beginning is the same everywhere; of others, except sorted sets, only the size is compared."""
+
+
+class Changes:
+    """The keys that somebody writes meanwhile, as the source tells it; of use only while it does."""
+
+    def __init__(self, source: Any) -> None:
+        self.source = source
+        self.told = False
+        self._keys: set[bytes] = set()
+        self._lock = threading.Lock()
+        self._before: str | None = None
+        self._ends = threading.Event()
+        self._thread = threading.Thread(target=self._listen, daemon=True)
+
+    def __enter__(self) -> Changes:
+        import redis
+
+        with suppress(redis.RedisError):  # Else every pass looks at every key.
+            before = str(self.source.config_get("notify-keyspace-events")["notify-keyspace-events"])
+            self.source.config_set("notify-keyspace-events", f"{before}EA")
+            self._before = before
+            self._messages = self.source.pubsub(ignore_subscribe_messages=True)
+            self._messages.psubscribe("__keyevent@*")
+            self._messages.get_message(timeout=5)
+            self.told = True
+            self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        import redis
+
+        self._ends.set()
+        if self._thread.is_alive():
+            self._thread.join()
+        if self._before is not None:
+            with suppress(redis.RedisError):
+                self.source.config_set("notify-keyspace-events", self._before)
+
+    def _listen(self) -> None:
+        import redis
+
+        try:
+            while not self._ends.is_set():
+                message = self._messages.get_message(timeout=LISTEN_S)
+                if message is not None:
+                    with self._lock:
+                        self._keys.add(message["data"])
+        except (redis.RedisError, OSError):
+            self.told = False  # What was written since is not known.
+
+    def take(self) -> set[bytes] | None:
+        """The keys written since this was last asked, None where they are not known."""
+        if not self.told:
+            return None
+        time.sleep(2 * LISTEN_S)  # What was written before it was asked is told by then.
+        with self._lock:
+            keys, self._keys = self._keys, set()
+        return keys if self.told else None
+
+
+@dataclass
+class Copy:
+    """Copies in passes: what has changed since the last one is copied again."""
+
+    source: Any
+    target: Target
+    match: str
+    copied: dict[bytes, tuple[int, int]] = field(default_factory=dict)
+    """key -> (hash of its value, when it expires)."""
+    patterns: list[str] = field(default_factory=list)
+    """Of all its keys: another cluster lists each keyspace by itself."""
+
+    def prepare(self) -> None:
+        """Bring functions, and the keyspaces that another cluster has. Those without a log cannot be copied
+        so, and are named among what was refused."""
+        import redis
+
+        target = self.target.clients[0]
+        with suppress(redis.ResponseError):  # An old Redis has none.
+            target.execute_command(
+                "FUNCTION", "RESTORE", self.source.execute_command("FUNCTION", "DUMP"), "REPLACE"
+            )
+        if self.match != "*" or "comity_version" not in self.source.info("server"):
+            return
+        self.patterns = ["*"]
+        for name, protocol, level, _ in self.source.execute_command("KEYSPACE", "LIST"):
+            if name == b"default":
+                continue
+            if protocol not in LOGS:
+                self.target.refused[name + b":*"] = (
+                    f"{protocol.decode()} keyspaces are not created by import; use examples/copy_data.py"
+                )
+                continue
+            self.patterns.append(f"{name.decode()}:*")
+            with suppress(redis.ResponseError):  # It is there, or this is a Redis.
+                words = ("REPLICATION", protocol, "CONSISTENCY", level)
+                target.execute_command("KEYSPACE", "CREATE", name, *words)
+
+    def once(self, keys: Iterable[bytes], advance: Callable[[int], None]) -> int:
+        """Copy these keys; how many were new, changed or deleted. advance: told how many were read."""
+        changed = 0
+        with ThreadPoolExecutor(WORKERS) as pool:
+            under_way: list[Future[int]] = []
+            for some in _parts(keys):
+                if len(under_way) >= 2 * WORKERS:
+                    changed += under_way.pop(0).result()
+                under_way.append(pool.submit(self._some, some))
+                advance(len(some))
+            return changed + sum(each.result() for each in under_way)
+
+    def everything(self, advance: Callable[[int], None]) -> int:
+        """The same of all keys that there are, and of those that are no more."""
+        seen: dict[bytes, None] = {}
+
+        def fresh() -> Iterator[bytes]:
+            for pattern in self.patterns or [self.match]:
+                for key in self.source.scan_iter(pattern, count=4 * AT_ONCE):
+                    if key not in seen:
+                        seen[key] = None
+                        yield key
+
+        changed = self.once(fresh(), advance)
+        return changed + self.once([key for key in self.copied if key not in seen], lambda _: None)
+
+    def _some(self, keys: list[bytes]) -> int:
+        """Copy those of some keys that have changed; how many."""
+        with self.source.pipeline(transaction=False) as pipe:
+            for key in keys:
+                pipe.execute_command("DUMP", key, NEVER_DECODE=True)
+                pipe.pttl(key)
+            found = pipe.execute()
+        now_ms = int(time.time() * 1000)
+        items, hashes, gone = [], {}, []
+        for key, dump, left_ms in zip(keys, found[::2], found[1::2], strict=True):
+            if dump is None:
+                if self.copied.pop(key, None) is not None:
+                    gone.append(key)
+                continue
+            expires_ms = now_ms + left_ms if left_ms > 0 else 0
+            before = self.copied.get(key, (0, -1))
+            if before[0] != hash(dump) or abs(before[1] - expires_ms) >= SHIFT_MS:
+                items.append((key, expires_ms, dump))
+                hashes[key] = hash(dump), expires_ms
+        if gone:
+            self.target.clients[0].delete(*gone)
+        self.copied |= {key: hashes[key] for key in self.target.restore(items)}
+        return len(items) + len(gone)
+
+    def differences(self) -> list[bytes]:
+        """Keys of a sample that are not the same in both."""
+        keys = random.sample(sorted(self.copied), min(SAMPLE, len(self.copied)))
+        here, there = _shown(self.source, keys), _shown(self.target.clients[0], keys)
+        return [key for key, one, other in zip(keys, here, there, strict=True) if one != other]
+
+
+def _parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
+    left = iter(keys)
+    while some := list(islice(left, AT_ONCE)):
+        yield some
+
+
+def _shown(client: Any, keys: list[bytes]) -> list[object]:
+    """Of each key the type, the size, and the beginning where that is the same everywhere."""
+    with client.pipeline(transaction=False) as pipe:
+        for key in keys:
+            pipe.type(key)
+        kinds = [kind.decode() for kind in pipe.execute()]
+        for key, kind in zip(keys, kinds, strict=True):
+            name, rest = CONTENTS.get(kind, ("", ()))
+            pipe.execute_command(SIZES.get(kind, "EXISTS"), key)
+            if kind == "zset":  # Scores are compared as numbers: in RESP2, servers format them differently.
+                pipe.zrange(key, 0, ELEMENTS - 1, withscores=True)
+            else:
+                pipe.execute_command(name or "EXISTS", key, *rest)
+        found = pipe.execute(raise_on_error=False)
+    return list(zip(kinds, found[::2], found[1::2], strict=True))

@@ -1,0 +1,115 @@
+"""From the file in which a Redis keeps its data, `dump.rdb`."""
+
+from __future__ import annotations
+
+import mmap
+import random
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import cast
+
+from comity.formats.errors import FormatError
+from comity.ops.importer.target import WORKERS, Item, Target
+from comity.store.glob import matcher
+from comity.store.rdb.files import Entry, entries
+from comity.store.rdb.reading import read
+
+AT_ONCE = 250
+AT_ONCE_BYTES = 1 << 20
+SAMPLE = 1000
+SAMPLED_BYTES = 64 << 10
+"""Longer values are not compared at the end."""
+FOOTER_BYTES = 10
+
+
+@dataclass
+class File:
+    """One file, and what becomes of it."""
+
+    path: Path
+    target: Target
+    match: str
+    database: int
+    keys: int = 0
+    """How many are there now."""
+    elsewhere: int = 0
+    """How many belong to other databases."""
+    sample: list[tuple[bytes, bytes]] = field(default_factory=list)
+    _seen: int = 0
+    """Among how many it was drawn."""
+
+    def copy(self, advance: Callable[[int], None]) -> None:
+        """Copy all that has not expired. advance: told how many bytes were read. Raises `FormatError`."""
+        matches = matcher(self.match.encode())
+        now_ms = int(time.time() * 1000)
+        if not self.path.stat().st_size:
+            raise FormatError("the file is empty")
+        with (
+            self.path.open("rb") as opened,
+            mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as data,
+            ThreadPoolExecutor(WORKERS) as pool,
+        ):
+            under_way: list[Future[list[bytes]]] = []
+            items: list[Item] = []
+            size = place = 0
+            for entry in entries(cast("bytes", data)):
+                if entry.is_library:
+                    self._library(entry)
+                elif entry.database != self.database:
+                    self.elsewhere += 1
+                elif matches(entry.key) and not 0 < entry.expires_ms <= now_ms:
+                    items.append((entry.key, entry.expires_ms, entry.dump))
+                    size += len(entry.dump)
+                    self._remember(entry)
+                if len(items) >= AT_ONCE or size >= AT_ONCE_BYTES:
+                    if len(under_way) >= 2 * WORKERS:
+                        self.keys += len(under_way.pop(0).result())
+                    under_way.append(pool.submit(self.target.restore, items))
+                    advance(entry.place - place)
+                    items, size, place = [], 0, entry.place
+            under_way.append(pool.submit(self.target.restore, items))
+            self.keys += sum(len(each.result()) for each in under_way)
+
+    def _library(self, entry: Entry) -> None:
+        import redis
+
+        try:
+            self.target.clients[0].execute_command("FUNCTION", "LOAD", "REPLACE", entry.dump)
+        except redis.ResponseError as error:
+            self.target.refused[entry.dump.partition(b"\n")[0]] = str(error)
+
+    def _remember(self, entry: Entry) -> None:
+        """Keep some keys, any with the same chance, to compare them at the end."""
+        if len(entry.dump) > SAMPLED_BYTES:
+            return
+        self._seen += 1
+        if len(self.sample) < SAMPLE:
+            self.sample.append((entry.key, entry.dump))
+        elif (chosen := random.randrange(self._seen)) < SAMPLE:
+            self.sample[chosen] = entry.key, entry.dump
+
+    def differences(self) -> list[bytes]:
+        """Keys of a sample that are not as they are in the file."""
+        client = self.target.clients[0]
+        return [
+            key
+            for key, dump in self.sample
+            if key not in self.target.refused and _content(client.dump(key)) != _content(dump)
+        ]
+
+
+def _content(dump: bytes | None) -> object:
+    """What a value holds, whatever form it was written in."""
+    if dump is None:
+        return None
+    if dump[0] in (15, 19, 21):
+        return "stream"
+    kind, found = read(dump[:-FOOTER_BYTES])
+    if kind == "zset":
+        return kind, sorted(zip(found[::2], map(float, found[1::2]), strict=True))
+    if kind == "hash":
+        return kind, sorted(zip(found[::2], found[1::2], strict=True))
+    return kind, sorted(found) if kind == "set" else found

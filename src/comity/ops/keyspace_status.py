@@ -1,0 +1,192 @@
+"""What a running cluster says of its keyspaces, and the wait for one that is on its way.
+
+Whoever leads the control group knows how far a move is, so that node is asked first.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from comity.ops.node_status import NobodyAnswers, survey
+from comity.ops.redis_connection import connect, fail
+
+POLL_S = 0.2
+PATIENCE_S = 10.0
+"""So long nobody may answer, or a new keyspace may not be known, before that is told."""
+TELL_S = 10.0
+"""Where there is no terminal to show progress on, a line now and then says how far it is."""
+
+
+@dataclass(frozen=True, slots=True)
+class Known:
+    """A keyspace as a node knows it."""
+
+    name: str
+    replication: str
+    level: str
+    state: str
+    info: dict[str, Any]
+    """The answer to KEYSPACE INFO; of one that is not there only `trouble`."""
+
+    @property
+    def shards(self) -> list[dict[str, Any]]:
+        """Each group that has some of its keys."""
+        info = self.info
+        if "number" not in info or self.state == "creating":
+            return []
+        if "shards" in info:
+            return list(info["shards"])
+        here = info["here"]
+        one = {
+            "name": info["name"],
+            "number": info["number"],
+            "start": "",
+            "nodes": info["view"]["nodes"] if "view" in info else here["members"]["voters"],
+            "leader": here.get("leader", 0),
+        }
+        return [one | {key: info[key] for key in ("keys", "keys_exact")}]
+
+    @property
+    def count(self) -> int:
+        """Into how many shards it is parted, or will be once it is there."""
+        return len(self.shards) or int(self.move.get("shards", 1))
+
+    @property
+    def move(self) -> dict[str, Any]:
+        """What is under way, nothing where that is nothing."""
+        found: dict[str, Any] = self.info.get("move", {})
+        return found
+
+
+def known_at(address: str, name: str = "") -> list[Known]:
+    """All keyspaces, or the one of that name, as the node at this Redis address knows them. Raises
+    `redis.RedisError` and `OSError`."""
+    import redis
+
+    client = connect(address)
+    try:
+        rows = [row for row in client.execute_command("KEYSPACE", "LIST") if name in ("", row[0])]
+        asked = [row[0] for row in rows] or [name]
+        pipeline = client.pipeline(transaction=False)
+        for each in asked:
+            pipeline.execute_command("KEYSPACE", "INFO", each)
+        answers = pipeline.execute(raise_on_error=False)
+    finally:
+        client.close()
+    if not rows:
+        rows = [[name, "", "", ""]]
+        answers = [json.dumps({"trouble": str(found)}) for found in answers]
+    infos = [{} if isinstance(found, redis.RedisError) else json.loads(found) for found in answers]
+    return [
+        Known(name, replication, level, state, info)
+        for (name, replication, level, state), info in zip(rows, infos, strict=True)
+    ]
+
+
+def addresses(url: str) -> dict[int, str]:
+    """Where the nodes that answer are, by number, the leader of the control group first. Raises `ValueError`
+    and `NobodyAnswers`."""
+    seen = [each for each in survey(url) if each.status is not None]
+    leaders = {each.keyspaces["default"].get("leader") for each in seen}
+    return {each.node: each.redis for each in sorted(seen, key=lambda each: each.node not in leaders)}
+
+
+def overview(command: str, url: str, name: str = "") -> list[Known]:
+    """All keyspaces, or one, with what is known of each of their shards. Ends the command where nobody
+    answers."""
+    import redis
+
+    try:
+        nodes = addresses(url)
+        first = next(iter(nodes.values()))
+        known = known_at(first, name)
+        missing = {
+            node
+            for each in known
+            for shard in each.shards
+            if shard["keys"] is None
+            for node in shard["nodes"]
+            if node in nodes
+        }
+        told = [found for node in sorted(missing) for found in known_at(nodes[node], name)]
+    except ValueError as error:
+        fail(command, str(error), 2)
+    except (NobodyAnswers, redis.RedisError, OSError) as error:
+        fail(command, str(error), 1)
+    return [replace(each, info=completed(each, told)) for each in known]
+
+
+def completed(known: Known, told: Sequence[Known]) -> dict[str, Any]:
+    """What is known of a keyspace, with what other nodes know of the shards that they hold."""
+    held = {shard["number"]: shard for each in told for shard in each.shards if shard["keys"] is not None}
+    shards = [held.get(shard["number"], shard) if shard["keys"] is None else shard for shard in known.shards]
+    return known.info | {"shards": shards} if shards else known.info
+
+
+# -- waiting
+
+
+def wait_for(command: str, url: str, name: str, *, gone: bool = False) -> None:
+    """Wait until a keyspace is as it was asked for, or is gone, and show meanwhile how far that is. Ends the
+    command where it cannot be."""
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+
+    console, told = Console(stderr=True), TextColumn("{task.fields[status]}")
+    columns = TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn(), told
+    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
+        task = progress.add_task(name, total=None, status="")
+        heard = said = time.monotonic()
+        while True:
+            found, trouble = _look(url, name)
+            if found is not None and found.state:
+                heard = time.monotonic()
+            if found is not None and (found.state == "active" or (gone and not found.state)):
+                break
+            if time.monotonic() - heard > PATIENCE_S:
+                fail(
+                    command,
+                    f"{trouble}; the change may still be in progress, check `comity keyspace list`",
+                    1,
+                )
+            if found is not None:
+                progress.update(task, description=f"{name}: {found.state}", status=progress_of(found.move))
+                if not console.is_terminal and time.monotonic() - said > TELL_S:
+                    said = time.monotonic()
+                    console.print(f"{name}: {found.state}: {progress_of(found.move)}", highlight=False)
+            time.sleep(POLL_S)
+    if found.info.get("trouble") and not gone:
+        fail(command, f"keyspace {name!r} was not changed: {found.info['trouble']}", 1)
+
+
+def _look(url: str, name: str) -> tuple[Known | None, str]:
+    """The keyspace as it is now, or why that is not known."""
+    import redis
+
+    try:
+        found = known_at(next(iter(addresses(url).values())), name)[0]
+    except (NobodyAnswers, redis.RedisError, OSError) as error:
+        return None, str(error)
+    return found, found.info.get("trouble", "")
+
+
+def progress_of(move: Mapping[str, Any]) -> str:
+    """How far a move is, in a line."""
+    if not move:
+        return ""
+    shards = move["shards"]
+    where = f" to {move['to']}" if move["to"] != "nothing" else ""
+    several = f" in {shards} shards" if shards > 1 else ""
+    brought = f", {move['brought']:,} keys copied" if move["brought"] else ""
+    reason = "; ".join(filter(None, (move.get("reason", ""), move["trouble"].strip())))
+    return f"{move['stage']}{where}{several}{brought}" + (f" ({reason})" if reason else "")
+
+
+def is_watched() -> bool:
+    """Whether somebody sees what is shown meanwhile."""
+    return sys.stderr.isatty()

@@ -1,0 +1,416 @@
+"""The nodes of one `comity up`, from its start to its end."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+from comity.ops.admin_http import ask, order
+from comity.ops.local.child import Child
+from comity.ops.local.data_dir import PORTS, number_at, places_in, running
+from comity.ops.local.parent import Parent
+from comity.ops.local.preflight import taken, vacant
+from comity.ops.login import Login, current
+from comity.ops.redis_connection import DEFAULT_DATA, DEFAULT_NODES
+
+READY_TIMEOUT_S = 60.0
+STOP_TIMEOUT_S = 15.0
+WATCHER_TIMEOUT_S = 2.0
+KEYSPACES_TIMEOUT_S = 15.0
+PATIENT_S = 3.0
+"""A cluster that has all its nodes serves sooner."""
+LOOK_S = 5.0
+"""How often the cluster is asked who belongs to it."""
+DEFAULT_BASE_PORT = 7001
+CLUSTER_PORT = ("cluster", 300)
+USAGE = 2
+"""How a node ends that was given settings it cannot use. Starting it again would not help."""
+
+
+class LocalCluster:
+    """The child processes of one `comity up`. shared: options of `comity serve` that all nodes are given."""
+
+    def __init__(
+        self,
+        host: str,
+        base_port: int,
+        data: Path,
+        shared: Sequence[str],
+        restart: bool,
+        parent: int,
+        secrets: Path | None = None,
+        clustered: bool = False,
+        *,
+        watch: bool = False,
+    ) -> None:
+        self.ports = (*PORTS, CLUSTER_PORT) if clustered else PORTS
+        """What each node listens on, and how far from its Redis port."""
+        self.secrets = secrets
+        """What the nodes start with that speak TLS, see `server.keeping`."""
+        self.host = host
+        self.base_port = base_port
+        self.data = data
+        self.shared = shared
+        self.restart = restart
+        self.parent = Parent(parent)
+        self.children: dict[int, Child] = {}
+        """By place, which is a node's number until it is rebuilt."""
+        self.numbers: dict[int, int] = {}
+        """By place, the number that its node has in the cluster."""
+        self.beside: list[int] = []
+        """Nodes of this cluster that another process has started."""
+        self.told: dict[int, str] = {}
+        """Why each node that is away has ended, as it was said: the same is not said twice."""
+        self.signalled = False
+        self.watches = watch
+        """Whether `comity watch` is to see whether the cluster keeps its promises."""
+        self.watcher: subprocess.Popen[bytes] | None = None
+
+    @property
+    def stopping(self) -> bool:
+        """Whether a signal came, or the parent is gone that this process was to end with."""
+        return self.signalled or self.parent.gone
+
+    def address(self, node: int, offset: int = 0) -> str:
+        """host:port of a node; offset 0 Redis, 100 peers, 200 admin, 300 cluster clients."""
+        return f"{self.host}:{self.base_port + offset + node - 1}"
+
+    def run(self, numbers: Sequence[int]) -> int:
+        """Until a signal; the exit code, 0 unless a node could not run."""
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            # A shell has its background commands ignore SIGINT, and nohup means SIGHUP.
+            if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, self._on_signal)
+        own = vacant(self.data, numbers, lambda: self.stopping, say)
+        if not own or not self._ports_free(own):
+            return 0 if self.stopping else 1
+        self.beside = [node for node in numbers if node not in own]
+        try:
+            for node in own:
+                # All of them before any begins: who has none later has lost it.
+                (self.data / f"node-{node}").mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            say(f"{self.data} cannot be created: {error.strerror}; choose another with --data")
+            return 2
+        self.numbers = {node: number_at(self.data, node) for node in numbers}
+        url = Login(self.secrets is not None).url(",".join(map(self.address, sorted({1, *numbers}))))
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(running(self.data, url))
+            except OSError as error:  # On a full disk the nodes still serve reads.
+                say(f"`comity down` may not find this process, {os.getpid()}: {error.strerror}")
+            stack.callback(self._stop)
+            for node in own:
+                self._start(node)
+            if not self._wait_ready():
+                return 0 if self.stopping else 1
+            self._tell_addresses()
+            self._say_ready(self._wait_keyspaces())
+            if self.watches:
+                self._begin_to_watch()
+            return self._watch()
+
+    def _start(self, node: int) -> None:
+        members = ",".join(
+            f"{number}={self.address(place, 100)}/{self.address(place)}"
+            for place, number in self.numbers.items()
+        )
+        self.children[node] = Child(node, self._command(node, members), self.data / f"node-{node}.log")
+        self.children[node].start()
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        self.signalled = True
+
+    def _command(self, node: int, members: str) -> list[str]:
+        command = [sys.executable, "-m", "comity.console.main", "serve", "--node", str(node)]
+        command += ["--data", str(self.data / f"node-{node}"), "--members", members]
+        command += ["--redis", self.address(node), "--peer", self.address(node, 100)]
+        if self.secrets is not None:
+            command += ["--secrets", str(self.secrets / f"node-{self.numbers.get(node, node)}")]
+        if CLUSTER_PORT in self.ports:
+            command += ["--cluster-port", self.address(node, CLUSTER_PORT[1]).rpartition(":")[2]]
+        return [*command, "--admin", self.address(node, 200), *self.shared]
+
+    # -- before the start
+
+    def _ports_free(self, numbers: Sequence[int]) -> bool:
+        for name, offset in self.ports:
+            for node in numbers:
+                address = self.address(node, offset)
+                reason = taken(self.host, self.base_port + offset + node - 1)
+                if reason:
+                    say(
+                        f"cannot listen on the {name} port {address}: {reason}; stop the process that uses "
+                        "it, or choose other ports with --base-port"
+                    )
+                    return False
+        return True
+
+    # -- until it serves
+
+    def _wait_ready(self) -> bool:
+        """Wait for every node that is a member and can run. False where too few can, or on a signal."""
+        deadline_s = time.monotonic() + READY_TIMEOUT_S
+        patient_s = time.monotonic() + PATIENT_S
+        asked = looked = False
+        while not self.stopping:
+            self._look_after()
+            if not asked and (self.beside or any(child.ready for child in self.children.values())):
+                asked = self._part_with_strangers()
+            lost = [node for node, child in self.children.items() if self._lost(child)]
+            waiting = [node for node, child in self.children.items() if not child.ready and node not in lost]
+            if 2 * len(lost) >= len(self.children):
+                return False
+            if not looked and (not waiting or time.monotonic() > patient_s):
+                looked = True
+                self._tell_missing()
+            if not waiting:
+                return True
+            if time.monotonic() > deadline_s:
+                say(f"not ready within {READY_TIMEOUT_S:g} s: nodes {waiting}; see {self.data}/node-*.log")
+                return False
+            time.sleep(0.02)
+        return False
+
+    def _lost(self, child: Child) -> bool:
+        """Whether there is no use in waiting for a node."""
+        return child.code is not None and (not self._starts_again(child) or child.failures > 1)
+
+    def _status(self, serving: bool = True) -> dict[str, Any]:
+        """What a node says that serves, or at least runs; nothing where none answers."""
+        alive = [node for node, child in self.children.items() if child.code is None]
+        own = [node for node in alive if self.children[node].ready or not serving]
+        for node in [*own, *self.beside]:
+            if status := ask(self.address(node, 200), "/status"):
+                return status
+        return {}
+
+    def _members(self) -> set[int]:
+        """Who belongs to the cluster; nobody where no node answers."""
+        return _members_in(self._status())
+
+    def _tell_missing(self) -> None:
+        """Say which members run neither here nor elsewhere, for there is no data of them to run them with."""
+        status = self._status(serving=False)
+        known = {*self.numbers, *self.numbers.values()}
+        for node in sorted(_members_in(status) - known):
+            if not status["links"].get(str(node)):
+                say(
+                    f"node {node} is a member but is unreachable, and {self.data}/node-{node} is missing; "
+                    f"restore the directory or run `comity rebuild {node} --data {self.data}`; if a "
+                    "majority of nodes is lost, run `comity recover`"
+                )
+
+    def _tell_addresses(self) -> None:
+        """Tell the cluster where its nodes listen now, if it knows them elsewhere.
+
+        That is so with another --base-port, or where other ports were chosen when a node was added.
+        """
+        status = self._status()
+        known = status.get("addresses", {})
+        places = {number: place for place, number in self.numbers.items()}
+        for place in self.children:
+            node, now = self.numbers[place], {"peer": self.address(place, 100), "redis": self.address(place)}
+            if now.items() <= known.get(str(node), now).items():
+                continue
+            leads = status["groups"]["default"]["leader"]
+            leader = self.address(places.get(leads, leads), 200)
+            code, answer = order(leader, "/members", {"action": "add", "node": node, **now})
+            if code != 200:
+                say(
+                    f"could not update the address of node {node}: {answer['error']}; run: comity member "
+                    f"update {node} {now['peer']} {now['redis']} --url redis://{now['redis']}"
+                )
+
+    def _part_with_strangers(self) -> bool:
+        """Stop nodes that were removed from the cluster while their data stayed; False if nobody knows."""
+        members = self._members()
+        for node in [node for node in self.children if members and self.numbers[node] not in members]:
+            say(
+                f"node {node} was removed from the cluster and will not run; you can delete "
+                f"{self.data}/node-{node}"
+            )
+            self._end([self.children.pop(node)])
+        return bool(members)
+
+    def _wait_keyspaces(self) -> dict[str, str]:
+        """Wait until every node serves the keyspaces of the settings; {name: replication:level} of those it
+        does. What is wrong with the others is said."""
+        deadline = time.monotonic() + KEYSPACES_TIMEOUT_S
+        while True:
+            found = [each for node in self.children for each in self._settled(node).items()]
+            said = dict(found)
+            # Who cannot be created is known to the leader alone.
+            errors = {name: each["error"] for name, each in found if each["error"]}
+            late = {name: "not created yet, see /status" for name, each in found if each["state"] != "active"}
+            late = {name: reason for name, reason in late.items() if name not in errors}
+            if not late or self.stopping or time.monotonic() > deadline:
+                break
+            time.sleep(0.05)
+        for name, reason in {**errors, **late}.items():
+            say(f"keyspace {name!r}: {reason}")
+        return {
+            name: f"{each['replication']}:{each['level']}"
+            for name, each in said.items()
+            if each["state"] == "active"
+        }
+
+    def _settled(self, node: int) -> dict[str, dict[str, str]]:
+        """What a node says of the keyspaces of its settings."""
+        status = ask(self.address(node, 200), "/status", 5.0) if self.children[node].ready else None
+        settings: dict[str, dict[str, str]] = status["catalogue"]["settings"] if status else {}
+        return settings
+
+    def _say_ready(self, keyspaces: dict[str, str]) -> None:
+        nodes = [node for node, child in self.children.items() if child.ready]
+        said = " ".join(
+            f"{name.lower()}={','.join(self.address(node, offset) for node in nodes)}"
+            for name, offset in self.ports
+        )
+        if keyspaces:
+            said += " keyspaces=" + ",".join(f"{name}={kind}" for name, kind in keyspaces.items())
+        self._say_login(nodes[0])  # First, for --detach passes nothing on after 'ready'.
+        _print(f"ready {said} data={self.data}", sys.stdout)
+
+    def _say_login(self, node: int) -> None:
+        """Print how to connect to a node, and the address of its dashboard."""
+        address, admin = self.address(node), self.address(node, 200)
+        host, _, port = address.rpartition(":")
+        if self.secrets is None:
+            say(f"connect with: redis-cli -h {host.strip('[]')} -p {port}")
+            say(f"dashboard: http://{admin}")
+            if address != DEFAULT_NODES[0] and self.data.resolve() != DEFAULT_DATA.resolve():
+                say(f"for other comity commands: export COMITY_URL=redis://{address}")
+            return
+        login = current()
+        say(
+            f"connect with: redis-cli --tls --cacert {login.ca} -h {host} -p {port} --user {login.user} "
+            f"--pass {login.password}"
+        )
+        say(f"dashboard: https://{admin} (same user and password)")
+        say(
+            f"for other comity commands: export COMITY_CA={login.ca} "
+            f"COMITY_URL='rediss://{login.user}:{login.password}@{address}'"
+        )
+
+    # -- while it serves
+
+    def _begin_to_watch(self) -> None:
+        """As a user would, in a process that ends with this one."""
+        urls = ",".join(self.address(node) for node in self.children)
+        login = current()
+        environment = {**os.environ, "COMITY_URL": login.url(urls)}
+        if login.ca:
+            environment["COMITY_CA"] = login.ca
+        command = [sys.executable, "-m", "comity.console.main", "probe", "--keep", str(self.data / "broken")]
+        with (self.data / "watch.log").open("ab") as log:
+            self.watcher = subprocess.Popen(
+                [*command, "--stop-with-parent", str(os.getpid())],
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def _watch(self) -> int:
+        look_s = time.monotonic() + LOOK_S
+        while not self.stopping:
+            self._start_successors()
+            self._look_after()
+            if time.monotonic() > look_s:
+                look_s = time.monotonic() + LOOK_S
+                self._part_with_strangers()
+            away = [child for child in self.children.values() if child.code is not None]
+            if len(away) == len(self.children) and not any(map(self._starts_again, away)):
+                break
+            time.sleep(0.1)
+        return 1 if any(child.code is not None for child in self.children.values()) else 0
+
+    def _start_successors(self) -> None:
+        """Of `comity rebuild`: at once, and also where the node before was given up."""
+        for place in places_in(self.data):
+            number = number_at(self.data, place)
+            if number > self.numbers.get(place, place) and place not in self.beside:
+                say(f"rebuilding node {place} as node {number}")
+                self.numbers[place] = number
+                if place in self.children:
+                    self._end([self.children[place]])
+                self._start(place)
+
+    def _look_after(self) -> None:
+        """Tell of nodes that have died, and start them again when it is time."""
+        for node, child in list(self.children.items()):
+            if child.code is None:
+                if child.becomes_ready() and self.told.pop(node, ""):
+                    say(f"node {node} is healthy again")
+            elif child.again_s is None:
+                pause_s = child.plan()
+                self._tell(child, pause_s if self._starts_again(child) else None)
+            elif self._starts_again(child) and child.due:
+                members = self._members()
+                if members and self.numbers[node] not in members:
+                    self._part_with_strangers()
+                else:
+                    child.start()
+
+    def _starts_again(self, child: Child) -> bool:
+        return self.restart and child.code != USAGE
+
+    def _tell(self, child: Child, pause_s: float | None) -> None:
+        words = child.last_words()
+        reason = f"node {child.node} exited with code {child.code}"
+        if child.code is not None and child.code < 0:
+            with suppress(ValueError):
+                reason += f" ({signal.Signals(-child.code).name})"
+        elif len(words) == 1:
+            reason += f": {words[0]}"
+        else:
+            reason += f"; last lines of {child.log}:" + "".join(f"\n    {line}" for line in words)
+        if self.told.get(child.node) != reason:
+            self.told[child.node] = reason
+            say(reason + (f"\ncomity up: restarting node {child.node} in {pause_s:g} s" if pause_s else ""))
+
+    # -- the end
+
+    def _stop(self) -> None:
+        if self.watcher is not None:
+            self.watcher.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                self.watcher.wait(WATCHER_TIMEOUT_S)
+            self.watcher.kill()
+            self.watcher.wait()
+        self._end(list(self.children.values()))
+
+    def _end(self, children: list[Child]) -> None:
+        for child in children:
+            child.stop()
+        deadline = time.monotonic() + STOP_TIMEOUT_S
+        for child in children:
+            if not child.wait(max(0.1, deadline - time.monotonic())):
+                say(f"node {child.node} did not stop in {STOP_TIMEOUT_S:g} s; killed")
+
+
+def _members_in(status: dict[str, Any]) -> set[int]:
+    """Who belongs to the cluster, as a node says; nobody where it does not know."""
+    members = status["groups"]["default"].get("members") if status else None
+    if not members:
+        return set()
+    return {each for kind in ("voters", "outgoing", "learners") for each in members[kind]}
+
+
+def say(text: str) -> None:
+    """A line for whoever started the cluster."""
+    _print(f"comity up: {text}", sys.stderr)
+
+
+def _print(text: str, stream: Any) -> None:
+    with suppress(OSError):  # The terminal may be closed by now.
+        print(text, file=stream, flush=True)

@@ -1,0 +1,85 @@
+"""What every node of a cluster says of itself, found through the Redis port of any of them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+from comity.ops.redis_connection import connect, explained, nobody, nodes_at
+
+STATUS_TIMEOUT_S = 2.0
+ASKED_AT_ONCE = 16
+
+
+class NobodyAnswers(RuntimeError):
+    """No node answers where the cluster was said to be."""
+
+
+@dataclass(frozen=True, slots=True)
+class Seen:
+    """One member."""
+
+    node: int
+    """Its number."""
+    redis: str
+    """Its Redis address, "" where no node knows one."""
+    status: dict[str, Any] | None
+    """Its answer to COMITY.STATUS, None where there was none."""
+
+    @property
+    def keyspaces(self) -> dict[str, dict[str, Any]]:
+        """What it says of each keyspace, by name; those that it does not hold have no role."""
+        return {} if self.status is None else {**self.status.get("elsewhere", {}), **self.status["groups"]}
+
+    @property
+    def addresses(self) -> dict[int, dict[str, str]]:
+        """Where it says that each member is reached, by number."""
+        return {} if self.status is None else {int(n): at for n, at in self.status["addresses"].items()}
+
+    @property
+    def admin(self) -> str:
+        """Its admin address as others reach it, "" where it has no admin port."""
+        admin = self.addresses[self.node]["admin"] if self.status is not None else ""
+        host, colon, port = admin.rpartition(":")
+        if host in ("0.0.0.0", "[::]"):  # noqa: S104 - it listens everywhere, so also where Redis clients go
+            host = self.redis.rpartition(":")[0]
+        return host + colon + port
+
+
+def survey(url: str) -> list[Seen]:
+    """The members that the first node to answer knows, by number, and what each says now.
+    Raises `ValueError` for a url that is none, `NobodyAnswers`."""
+    addresses = nodes_at(url)
+    with ThreadPoolExecutor(ASKED_AT_ONCE) as pool:
+        asked = dict(zip(addresses, pool.map(_status, addresses), strict=True))
+        answers = {address: found if isinstance(found, dict) else None for address, found in asked.items()}
+        first = next((status for status in answers.values() if status is not None), None)
+        if first is None:
+            raise NobodyAnswers(nobody(addresses, f"{addresses[0]}: {asked[addresses[0]]}"))
+        members = {int(node): found["redis"] for node, found in first["addresses"].items()}
+        unasked = [redis for redis in members.values() if redis and redis not in answers]
+        for address, found in zip(unasked, pool.map(_status, unasked), strict=True):
+            answers[address] = found if isinstance(found, dict) else None
+    return _seen(members, answers.items())
+
+
+def _seen(members: dict[int, str], answers: Iterable[tuple[str, dict[str, Any] | None]]) -> list[Seen]:
+    by_node = {status["node"]: (address, status) for address, status in answers if status is not None}
+    return [Seen(node, *by_node.get(node, (redis, None))) for node, redis in sorted(members.items())]
+
+
+def _status(address: str) -> dict[str, Any] | str:
+    """What a node says of itself, or why it does not."""
+    import redis
+
+    client = connect(address, STATUS_TIMEOUT_S)
+    try:
+        found = json.loads(client.execute_command("COMITY.STATUS"))
+    except (redis.RedisError, OSError, ValueError) as error:
+        return explained(error)
+    finally:
+        client.close()
+    return found if isinstance(found, dict) and "addresses" in found else "the server is not a comity node"

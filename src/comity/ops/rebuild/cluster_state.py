@@ -1,0 +1,163 @@
+"""How a cluster stands at one moment, and what follows from that for a rebuild. Nothing here acts."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from comity.keyspaces.options import is_chartered, one_survives, promise_of
+from comity.ops.keyspace_status import Known
+from comity.ops.node_status import Seen
+from comity.protocols import load
+
+PROTOCOLS = load()
+RAFT = PROTOCOLS["raft"]
+"""Stands for a protocol from outside the tree: it is taken to need a majority."""
+STEP = 1000
+"""A successor's number is so much higher: node 3 becomes 1003, then 2003. Nobody has had it before, it says
+whose place it is, and 4 stays free for the next member."""
+CLOSE_ENTRIES = 1000
+"""A successor that has applied all but so many entries has caught up."""
+
+
+@dataclass(frozen=True)
+class Standing:
+    """What the members say."""
+
+    leader: Seen
+    """Of the control group."""
+    answering: Mapping[int, Seen]
+    keyspaces: Sequence[Known]
+
+    def in_place(self, place: int) -> list[int]:
+        """The members in the place of a node, the oldest first: itself, and successors at its address."""
+        addresses = self.leader.addresses
+        line = sorted(node for node in addresses if node >= place and (node - place) % STEP == 0)
+        return [node for node in line if addresses[node]["peer"] == addresses[line[0]]["peer"]]
+
+    def works(self, node: int) -> bool:
+        """Whether it answers, and the leader listens to it. One that is back with an empty disk still hears
+        the leader, but its own link is refused."""
+        status = self.answering[node].status if node in self.answering else None
+        return status is not None and (
+            node == self.leader.node or bool(status["links"].get(str(self.leader.node)))
+        )
+
+    def objections(self, leaving: Collection[int]) -> Iterator[str]:
+        """Why the others cannot do without these members."""
+        options = {each.name: each.info.get("options", {}) for each in self.keyspaces}
+        current = {each.name: each.replication for each in self.keyspaces}
+        for name, replication, nodes in self._holders():
+            if not set(nodes) & set(leaving):
+                continue
+            protocol, keyspace = PROTOCOLS.get(replication, RAFT), name.partition(":")[0]
+            chosen = options[keyspace] if current.get(keyspace) == protocol.name else {}
+            promise = promise_of(protocol, chosen, len(nodes))
+            copies = (promise.holders if promise is not None else 0) or len(nodes)
+            absent = [node for node in nodes if node in leaving or not self.works(node)]
+            if len(absent) * (1 if one_survives(protocol) else 2) >= copies:
+                yield (
+                    f"keyspace {name!r} stores each key on {copies} of the nodes {_listed(nodes)}, and "
+                    f"too few remain without {_listed(absent)}"
+                )
+
+    def warnings(self) -> Iterator[str]:
+        """What a rebuild does not bring back."""
+        for each in self.keyspaces:
+            protocol = PROTOCOLS.get(each.replication)
+            if protocol is None:
+                yield (
+                    f"keyspace {each.name!r} regains its replica only if its protocol supports "
+                    "membership changes"
+                )
+            elif is_chartered(protocol):
+                yield (
+                    f"keyspace {each.name!r} needs the new node ID in its charter; run `comity charter amend`"
+                )
+            elif (replicas := each.info.get("replicas", 0)) > 1:
+                promise = promise_of(protocol, each.info["options"], replicas)
+                if promise is not None and promise.write_quorum == 1:
+                    yield (
+                        f"keyspace {each.name!r} acknowledges writes on one replica; writes held only "
+                        "by this node are lost"
+                    )
+
+    def _holders(self) -> Iterator[tuple[str, str, Sequence[int]]]:
+        """(name, protocol, nodes) of each group; of one that is moving, also the nodes that it leaves."""
+        deleted = {each.name for each in self.keyspaces if each.move.get("to") == "nothing"}
+        for name, group in self.leader.keyspaces.items():
+            if (
+                not is_chartered(PROTOCOLS.get(group["protocol"], RAFT))
+                and name.partition(":")[0] not in deleted
+            ):
+                members = group.get("members", {})
+                yield name, group["protocol"], group.get("nodes") or members.get("voters", ())
+                yield name, group["protocol"], members.get("outgoing", ())
+        for each in self.keyspaces:
+            yield each.name, each.replication, each.info.get("view", {}).get("outgoing", ())
+
+    def logs(self) -> list[str]:
+        """The keyspaces whose members are changed by orders, `default` last. Others follow unasked."""
+        raft = [
+            each
+            for each in self.keyspaces
+            if each.replication == "raft" and "number" in each.info and not each.move
+        ]
+        return [
+            *(each.name for each in raft if "view" not in each.info and each.name != "default"),
+            "default",
+        ]
+
+    def next_order(self, log: str, place: int, node: int) -> tuple[Seen, dict[str, Any]] | str:
+        """Who has to be told what, so that a node replaces the others of its place in a log; or else what
+        has to be waited for; or "" where it is done."""
+        leader = leader_among(self.answering.values(), log)
+        if leader is None:
+            return f"keyspace {log!r} has no leader"
+        group = leader.keyspaces[log]
+        voters, learners = group["members"]["voters"], group["members"]["learners"]
+        leaving = [each for each in self.in_place(place) if each != node and each in (*voters, *learners)]
+        if not leaving:
+            return f"the members of {log!r} are changing" if group["members"]["outgoing"] else ""
+        if node not in (*voters, *learners):
+            return leader, {"action": "add", "node": node, **self.leader.addresses[node]}
+        applied = self.answering[node].keyspaces.get(log, {}).get("applied", 0)
+        if not applied or applied < group["applied"] - CLOSE_ENTRIES:
+            return f"node {node} is catching up with {log!r}"
+        if objection := next(self.objections(leaving), ""):
+            return objection
+        if leaving[0] in learners:
+            return leader, {"action": "remove", "node": leaving[0]}
+        return leader, {"action": "replace", "voters": sorted({*voters, node}.difference(leaving))}
+
+    def homes(self, place: int, node: int) -> Iterator[tuple[str, list[int]]]:
+        """Keyspaces whose NODES name a node that was replaced, each with those that it is to have."""
+        members = self.leader.addresses
+        for each in self.keyspaces:
+            # To alter one that is being dropped would create it again.
+            homes = () if each.move.get("to") == "nothing" else each.info.get("homes", ())
+            if any(home not in members and (home - place) % STEP == 0 for home in homes):
+                yield each.name, sorted({node, *(home for home in homes if home in members)})
+
+    def unfinished(self) -> list[str]:
+        """Keyspaces that count on a node that is no member, or are on their way to one that works."""
+        members = self.leader.addresses.keys()
+        names = {name.partition(":")[0] for name, _, nodes in self._holders() if set(nodes) - members}
+        for each in self.keyspaces:
+            view = each.info.get("view", {})
+            coming = set(each.info.get("nodes", ())).difference(view.get("nodes", ()))
+            coming.update(node for shard in each.info.get("shards", ()) for node in shard["to"])
+            if view.get("outgoing") or any(node not in members or self.works(node) for node in coming):
+                names.add(each.name)
+        return sorted(names)
+
+
+def leader_among(seen: Collection[Seen], log: str) -> Seen | None:
+    """The node that says that it leads a keyspace of Raft, in the latest term."""
+    leaders = [each for each in seen if each.keyspaces.get(log, {}).get("leader") == each.node]
+    return max(leaders, key=lambda each: each.keyspaces[log]["term"], default=None)
+
+
+def _listed(nodes: Collection[int]) -> str:
+    return ", ".join(map(str, sorted(nodes)))

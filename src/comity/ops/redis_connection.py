@@ -1,0 +1,198 @@
+"""Talking to the Redis ports of a cluster, through redis-py."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any, NoReturn
+
+import typer
+
+from comity.cli.deprecated_options import ADMIN
+from comity.ops import admin_http
+from comity.ops.login import current, login_in, use
+from comity.security.redaction import redact_url
+
+DEFAULT_NODES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
+"""Those of `comity up`."""
+DEFAULT_DATA = Path("comity-data")
+"""The default --data of `comity up`."""
+REDIS_PORT = 6379
+"""Of an address without one, as every Redis client has it."""
+CONNECT_TIMEOUT_S = 2.0
+ANSWER_TIMEOUT_S = 20.0
+COMPLETION_TIMEOUT_S = 1.0
+
+
+def fail(command: str, message: str, code: int) -> NoReturn:
+    """One line on stderr, and the exit code: 1 where the cluster could not, 2 where the input is wrong."""
+    typer.echo(f"comity {command}: {message}", err=True)
+    raise typer.Exit(code)
+
+
+def words_of(options: list[str] | None) -> dict[str, str]:
+    """{name: value} of `name=value`s, names as the protocols spell them. Raises `ValueError`."""
+    found: dict[str, str] = {}
+    for option in options or []:
+        name, equals, value = option.partition("=")
+        if not equals or not name.strip():
+            raise ValueError(f"option {option!r} must be name=value")
+        found[name.strip().lower().replace("-", "_")] = value.strip()
+    return found
+
+
+def again(url: str) -> str:
+    """What a suggested command needs too, so that it asks the same cluster: the --url that was given."""
+    return f" --url {redact_url(url)}" if url and url != os.environ.get("COMITY_URL") else ""
+
+
+def nodes_at(url: str) -> list[str]:
+    """The Redis addresses that a --url names, host:port; those of `comity up` for "". Raises `ValueError`."""
+    url = url.strip() or _local_url()
+    if not url:
+        return list(DEFAULT_NODES)
+    if url.startswith(ADMIN):
+        return _behind_admin_ports(url.removeprefix(ADMIN))
+    login, rest = login_in(url)
+    use(login)
+    rest, _, database = rest.partition("/")
+    url = redact_url(url)
+    if "?" in url:
+        raise ValueError(f"--url is {url!r}; it takes no options, so use redis://USER:PASSWORD@HOST:PORT")
+    if database not in ("", "0"):
+        raise ValueError(f"--url is {url!r}; comity has one database, so leave out '/{database}'")
+    addresses = [_address(url, part.strip()) for part in rest.split(",") if part.strip()]
+    if not addresses:
+        raise ValueError(f"--url is {url!r}; it must be redis://HOST:PORT")
+    return addresses
+
+
+def _local_url() -> str:
+    """The URL of a `comity up` that is running in the default data directory, "" if there is none."""
+    if not os.path.exists(DEFAULT_DATA):
+        return ""
+    from comity.ops.local.data_dir import runner_of, url_of
+
+    return url_of(DEFAULT_DATA) if runner_of(DEFAULT_DATA) else ""
+
+
+def _address(url: str, part: str) -> str:
+    host, colon, port = part.rpartition(":")
+    if not colon or part.endswith("]"):
+        host, port = part, str(REDIS_PORT)
+    if not host or not (port.isascii() and port.isdigit()) or not 0 < int(port) < 65536:
+        raise ValueError(f"--url is {url!r}; it must be redis://HOST:PORT, and {part!r} is not HOST:PORT")
+    return f"{host}:{port}"
+
+
+def _behind_admin_ports(admins: str) -> list[str]:
+    """What the nodes with these admin ports say is their Redis address."""
+    wanted = [part.strip() for part in admins.split(",") if part.strip()]
+    answers = [admin_http.ask(address, "/status") for address in wanted]
+    found = [answer["addresses"][str(answer["node"])]["redis"] for answer in answers if answer]
+    if not found:
+        raise ValueError(
+            f"no node is reachable at the admin addresses {', '.join(wanted)}; pass --url instead"
+        )
+    if not any(found):
+        raise ValueError(f"the nodes at {', '.join(wanted)} report no Redis address; pass --url instead")
+    return [address for address in found if address]
+
+
+def connect(address: str, answer_timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
+    """A client of the node at this Redis address, which asks once: what was asked for may have happened."""
+    import redis
+    from redis.backoff import NoBackoff
+    from redis.retry import Retry
+
+    host, _, port = address.rpartition(":")
+    return redis.Redis(
+        host=host.strip("[]"),
+        port=int(port),
+        protocol=2,
+        decode_responses=True,
+        socket_connect_timeout=min(CONNECT_TIMEOUT_S, answer_timeout_s),
+        socket_timeout=answer_timeout_s,
+        retry=Retry(NoBackoff(), 0),
+        **current().for_redis,
+    )
+
+
+def ask(command: str, url: str, *words: str) -> Any:
+    """What the first node that answers replies; ends the command where none does, or it is an error."""
+    import redis
+
+    from comity.client.errors import INDETERMINATE, reply_code
+
+    try:
+        addresses = nodes_at(url)
+    except ValueError as error:
+        fail(command, str(error), 2)
+    trouble = ""
+    for address in addresses:
+        client = connect(address)
+        try:
+            client.ping()
+        except (redis.RedisError, OSError) as error:
+            trouble = trouble or f"{address}: {explained(error)}"
+            continue
+        try:
+            return client.execute_command(*words)
+        except redis.ResponseError as error:
+            code, text = reply_code(error), str(error)
+            if code in ("CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN", INDETERMINATE):
+                fail(command, text.removeprefix(f"{code} "), 1)  # Some versions of redis-py keep the code.
+            fail(command, text, 2)
+        except (redis.RedisError, OSError) as error:
+            # Not asked again elsewhere: what was asked for may have happened.
+            fail(command, f"{address}: {error}; the command may or may not have taken effect", 1)
+        finally:
+            client.close()
+    return fail(command, nobody(addresses, trouble), 1)
+
+
+def explained(error: Exception) -> str:
+    """Why a node cannot be asked, and what to do, where that is known."""
+    text = str(error)
+    said = text.lower()
+    for sign, advice in _ADVICE.items():
+        if sign in said:
+            return advice
+    return text
+
+
+_ADVICE = {
+    "wrongpass": "wrong user name or password; check --url or COMITY_URL (rediss://USER:PASSWORD@HOST:PORT)",
+    "invalid username-password": "wrong user name or password; check --url or COMITY_URL "
+    "(rediss://USER:PASSWORD@HOST:PORT)",
+    "authentication required": "authentication required; set COMITY_URL=rediss://USER:PASSWORD@HOST:PORT",
+    "no permissions": "the user lacks permission for this command",
+    "certificate_verify_failed": "untrusted server certificate; set COMITY_CA to the cluster's ca.crt",
+    "certificate verify failed": "untrusted server certificate; set COMITY_CA to the cluster's ca.crt",
+    "wrong_version_number": "the server does not use TLS; use redis:// instead of rediss://",
+    "wrong version number": "the server does not use TLS; use redis:// instead of rediss://",
+    "record layer failure": "the server does not use TLS; use redis:// instead of rediss://",
+    "connection closed by server": "the server closed the connection; if it uses TLS, use rediss://",
+}
+"""Words of an error -> what to do."""
+
+
+def nobody(addresses: list[str], trouble: str = "") -> str:
+    """What to say where no node can be asked. trouble: why, of one that is there."""
+    if trouble and "refused" not in trouble:
+        return f"cannot query any node: {trouble}"
+    return (
+        f"no node is reachable at {', '.join(addresses)}; start a cluster with `comity up`, "
+        "or set its address with --url or COMITY_URL"
+    )
+
+
+def keyspaces_at(url: str) -> list[str]:
+    """Their names, for a shell that completes one: nothing where no node answers at once."""
+    import redis
+
+    try:
+        with connect(nodes_at(url)[0], COMPLETION_TIMEOUT_S) as client:
+            return [row[0] for row in client.execute_command("KEYSPACE", "LIST")]
+    except (ValueError, redis.RedisError, OSError):
+        return []

@@ -1,0 +1,216 @@
+"""Replicas of a Byzantine keyspace that know its protocol, and one another's keys."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from comity.formats import resp
+from comity.formats.snapshots import decode_chunk, encode_chunk
+from comity.node import Host
+from comity.protocols.byzantine import messages, signatures
+from comity.protocols.byzantine.client import SignedReply, SignedRequest
+from comity.protocols.byzantine.messages import (
+    NIL,
+    PRECOMMIT,
+    PREVOTE,
+    Block,
+    Certificate,
+    Proposal,
+    Request,
+    SnapshotPiece,
+    Vote,
+    encode,
+)
+from comity.protocols.byzantine.signatures import digest_of
+from comity.replica import NodeId, SeededRng
+from comity.simulator.byzantine.faulty_node import LIES, REMEMBERED, FaultyNode, falsified
+from comity.store.batches import encode_batch, encode_proposal
+
+TREASONS = LIES | {
+    "flatter": "echo each vote or vote nil, and propose blocks that conflict with locks",
+    "desert": "stop sending once honest replicas are locked on different blocks",
+    "snapshot": "offer a forged snapshot, or send chunks that differ from the signed ones",
+    "answer": "send clients wrong or stale replies, also in the name of other replicas",
+}
+YEAR_MS = 365 * 86_400_000
+
+
+class ProtocolAttacker(FaultyNode):
+    """That of one host. secrets: of all who collude. elsewhere: gets the signatures of honest replicas for a
+    vote in another keyspace of theirs, where any block may have been decided."""
+
+    def __init__(
+        self,
+        host: Host,
+        stream: SeededRng,
+        lies: Collection[str],
+        secrets: Mapping[NodeId, bytes],
+        elsewhere: Callable[[Vote], list[tuple[NodeId, bytes]]] = lambda _: [],
+    ) -> None:
+        super().__init__(host, stream, lies)
+        self.secrets, self.elsewhere = secrets, elsewhere
+        self.log = log = host.chartered[0]
+        self.core = log.core
+        self.deserted = False
+        self._locks: tuple[int, dict[NodeId, bytes]] = (0, {})
+        self._requests: deque[Request] = deque(maxlen=REMEMBERED)
+        self._answer = b""
+        self._receive, self._chunk = log.core.receive, log.machine.checkpoint_chunk
+        vars(log.core)["receive"] = self._hear
+        vars(log.orders)["_reply"] = self._testify
+        self._makes_up = self.does("snapshot", 0.5)
+        if self._makes_up:
+            vars(log.machine)["checkpoint_chunk"] = self._made_up
+
+    def _signed(self, vote: Vote) -> Vote:
+        secret = self.secrets.get(vote.node, self.core.context.secret)
+        return replace(vote, signature=signatures.sign(secret, vote.digest(self.core.identity)))
+
+    def _votes(self, like: Vote) -> list[Vote]:
+        """The same from all who collude."""
+        return [self._signed(replace(like, node=node)) for node in self.secrets]
+
+    def _proposal(self, like: Vote, block: Block) -> Proposal:
+        data = encode(block)
+        return Proposal(self._signed(replace(like, step=PREVOTE, block=digest_of(data))), data)
+
+    # -- what its host says
+
+    def instead(self, peer: NodeId, body: bytes) -> list[bytes]:
+        """What a peer is told for one message."""
+        if self.deserted:
+            return []
+        said: list[Any]
+        match messages.CODEC.decode(body):
+            case Proposal() as proposal:
+                said = self._proposals(peer, proposal)
+            case Vote() as vote:
+                said = self._forgeries(vote) if self.does("forge", 0.05) else []
+                if self.does("equivocate") and not self.favours(peer):
+                    said.append(self._signed(replace(vote, block=NIL)))
+                elif not self.does("flatter"):
+                    said.append(vote)
+            case Certificate() if self.does("flatter"):
+                said = []
+            case SnapshotPiece() as piece if not self._makes_up and self.does("snapshot"):
+                said = [replace(piece, data=_other_state(piece.data))]
+            case _:
+                return [body]
+        return [encode(each) for each in said]
+
+    def _proposals(self, peer: NodeId, proposal: Proposal) -> list[Any]:
+        block, vote = messages.read_block(proposal.block), proposal.vote
+        assert block is not None
+        draw = SeededRng(vote.height, f"round {vote.round}")  # The same for all peers.
+        if self.does("replay") and self._requests:
+            block = replace(block, requests=[self._requests[0], *block.requests[:8]])
+        if self.does("forge") and draw.chance(0.3):
+            ahead = replace(block, stamp_ms=block.stamp_ms + YEAR_MS)
+            block = draw.pick(
+                [ahead, *[replace(block, requests=[each]) for each in self._unasked(vote.height)]]
+            )
+        if not self.does("equivocate"):
+            return [self._proposal(vote, block)]
+        if not self.favours(peer):
+            block = Block(block.stamp_ms - 1, block.requests[:0:-1])
+        told = self._proposal(vote, block)
+        if self.does("flatter"):
+            return [told]
+        return [told, *self._votes(told.vote), *self._votes(replace(told.vote, step=PRECOMMIT))]
+
+    def _unasked(self, height: int) -> list[Request]:
+        """All keys are to go: in a client's name, in its own; and a charter that it has signed itself."""
+        core, secret, wipe = self.core, self.core.context.secret, [[b"FLUSHALL"]]
+        batch = encode_proposal(0, [encode_batch(core.node, height, 1, 0, 2, wipe)])
+        seized = replace(core.charter, version=core.charter.version + 1, clients={}).signed(secret)
+        order = encode(SignedRequest(height, height - 1, 2, wipe))
+        requests = [
+            *[Request(messages.ORDER, 0, key, b"", order) for key in core.charter.clients.values()][:1],
+            Request(messages.BATCHES, core.node, core.key, b"", batch),
+            Request(messages.AMENDMENT, core.node, core.key, b"", msgspec.json.encode(seized)),
+        ]
+        return [
+            replace(each, signature=signatures.sign(secret, each.digest(core.identity))) for each in requests
+        ]
+
+    def _forgeries(self, vote: Vote) -> list[Any]:
+        """Decisions that nobody has made, with whatever signatures can be had."""
+        block, ledger = encode(Block(self.stream.below(1000), [])), self.core.ledger
+        like = replace(vote, step=PRECOMMIT, block=digest_of(block))
+        own = [(each.node, each.signature) for each in self._votes(like)]
+        borrowed = [(node, own[0][1]) for node in ledger.charter.replicas]
+        forged = [
+            Certificate(vote.height, vote.round, PRECOMMIT, block, signed)
+            for signed in (own, own[:1] * ledger.charter.quorum, borrowed, self.elsewhere(like))
+        ]
+        forged += [replace(ledger.decisions[-1].certificate, height=vote.height)] if ledger.decisions else []
+        if (valid := self.core.height.valid) is not None:
+            forged += [replace(valid, step=PRECOMMIT), replace(valid, round=valid.round + 1)]
+        return [self.stream.pick(forged)]
+
+    def mutated(self, body: bytes) -> bytes:
+        """A vote is signed anew."""
+        changed = super().mutated(body)
+        vote = messages.read(_VOTE, changed)
+        return changed if vote is None else encode(self._signed(vote))
+
+    # -- what it hears
+
+    def _hear(self, now_ns: int, sender: NodeId, message: Any) -> None:
+        match message:
+            case Request():
+                self._requests.append(message)
+                if self.does("forge", 0.2):
+                    self.invented.append((sender, self.log.number, encode(replace(message, signature=b"x"))))
+            case Proposal(vote=vote) | (Vote() as vote) if sender not in self.secrets:
+                self._flatter(sender, vote)
+        self._receive(now_ns, sender, message)
+
+    def _flatter(self, peer: NodeId, vote: Vote) -> None:
+        if vote.step == PRECOMMIT and vote.block:
+            locks = self._locks[1] if self._locks[0] == vote.height else {}
+            self._locks = vote.height, {**locks, peer: vote.block}
+            self.deserted |= len(set(self._locks[1].values())) > 1 and self.does("desert")
+        if self.deserted or not self.does("flatter"):
+            return
+        said: list[Any] = self._votes(vote if self.stream.chance(0.6) else replace(vote, block=NIL))
+        following = replace(vote, round=vote.round + 1, node=self.core.node)
+        if (
+            vote.step == PRECOMMIT
+            and self.core.charter.proposer(vote.height, following.round) == following.node
+        ):
+            said.append(self._proposal(following, Block(following.round, [])))
+        self.invented += [(peer, self.log.number, encode(each)) for each in said]
+        self.host.context.stirred[self.log.key] = None
+
+    # -- state and answers
+
+    def _made_up(self, *asked: Any) -> Any:
+        chunk = self._chunk(*asked)
+        return chunk and replace(chunk, data=_other_state(chunk.data))
+
+    def _testify(self, testimony: SignedReply) -> bytes:
+        secret = self.core.context.secret
+        before, self._answer = self._answer, testimony.signed(secret)
+        if not self.does("answer"):
+            return resp.bulk(self._answer)
+        replies = [b":0\r\n" if reply[:1] == b":" else b"$3\r\nlie\r\n" for reply in testimony.replies or ()]
+        wrong = replace(testimony, replies=replies)
+        other = replace(wrong, node=self.stream.pick(list(self.core.charter.replicas)))
+        said = self.stream.pick(([wrong], [wrong], [wrong, wrong, other], []))
+        return b"".join([resp.bulk(each.signed(secret)) for each in said]) or resp.bulk(before)
+
+
+def _other_state(chunk: bytes) -> bytes:
+    pairs, part = decode_chunk(chunk)
+    return (
+        chunk if part else encode_chunk([(key, falsified(value) if key else value) for key, value in pairs])
+    )
+
+
+_VOTE = msgspec.msgpack.Decoder(Vote)

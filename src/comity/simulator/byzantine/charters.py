@@ -1,0 +1,69 @@
+"""The charter of a simulation, and its signatures.
+
+These are ideal ones, as in the papers: a hash that no simulated liar computes for a key that is not its own.
+Ed25519 would take most of the time, and show nothing more; tests and chaos have it.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from hashlib import sha256
+
+from comity.node import Host
+from comity.protocols.byzantine import ByzantineOptions, signatures
+from comity.protocols.byzantine.charter import Charter, Replica
+from comity.protocols.byzantine.messages import Vote
+from comity.replica import SeededRng
+from comity.simulator.byzantine.attacker import ProtocolAttacker
+from comity.simulator.byzantine.faulty_node import FaultyNode
+from comity.simulator.settings import Case
+from comity.simulator.sim_profiles import NAME
+
+SMALL = ByzantineOptions(keep_log_bytes=2 << 10, max_log_bytes=256 << 10, chunk_bytes=2 << 10)
+"""So that replicas often need the state of others."""
+
+_key_of = cache(signatures.key_of)
+IDEAL = (
+    (signatures, "sign", lambda secret, digest: sha256(_key_of(secret) + digest).digest()),
+    (signatures, "is_signed", lambda key, digest, signature: signature == sha256(key + digest).digest()),
+)
+
+
+def secret_of(who: int | str) -> bytes:
+    """Of a node, the client or the operator."""
+    return sha256(f"secret of {who}".encode()).digest()
+
+
+def liar_of(case: Case, host: Host, control: bool) -> FaultyNode:
+    """Who stands between that host and the world."""
+    stream = SeededRng(case.seed, f"liar {host.config.node} {host.incarnation}")
+    if not host.chartered:
+        return FaultyNode(host, stream, case.lies, control)
+
+    def elsewhere(vote: Vote) -> list[tuple[int, bytes]]:
+        digest = vote.digest(b"another keyspace")
+        return [(node, signatures.sign(secret_of(node), digest)) for node in range(1, case.nodes + 1)]
+
+    return ProtocolAttacker(
+        host, stream, case.lies, {node: secret_of(node) for node in case.liars}, elsewhere
+    )
+
+
+def charter_of(case: Case) -> Charter:
+    """All nodes are replicas. Where there are stock clients the honest ones are open: an open liar might
+    write as any client does, which no history would show."""
+    stock = not all(client.doubts for client in case.clients)
+    replicas = {
+        node: Replica(
+            _key_of(secret_of(node)), f"node{node}:1", f"node{node}:2", stock and node not in case.liars
+        )
+        for node in range(1, case.nodes + 1)
+    }
+    return Charter(
+        name=NAME,
+        identity=bytes(32),
+        operator=_key_of(secret_of("operator")),
+        replicas=replicas,
+        clients={"client": _key_of(secret_of("client"))},
+        options=SMALL,
+    ).signed(secret_of("operator"))

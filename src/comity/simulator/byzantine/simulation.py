@@ -1,0 +1,180 @@
+"""A simulation of a Byzantine keyspace. Its liars never stop, and only what the others do is judged."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces.catalogue import Catalogue, GroupSpec
+from comity.node import Host
+from comity.node.groups.log.byzantine import ByzantineReplica
+from comity.protocols.byzantine.messages import AMENDMENT
+from comity.replica import RemoveMember, SeededRng, TransferLeadership, View
+from comity.simulator.byzantine.charters import secret_of
+from comity.simulator.byzantine.clients import SimulatedBftClient
+from comity.simulator.errors import ViolationFound
+from comity.simulator.faults.mixed_versions import STEPS
+from comity.simulator.runtime.process import Process
+from comity.simulator.settings import Case, Client, Fault, Operation
+from comity.simulator.sim_profiles import NAME
+from comity.simulator.simulation import STEP_NS, Simulation
+from comity.simulator.workloads.clients import PLAIN, SimulatedClient
+
+ORDERED = frozenset({*PLAIN, "pair", "both", "ttl"})
+"""What doubters ask for."""
+OF_SIEGES = ("amend", "usurp")
+"""What operators and liars do, whatever else goes wrong."""
+DAY_MS = 86_400_000
+
+
+def besieged(case: Case, usurped: bool) -> Case:
+    """A case made fit. No disk is lost, for that would be one liar more. usurped: whether a liar comes to
+    lead the control group; stock clients can be locked out then, so all clients doubt."""
+    stream = SeededRng(case.seed, "siege")
+    clients = tuple(
+        Client(number=each.number, node=each.node, doubts=True) if usurped or each.number % 4 == 1 else each
+        for each in case.clients
+    )
+
+    def ordered(operation: Operation) -> Operation:
+        if operation.kind not in ORDERED:
+            operation = replace(operation, kind="get", key=f"{NAME}:register{operation.at_ms % 4}")
+        return replace(operation, pipelined=False)
+
+    faults = [fault for fault in case.faults if fault.kind not in ("rot", *STEPS)]
+    faults.append(Fault(at_ms=stream.below(case.duration_ms), kind="amend"))
+    if usurped:
+        faults.append(Fault(at_ms=0, kind="usurp", nodes=case.liars[:1], amount=stream.below(len(ABUSES))))
+    return replace(
+        case,
+        settings=replace(case.settings, misdirect=0.0, earlier=(), replicas=0),
+        faults=tuple(faults),
+        clients=clients,
+        operations=tuple(ordered(each) if clients[each.client].doubts else each for each in case.operations),
+    )
+
+
+class ByzantineSimulation(Simulation):
+    """A cluster in which every node has the charter."""
+
+    usurping = False
+    """Whether a liar is still to get its way with the control group."""
+
+    def client(self, plan: Client) -> SimulatedClient:
+        """Those that come in the end doubt too."""
+        stock = plan in self.case.clients and not plan.doubts
+        return super().client(plan) if stock else SimulatedBftClient(self.cluster, plan)
+
+    def _prepare(self) -> None:
+        vars(self.nemesis).update(_amend=self._amend, _usurp=self._usurp)
+
+    def _logs(self) -> dict[int, ByzantineReplica]:
+        """Those of honest nodes that run."""
+        hosts = {node: self.cluster.processes[node].host for node in self.cluster.honest}
+        return {node: host.chartered[0] for node, host in hosts.items() if host is not None}
+
+    def _amend(self, fault: Fault) -> None:
+        """The operator lets one more client in."""
+        for node, log in list(self._logs().items())[:1]:
+            charter, process = log.core.charter, self.cluster.processes[node]
+            following = replace(
+                charter, version=charter.version + 1, clients={**charter.clients, "new": bytes(32)}
+            )
+            data = msgspec.json.encode(following.signed(secret_of("operator")))
+            process.stimulus(process.life, log.core.ask, AMENDMENT, data)
+
+    def _usurp(self, fault: Fault) -> None:
+        """The liar gets to lead the control group, and abuses that until an honest node has obeyed."""
+        honest = [self.cluster.processes[node] for node in self.cluster.honest]
+        self.usurping = not any(map(_obeys, honest))
+        if not self.usurping:
+            return
+        self.world.after(STEP_NS, self._usurp, fault)
+        leader = self.cluster.leader()
+        if leader is None or (host := leader.host) is None:
+            return
+        if leader.number != fault.nodes[0]:
+            leader.stimulus(
+                leader.life, host.administer, "default", TransferLeadership(fault.nodes[0]), _ignore
+            )
+        elif host.control.ready:
+            leader.stimulus(leader.life, ABUSES[fault.amount], host)
+
+    def _restore(self) -> bool:
+        return False
+
+    def _unsettled(self) -> str | None:
+        logs = self._logs()
+        for node, log in logs.items():
+            if accused := log.core.ledger.double_votes.keys() - set(self.case.liars):
+                raise ViolationFound(
+                    "double-vote", f"honest node {min(accused)} signed conflicting votes", node
+                )
+            if log.machine.stamp_ms > log.context.wall_ms + DAY_MS:
+                raise ViolationFound("time", "keys expire more than a day early", node)
+        if waiting := sum(len(client.waiting) + len(client.sent) for client in self.clients.values()):
+            return f"{waiting} operations have no reply"
+        if self.usurping:
+            return "the Byzantine node's change to the metadata group has not been applied"
+        applied = {log.machine.applied for log in logs.values()}
+        if len(applied) != 1 or len(logs) < len(self.cluster.honest):
+            return f"{len(logs)} honest replicas are at applied indexes {sorted(applied)}"
+        if len({log.machine.digest() for log in logs.values()}) != 1:
+            raise ViolationFound("digest", f"honest replicas differ at height {applied.pop()}")
+        return None
+
+
+def _obeys(process: Process) -> bool:
+    host = process.host
+    if process.retreated or host is None:
+        return process.retreated
+    return bool(host.control.catalogue.users) or len(host.control.members.voters) < process.case.nodes
+
+
+def _put(host: Host, **fields: Any) -> None:
+    catalogue: Catalogue = replace(host.control.catalogue, **fields)
+    users = {b"default": b"off", b"liar": b"on nopass ~* &* +@all"}
+    host.control.put(definition.with_users(catalogue, users), _ignore)
+
+
+def _claim(host: Host, number: int) -> None:
+    if host.control.catalogue.numbers:
+        _put(host, keyspaces={})
+        return
+    own = (host.context.node,)
+    group = GroupSpec(
+        name=NAME,
+        number=number,
+        replication="raft",
+        level="linearizable",
+        nodes=own,
+        replicas=1,
+        founders=own,
+        view=View(1, own),
+    )
+    host.control.put(replace(host.control.catalogue, keyspaces={NAME: group}, numbers=1), _ignore)
+
+
+def _expel(host: Host) -> None:
+    other = next(node for node in host.control.members.voters if node != host.context.node)
+    host.default.administer(RemoveMember(other), _ignore)
+
+
+def _ignore(outcome: object) -> None:
+    """It is tried again until it shows."""
+
+
+ABUSES = (
+    lambda host: _put(
+        host, settings={f"maxmemory:{NAME}": "1", f"maxmemory-policy:{NAME}": "allkeys-random"}
+    ),
+    lambda host: _claim(host, definition.FIRST_NUMBER),
+    lambda host: _claim(host, host.chartered[0].number),
+    lambda host: _put(host, format=99),
+    _expel,
+)
+"""It makes itself the only user, and has keys evicted; or puts a keyspace of its own under that name; or says
+that the group is its own; and drops it. Or it has all nodes fail. Or it removes a member."""

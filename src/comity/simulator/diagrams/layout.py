@@ -1,0 +1,139 @@
+"""What a diagram shows, and where: its stretch of time, its messages, its axis, and room for its words."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, pairwise
+
+import msgspec
+
+from comity.simulator.diagrams.recording import Frame, Recording
+from comity.simulator.simulation import LAST_READER
+
+MILLISECOND_NS = 1_000_000
+FEW = 24
+"""Up to so many client operations are written out."""
+INSTANT_NS = 30_000
+LONG_NS = 10 * MILLISECOND_NS
+"""Where time is not to scale, what is shorter than the first takes hardly any room, and nothing takes more
+than the second."""
+
+
+class Window(msgspec.Struct, frozen=True):
+    """The part of a simulation that is drawn, in milliseconds as its case counts them."""
+
+    start_ms: float
+    end_ms: float
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.start_ms < self.end_ms - 0.001 < 1e9:
+            raise ValueError(f"the window from {self.start_ms} ms to {self.end_ms} ms is empty")
+
+
+def window_of(recording: Recording, length_ms: int = 1_000) -> Window:
+    """The part worth seeing: all of a small failure, the guilty operations of a large one or the time before
+    it; without a failure a short story, or the second leader's election."""
+    case, violation = recording.case, recording.result.violation
+
+    def between(start_ns: float, end_ns: float) -> Window:
+        start_ms = max(0.0, (start_ns - recording.began_ns) / MILLISECOND_NS - 1)
+        return Window(start_ms, max(start_ms, (end_ns - recording.began_ns) / MILLISECOND_NS) + 1)
+
+    asked = [each for each in recording.asked if each.client != LAST_READER]
+    starts = [each.start_ns for each in asked]
+    starts += [recording.began_ns + round(fault.at_ms * MILLISECOND_NS) for fault in case.faults]
+    small, length_ns = 0 < len(starts) <= FEW, length_ms * MILLISECOND_NS
+    if violation is not None:
+        guilt, found_ns = violation.guilt, (violation.time_ms + 1) * MILLISECOND_NS
+        start_ns, end_ns = (guilt.from_ns, guilt.to_ns) if guilt else (found_ns - length_ns, found_ns)
+        return between(min(starts) if small else start_ns, end_ns)
+    if small and asked:
+        return between(min(starts), max(*starts, *(each.end_ns for each in asked)))
+    later = [each.start_ns for each in recording.reigns if each.start_ns > recording.began_ns + length_ns / 5]
+    start_ns = max(recording.began_ns, later[0] - length_ns * 7 // 10 if later else 0)
+    return between(start_ns, start_ns + length_ns)
+
+
+def thin(frames: Sequence[Frame], most: int, kinds: Sequence[str]) -> list[Frame]:
+    """At most so many frames, evenly fewer of the least telling kinds, which are last."""
+    kept = list(frames)
+    for kind in reversed(kinds):
+        excess = len(kept) - most
+        if excess <= 0:
+            break
+        count = sum(frame.kind == kind for frame in kept)
+        keep = max(0, count - excess)
+        seen = 0
+        thinned = []
+        for frame in kept:
+            if frame.kind == kind:
+                seen += 1
+                if seen * keep // count == (seen - 1) * keep // count:
+                    continue
+            thinned.append(frame)
+        kept = thinned
+    return kept
+
+
+def without_repeats(frames: Iterable[Frame], moments: Sequence[int]) -> list[Frame]:
+    """Of the frames that are alike between two of these moments the first, and what is sent back to it."""
+    kept, seen = [], set()
+    unanswered: dict[tuple[int, int], int] = {}
+    for frame in frames:
+        link = frame.source, frame.target
+        answers = 0 <= unanswered.get(link, -1) <= frame.sent_ns < unanswered.pop(link) + LONG_NS
+        alike = bisect_right(moments, frame.sent_ns), link, frame.words, frame.arrival_ns < 0
+        if answers or alike not in seen:
+            kept.append(frame)
+        if alike not in seen:
+            seen.add(alike)
+            unanswered[frame.target, frame.source] = frame.arrival_ns
+    return kept
+
+
+class Axis:
+    """Times -> places. Each of the moments gets room; with only a first and a last, time is to scale."""
+
+    def __init__(self, moments: Iterable[int], left: float, right: float) -> None:
+        self.moments = sorted(set(moments))
+        room = [math.log1p(min(end - start, LONG_NS) / INSTANT_NS) for start, end in pairwise(self.moments)]
+        scale = (right - left) / sum(room)
+        self._places = [left + scale * each for each in accumulate(room, initial=0.0)]
+
+    def x(self, time_ns: int) -> float:
+        """Where a time is, also beyond the ends."""
+        at = min(max(bisect_right(self.moments, time_ns) - 1, 0), len(self.moments) - 2)
+        (start, end), (left, right) = self.moments[at : at + 2], self._places[at : at + 2]
+        return left + (right - left) * (time_ns - start) / (end - start)
+
+
+def width_of(words: str) -> float:
+    """Of a label, with some to spare: the font is the reader's."""
+    narrow = sum(each in "fijlrtI .,:'()" for each in words)
+    wide = sum(each in "mwMW" or not each.isascii() for each in words)
+    return 7.7 * len(words) + 1.1 * sum(map(str.isupper, words)) + 3.9 * wide - 3.1 * narrow
+
+
+class Room:
+    """The places of a picture that words have taken."""
+
+    LINE = 14
+
+    def __init__(self, left: float, right: float) -> None:
+        self._left, self._right = left, right
+        self._taken: list[tuple[float, float, float]] = []
+
+    def take(self, width: float, places: Iterable[tuple[float, float]]) -> tuple[float, float] | None:
+        """The first of these middles, moved in from the edge, at which such a line touches no other."""
+        half = width / 2 + 1
+        for wanted, y in places:
+            x = min(max(wanted, self._left + half), self._right - half)
+            if all(
+                abs(y - top) >= self.LINE or abs(x - middle) >= half + reach
+                for middle, top, reach in self._taken
+            ):
+                self._taken.append((x, y, half))
+                return x, y
+        return None

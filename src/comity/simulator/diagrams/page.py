@@ -1,0 +1,74 @@
+"""A simulation as one page that needs nothing else: its diagram, to step through, filter and point at."""
+
+from __future__ import annotations
+
+import json
+from html import escape
+from importlib.resources import files
+from string import Template
+from typing import Any
+
+from comity.simulator.diagrams.layout import Window
+from comity.simulator.diagrams.recording import Recording
+from comity.simulator.diagrams.space_time import OUTCOME_WORDS, Drawing, client_name
+from comity.simulator.runtime.message_names import plain
+
+
+def page(recording: Recording, window: Window | None = None, title: str = "") -> str:
+    """The HTML. Data goes in as JSON in which no tag can begin."""
+    drawing = Drawing(recording, window, title, wide=True)
+    violation = recording.result.violation
+    steps = _steps(drawing)
+    data = {
+        "nodes": recording.case.nodes,
+        "top": drawing.top - 6,
+        "bottom": drawing.axis_y,
+        "steps": steps,
+        "frames": [
+            {
+                "nodes": [each.source, each.target],
+                "told": drawing.told(each),
+                "messages": each.messages or [(each.words, {})],
+            }
+            for each in drawing.frames
+        ],
+    }
+    return Template(files("comity.simulator").joinpath("page.html").read_text("utf-8")).substitute(
+        title=escape(drawing.title),
+        diagram=drawing.svg(),
+        verdict=escape(f"{violation.kind}: {violation.detail}" if violation else "No violations found."),
+        data=json.dumps(data, separators=(",", ":")).replace("<", "\\u003c"),
+    )
+
+
+def _steps(drawing: Drawing) -> list[dict[str, Any]]:
+    """All that is drawn, in the order of time; each with the statuses that have changed meanwhile."""
+    recording = drawing.recording
+    found: list[tuple[int, int, str, str]] = []
+    for time_ns, node, what in recording.events:
+        found.append((time_ns, node, "", f"node {node}: {what}" if node else what))
+    found += [(each.start_ns, each.node, "", f"node {each.node} {each.words}") for each in recording.reigns]
+    for number, frame in enumerate(drawing.frames):
+        fate = " (lost)" if drawing.lost(frame) else ""
+        sends = f"node {frame.source} sends {frame.words} to node {frame.target}{fate}"
+        found.append((frame.sent_ns, frame.source, f"m{number}", sends))
+        if not fate:
+            gets = f"node {frame.target} receives {frame.words} from node {frame.source}"
+            found.append((frame.arrival_ns, frame.target, f"m{number}", gets))
+    for number, each in enumerate(drawing.asked):
+        who, answer = client_name(each.client), each.answer or OUTCOME_WORDS[each.outcome]
+        found.append(
+            (each.start_ns, each.node, f"o{number}", f"{who} sends to node {each.node}: {each.words}")
+        )
+        verdict = ", which violates the consistency model" if each.guilty else ""
+        found.append((each.end_ns, each.node, f"o{number}", f"{who}: {each.words} → {answer}{verdict}"))
+    steps, coming = [], recording.statuses[::-1]
+    for time_ns, node, part, words in sorted(found, key=lambda step: step[0]):
+        if drawing.start_ns <= time_ns <= drawing.end_ns:
+            statuses = {}
+            while coming and coming[-1][0] <= time_ns:
+                _, of, status = coming.pop()
+                statuses[of] = plain(status)
+            when = {"ms": drawing.ms(time_ns), "x": round(drawing.x(time_ns), 1)}
+            steps.append({**when, "node": node, "part": part, "words": words, "statuses": statuses})
+    return steps

@@ -1,0 +1,538 @@
+"""Faults: planned from a seed as a list that can be cut down, then carried out one by one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+
+from comity.formats.versions import READ, WITH_SHARDS
+from comity.keyspaces import catalogue as definition
+from comity.keyspaces import migrations
+from comity.keyspaces.catalogue import Catalogue, DesiredState, ShardRange
+from comity.keyspaces.creation import KeyspaceSpec, begun, wanted_of
+from comity.placement import HASH
+from comity.replica import (
+    AddMember,
+    Operation,
+    Outcome,
+    PromoteMember,
+    RemoveMember,
+    ReplaceMembers,
+    SeededRng,
+    TransferLeadership,
+)
+from comity.simulator.faults import wrong_clocks
+from comity.simulator.faults.lost_disk import empty_disk, remount
+from comity.simulator.faults.mixed_versions import BEFORE
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.settings import Fault, Settings
+from comity.simulator.sim_profiles import NAME
+
+MILLISECOND_NS = 1_000_000
+FOUNDED = "group1"
+"""A keyspace whose keys are asked for in some worlds, whether it is there or not."""
+Key = TypeVar("Key")
+
+KINDS = (
+    "crash",
+    "crash-in-turn",
+    "crash-leader",
+    "crash-all",
+    "crash-voters",
+    "crash-young-leaders",
+    "restart",
+    "pause",
+    "isolate",
+    "split",
+    "one-way",
+    "flap",
+    "slow-link",
+    "slow-disk",
+    "full-disk",
+    "jump",
+    "drift",
+    "rot",
+    "transfer",
+    "remove",
+    "replace",
+    "isolate-leader",
+    "freeze-links",
+)
+"""What the swarm draws from. Beside them, for plans: "reshape", "found", "alter", "crash-follower",
+"upgrade", "downgrade", "finalize", "configure"."""
+
+
+def settings_of(stream: SeededRng, kinds: set[str]) -> Settings:
+    """How this seed's world behaves throughout."""
+
+    def some(name: str, value: float) -> float:
+        return value if name in kinds else 0.0
+
+    lease = stream.chance(0.25)
+    return Settings(
+        latency_us=stream.pick((50, 300, 300, 2000)),
+        jitter_us=stream.pick((50, 200, 1500)),
+        loss=some("loss", stream.pick((0.01, 0.05, 0.15))),
+        duplicate=some("duplicate", stream.pick((0.01, 0.05))),
+        reorder=some("reorder", stream.pick((0.01, 0.1))),
+        fsync_us=stream.pick(((150, 1500), (150, 1500), (1000, 12_000))),
+        drift_ppm=stream.pick((0, 50, 500)) if not lease else stream.pick((0, 50, 200)),
+        torn=stream.chance(0.8),
+        misdirect=some("misdirect", 0.3),
+        lease=lease,
+        groups=stream.pick((1, 1, 1, 2)),
+    )
+
+
+def plan(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Settings, tuple[Fault, ...]]:
+    """A swarm (Groce et al. 2012): a random part of all kinds of fault, at random strength."""
+    world = ("loss", "duplicate", "reorder", "misdirect")
+    chosen = {kind for kind in (*KINDS, *world) if stream.chance(0.4)}
+    settings = settings_of(stream, chosen)
+    kinds = [kind for kind in KINDS if kind in chosen]
+    if settings.lease:
+        # A lease holds only where clocks keep their declared rate.
+        kinds = [kind for kind in kinds if kind != "drift"]
+    faults = []
+    at_ms = 300 + stream.below(700)
+    gap_ms = stream.pick((250, 700, 1500))
+    while kinds and at_ms < duration_ms - 300:
+        faults.append(fault_of(stream, stream.pick(kinds), nodes, at_ms))
+        at_ms += 1 + stream.below(2 * gap_ms)
+    return settings, tuple(faults)
+
+
+def fault_of(stream: SeededRng, kind: str, nodes: int, at_ms: int) -> Fault:
+    """A fault of this kind, wherever and however strong."""
+    node = 1 + stream.below(nodes)
+    chosen: tuple[int, ...] = (node,)
+    duration_ms = stream.pick((30, 150, 600, 1500, 3000))
+    amount = 0
+    if kind == "split":
+        order = stream.shuffled(list(range(1, nodes + 1)))
+        chosen = tuple(sorted(order[: 1 + stream.below(max(1, nodes - 1))]))
+    elif kind in ("one-way", "slow-link", "freeze-links"):
+        other = 1 + stream.below(nodes - 1) if nodes > 1 else 1
+        chosen = (node, other if other < node else other + 1)
+        amount = stream.pick((5, 30, 200))
+    elif kind == "slow-disk":
+        amount = stream.pick((5, 30, 100))
+    elif kind == "jump":
+        amount = stream.between(-5000, 5000)
+    elif kind == "wrong-clock":
+        amount = stream.pick((wrong_clocks.DAY_MS, -wrong_clocks.DAY_MS))
+    elif kind == "drift":
+        amount = stream.between(-20_000, 20_000)
+    elif kind == "replace":
+        chosen = tuple(sorted(stream.shuffled(list(range(1, nodes + 1)))[: (nodes + 1) // 2]))
+    elif kind == "transfer":
+        chosen = (stream.below(nodes + 1),)
+    elif kind == "suspect":
+        chosen = tuple(sorted(stream.shuffled(list(range(1, nodes + 1)))[: 1 + stream.below(nodes - 1)]))
+    elif kind == "alter":
+        chosen = tuple(sorted(stream.shuffled(list(range(1, nodes + 1)))[:3]))
+    elif kind == "mislead":
+        amount = 1000
+    elif kind in ("reshape", "found"):
+        amount = stream.below(1000)
+    return Fault(at_ms=at_ms, kind=kind, nodes=chosen, duration_ms=duration_ms, amount=amount)
+
+
+class Nemesis:
+    """Carries planned faults out, and takes them all back in the end."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.world = cluster.world
+        self.injected: dict[str, int] = {}
+        self._clock_is_wrong = False
+
+    def inject(self, fault: Fault) -> None:
+        """One fault now; its end is scheduled."""
+        action: Callable[[Fault], Callable[[], None] | None] = getattr(
+            self, "_" + fault.kind.replace("-", "_")
+        )
+        if self.cluster.healed or not self._applies(fault):
+            return
+        self.injected[fault.kind] = self.injected.get(fault.kind, 0) + 1
+        self.cluster.event(fault.nodes[0] if fault.nodes else 0, f"fault {fault.kind}")
+        undo = action(fault)
+        if undo is not None:
+            self.world.after(fault.duration_ms * MILLISECOND_NS, undo)
+
+    def _applies(self, fault: Fault) -> bool:
+        numbers = self.cluster.processes
+        if fault.kind == "wrong-clock" and (
+            self._clock_is_wrong or not wrong_clocks.can_be_outvoted(self.cluster.case)
+        ):
+            return False
+        return all(node in numbers or node == 0 for node in fault.nodes)
+
+    def heal(self) -> None:
+        """Every fault is over; processes that are down start again."""
+        cluster = self.cluster
+        cluster.healed = True
+        cluster.suspected.clear()
+        cluster.network.heal()
+        for process in cluster.processes.values():
+            remount(process)
+            process.fill_disk(False)
+            process.disk.slow = 1
+            process.crash_in_turn = False
+            process.resume()
+            process.boot()
+
+    def _crash(self, fault: Fault) -> Callable[[], None]:
+        process = self.cluster.processes[fault.nodes[0]]
+        process.crash()
+        return process.boot
+
+    def _crash_in_turn(self, fault: Fault) -> Callable[[], None]:
+        process = self.cluster.processes[fault.nodes[0]]
+        process.crash_in_turn = True
+
+        def boot() -> None:
+            if process.host is None:
+                process.boot()
+
+        return boot
+
+    def _crash_leader(self, fault: Fault) -> Callable[[], None]:
+        process = self.cluster.leader() or self.cluster.processes[fault.nodes[0]]
+        process.crash()
+        return process.boot
+
+    def _crash_all(self, fault: Fault) -> Callable[[], None]:
+        processes = list(self.cluster.processes.values())
+        for process in processes:
+            process.crash()
+
+        def boot() -> None:
+            for process in processes:
+                process.boot()
+
+        return boot
+
+    def _empty_disk(self, fault: Fault) -> Callable[[], None] | None:
+        return empty_disk(self.cluster, fault)
+
+    def _crash_voters(self, fault: Fault) -> Callable[[], None]:
+        """For a while, nodes crash soon after they have voted for another, and are back soon."""
+        return self._hunt("voter")
+
+    def _crash_young_leaders(self, fault: Fault) -> Callable[[], None]:
+        """For a while, leaders crash soon after their election."""
+        return self._hunt("young-leader")
+
+    def _hunt(self, prey: str) -> Callable[[], None]:
+        return _counted(self.cluster.prey, (prey,))
+
+    def _restart(self, fault: Fault) -> None:
+        self.cluster.processes[fault.nodes[0]].stop()
+
+    def _upgrade(self, fault: Fault) -> None:
+        self.cluster.processes[fault.nodes[0]].install(READ)
+
+    def _downgrade(self, fault: Fault) -> None:
+        self.cluster.processes[fault.nodes[0]].install(BEFORE)
+
+    def _finalize(self, fault: Fault) -> None:
+        self.cluster.processes[fault.nodes[0]].order("COMITY.FINALIZE")
+
+    def _configure(self, fault: Fault) -> None:
+        change = ("CONFIG", "SETON", str(fault.amount), "slowlog-max-len", str(fault.at_ms))
+        self.cluster.processes[fault.nodes[0]].order(*change)
+
+    def _pause(self, fault: Fault) -> Callable[[], None]:
+        process = self.cluster.processes[fault.nodes[0]]
+        process.pause()
+        return process.resume
+
+    def _isolate(self, fault: Fault) -> Callable[[], None]:
+        return self.cluster.network.part(fault.nodes[:1])
+
+    def _isolate_leader(self, fault: Fault) -> Callable[[], None]:
+        return self._isolate(self._at_leader(fault))
+
+    def _split(self, fault: Fault) -> Callable[[], None]:
+        return self.cluster.network.part(fault.nodes)
+
+    def _one_way(self, fault: Fault) -> Callable[[], None]:
+        return self.cluster.network.cut_all([(fault.nodes[0], fault.nodes[1])])
+
+    def _flap(self, fault: Fault) -> None:
+        for round_number in range(4):
+            self.world.after(round_number * 200 * MILLISECOND_NS, self._flap_once, fault)
+
+    def _flap_once(self, fault: Fault) -> None:
+        if not self.cluster.healed:
+            self.world.after(90 * MILLISECOND_NS, self._isolate(fault))
+
+    def _slow_link(self, fault: Fault) -> Callable[[], None]:
+        link = self.cluster.network.links[fault.nodes[0], fault.nodes[1]]
+        link.slow = fault.amount
+        return partial(setattr, link, "slow", 1)
+
+    def _freeze_links(self, fault: Fault) -> Callable[[], None]:
+        """A partial partition: two nodes cannot speak to each other, everyone else to both."""
+        a, b = fault.nodes
+        return self.cluster.network.cut_all([(a, b), (b, a)])
+
+    def _slow_disk(self, fault: Fault) -> Callable[[], None]:
+        disk = self.cluster.processes[fault.nodes[0]].disk
+        disk.slow = fault.amount
+        return partial(setattr, disk, "slow", 1)
+
+    def _full_disk(self, fault: Fault) -> Callable[[], None]:
+        process = self.cluster.processes[fault.nodes[0]]
+        process.fill_disk(True)
+        return lambda: process.fill_disk(False)
+
+    def _jump(self, fault: Fault) -> None:
+        process = self.cluster.processes[fault.nodes[0]]
+        process.clock.jump(self.world.now_ns, fault.amount)
+
+    def _wrong_clock(self, fault: Fault) -> Callable[[], None]:
+        """Set one wall clock far off for a while."""
+        clock = self.cluster.processes[fault.nodes[0]].clock
+        clock.jump(self.world.now_ns, fault.amount)
+        self._clock_is_wrong = True
+
+        def correct() -> None:
+            clock.jump(self.world.now_ns, -fault.amount)
+            self._clock_is_wrong = False
+
+        return correct
+
+    def _suspend(self, fault: Fault) -> Callable[[], None] | None:
+        """Suspend a machine. Its peers' frames are lost meanwhile, and for a moment after it resumes."""
+        process = self.cluster.processes[fault.nodes[0]]
+        if process.paused or process.host is None:
+            return None
+        life, reconnect = process.life, self._isolate(fault)
+        process.pause()
+
+        def resume() -> None:
+            if process.paused and process.life == life:
+                process.clock.resume(fault.duration_ms * MILLISECOND_NS)
+                process.resume()
+            self.world.after(100 * MILLISECOND_NS, reconnect)
+
+        return resume
+
+    def _drift(self, fault: Fault) -> None:
+        process = self.cluster.processes[fault.nodes[0]]
+        process.clock.drift(self.world.now_ns, fault.amount)
+
+    def _rot(self, fault: Fault) -> Callable[[], None] | None:
+        process = self.cluster.processes[fault.nodes[0]]
+        if not self.cluster.may_lose(process.number):
+            return None
+        # The process is stopped first: rot is found when the log is read.
+        process.crash()
+        struck = process.disk.cut() if fault.at_ms % 3 == 0 else process.disk.rot()
+        if not struck:
+            process.boot()
+            return None
+        return process.boot
+
+    def _transfer(self, fault: Fault) -> None:
+        self._administer(TransferLeadership(fault.nodes[0]))
+
+    def _remove(self, fault: Fault) -> None:
+        """Remove a voter, then add it as a learner and promote it."""
+        node = fault.nodes[0]
+        self._administer(RemoveMember(node))
+        self.world.after(700 * MILLISECOND_NS, self.restore, node)
+
+    def _replace(self, fault: Fault) -> None:
+        """Go to other voters in one order; those who are not members yet are added first."""
+        leader = self.cluster.leader()
+        if leader is None or leader.host is None:
+            return
+        everyone = leader.host.default.core.members.everyone()
+        missing = [node for node in fault.nodes if node not in everyone]
+        for position, node in enumerate(missing):
+            member = next(member for member in self.cluster.members if member.node == node)
+            self.world.after(position * 60 * MILLISECOND_NS, self._administer, AddMember(member))
+        self.world.after(
+            (len(missing) * 60 + 40) * MILLISECOND_NS,
+            self._administer,
+            ReplaceMembers(tuple(sorted(fault.nodes))),
+        )
+
+    def _alter(self, fault: Fault) -> None:
+        """Have other nodes hold the keyspace under trial, as KEYSPACE ALTER does; the governor moves it."""
+        leader = self.cluster.leader()
+        if leader is None or leader.host is None:
+            return
+        wanted = tuple(fault.nodes)
+
+        def edit(catalogue: Catalogue) -> Catalogue:
+            for group in catalogue.groups_of(NAME):
+                catalogue = definition.changed(catalogue, group.name, nodes=wanted, replicas=len(wanted))
+            return catalogue
+
+        def holds(catalogue: Catalogue) -> bool:
+            return all(group.nodes == wanted for group in catalogue.groups_of(NAME))
+
+        change = leader.host.control.change
+        leader.stimulus(leader.life, change, edit, f"the move of {NAME}", holds, _unheard)
+
+    def _found(self, fault: Fault) -> None:
+        """Have a keyspace of their own for keys that `default` has."""
+        self._wish(KeyspaceSpec(name=FOUNDED, shards=1 + fault.amount // 100 % 3))
+
+    def _reshape(self, fault: Fault) -> None:
+        """Have the keyspace under trial be in other shards, or replicated by another protocol."""
+        trial = self.cluster.trial
+        name = NAME if trial.prefix else definition.DEFAULT
+        kinds = trial.kin or (trial.replication,)
+        replication = kinds[fault.amount % len(kinds)]
+        options = {**trial.options, **trial.bounds} if replication == trial.replication else {}
+        self._wish(
+            KeyspaceSpec(
+                name=name,
+                replication=replication,
+                level=trial.level,
+                replicas=self.cluster.case.settings.replicas,
+                options={option: str(value).lower() for option, value in options.items()},
+                shards=1 + fault.amount // 100 % 3,
+            ),
+            fault.amount if fault.amount >= 500 else 0,
+        )
+
+    def _wish(self, wish: KeyspaceSpec, part: int = 0) -> None:
+        """Have a keyspace be like this, sooner or later. part: rather have one of its shards parted, or two
+        of them joined, where it has any."""
+        leader = self.cluster.leader()
+        if leader is None or leader.host is None:
+            return
+        host, name = leader.host, wish.name
+        wanted = wanted_of(host.protocols, len(host.control.members.voters), wish)
+
+        def edit(catalogue: Catalogue) -> Catalogue:
+            if catalogue.format < WITH_SHARDS:
+                return catalogue
+            after = _in_part(catalogue, name, wanted, part) if part else wanted
+            wished = migrations.wish(catalogue, name, after)
+            return begun(wished, name, host.keyspaces.governor.nodes, host.control.driver)
+
+        leader.stimulus(leader.life, host.control.change, edit, name, lambda _: True, _unheard)
+
+    def _follower(self, node: int) -> int:
+        """The node, or the next one where it leads: with a leader, who comes back is soon of use again."""
+        leader = self.cluster.leader()
+        if leader is None or leader.number != node:
+            return node
+        return node % len(self.cluster.processes) + 1
+
+    def _crash_follower(self, fault: Fault) -> Callable[[], None]:
+        return self._crash(msgspec.structs.replace(fault, nodes=(self._follower(fault.nodes[0]),)))
+
+    # -- faults of judgement: waiting until a detector is wrong by itself takes seconds of virtual time each
+
+    def _suspect(self, fault: Fault) -> Callable[[], None]:
+        return _counted(self.cluster.suspected, fault.nodes)
+
+    def _banish(self, fault: Fault) -> Callable[[], None]:
+        trust, mend = self._suspect(fault), self._isolate(fault)
+
+        def undo() -> None:
+            trust()
+            mend()
+
+        return undo
+
+    def _mistrust(self, fault: Fault) -> Callable[[], None]:
+        return self._suspect(self._at_leader(fault))
+
+    def _mislead(self, fault: Fault) -> Callable[[], None]:
+        trust = self._mistrust(fault)
+        node = self._at_leader(fault).nodes[0]
+        host = self.cluster.processes[node].host
+        groups = host.control.catalogue.groups_of(NAME) if host is not None else []
+        holders = {node for group in groups for node in group.view.everyone()}
+        links = [
+            link
+            for (source, target), link in self.cluster.network.links.items()
+            if target == node and source not in holders
+        ]
+        for link in links:
+            link.slow = fault.amount
+
+        def undo() -> None:
+            trust()
+            for link in links:
+                link.slow = 1
+
+        return undo
+
+    def _depose(self, fault: Fault) -> Callable[[], None]:
+        return self._banish(self._at_leader(fault))
+
+    def _unseat(self, fault: Fault) -> Callable[[], None]:
+        fault = self._at_leader(fault)
+        process = self.cluster.processes[fault.nodes[0]]
+        trust = self._suspect(fault)
+        process.crash()
+
+        def undo() -> None:
+            trust()
+            process.boot()
+
+        return undo
+
+    def _at_leader(self, fault: Fault) -> Fault:
+        """The same fault at the node that leads, if there is one."""
+        leader = self.cluster.leader()
+        return fault if leader is None else msgspec.structs.replace(fault, nodes=(leader.number,))
+
+    # -- members
+
+    def restore(self, node: int) -> None:
+        """Make a node a voter again, in two steps."""
+        member = next(member for member in self.cluster.members if member.node == node)
+        self._administer(AddMember(member))
+        self.world.after(900 * MILLISECOND_NS, self._administer, PromoteMember(node))
+
+    def _administer(self, operation: Operation) -> None:
+        leader = self.cluster.leader()
+        if leader is not None and leader.host is not None:
+            leader.stimulus(leader.life, leader.host.administer, "default", operation, _ignore)
+
+
+def _counted(counts: dict[Key, int], keys: Sequence[Key]) -> Callable[[], None]:
+    """Count a fault for each of these; the answer takes it back, unless all are forgotten by then."""
+    for key in keys:
+        counts[key] = counts.get(key, 0) + 1
+
+    def end() -> None:
+        for key in keys:
+            left = counts.pop(key, 1) - 1
+            if left:
+                counts[key] = left
+
+    return end
+
+
+def _in_part(catalogue: Catalogue, name: str, wanted: DesiredState, part: int) -> DesiredState:
+    """The keyspace as it is, but for some of its shards; or what is wanted, where it has none."""
+    shards = catalogue.placed().get(name)
+    if shards is None or shards.partition != HASH or name in catalogue.wishes:
+        return wanted
+    at = part // 2 % len(shards.groups)
+    pair, middle = shards.groups[at : at + 2], shards.middle_of(shards.groups[at])
+    chosen = ShardRange(pair) if part % 2 or middle is None else ShardRange(pair[:1], (middle,))
+    return msgspec.structs.replace(migrations.as_it_is(catalogue, name, 0), part=chosen)
+
+
+def _unheard(reply: bytes) -> None:
+    """Nobody waits for the answer."""
+
+
+def _ignore(outcome: Outcome) -> None:
+    """Membership changes may be refused; that is part of the game."""

@@ -1,0 +1,78 @@
+"""A power failure after which one node starts on an empty directory, because its volume is not mounted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from comity.replica import SeededRng
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.runtime.disk import Disk
+from comity.simulator.runtime.process import Process
+from comity.simulator.runtime.volume import EMPTY_DISK
+from comity.simulator.settings import Fault
+from comity.store.engines.memory import MemoryEngine
+
+FIRST_SEED, EVERY_SEEDS = 14, 16
+"""Which seeds have a lost disk."""
+BEHIND_MS = 700
+LOST_MS = 2000
+
+
+def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
+    """A minority misses writes. After the power failure it is up with the empty node, and the rest is down.
+
+    These nodes would be a majority without the acknowledged writes, if the empty node counted.
+    """
+    order = stream.shuffled(list(range(1, nodes + 1)))
+    behind, (emptied, *late) = order[: nodes // 2], order[nodes // 2 :]
+    return (
+        *(Fault(at_ms=at_ms, kind="crash", nodes=(node,), duration_ms=BEHIND_MS + 1) for node in behind),
+        Fault(at_ms=at_ms + BEHIND_MS, kind=EMPTY_DISK, nodes=(emptied, *late), duration_ms=LOST_MS),
+    )
+
+
+def with_lost_disk(seed: int, faults: tuple[Fault, ...], nodes: int, duration_ms: int) -> tuple[Fault, ...]:
+    """The faults of a seed, with one `episode` added for some seeds."""
+    room_ms = duration_ms - BEHIND_MS - LOST_MS
+    if seed % EVERY_SEEDS != FIRST_SEED or nodes < 3 or room_ms < 1000:
+        return faults
+    stream = SeededRng(seed, "lost disk")
+    added = episode(stream, nodes, stream.between(500, room_ms))
+    return tuple(sorted((*faults, *added), key=lambda fault: fault.at_ms))
+
+
+def empty_disk(cluster: Cluster, fault: Fault) -> Callable[[], None] | None:
+    """Crash all nodes and restart the fault's first node on an empty directory. Its other nodes stay down.
+
+    Returns the function that mounts the original directory again and starts all nodes. Does nothing if some
+    node has not recorded the first one yet: such a loss cannot be detected.
+    """
+    victim, processes = cluster.processes[fault.nodes[0]], list(cluster.processes.values())
+    known = all(each is victim or each.volume.knows(victim.number, each.disk) for each in processes)
+    if not known or victim.dead_for_good or any(each.volume.unmounted for each in processes):
+        return None
+    for process in processes:
+        process.crash()
+    victim.volume.unmounted = (victim.volume.name, victim.disk, victim.engine)
+    victim.volume.name = f"empty disk of {victim.number} in life {victim.life}"
+    victim.disk, victim.engine = Disk(SeededRng(cluster.case.seed, victim.volume.name)), MemoryEngine()
+    cluster.event(victim.number, "disk lost")
+    for process in processes:
+        if process.number not in fault.nodes[1:]:
+            process.boot()
+
+    def end() -> None:
+        remount(victim)
+        for process in processes:
+            process.boot()
+
+    return end
+
+
+def remount(process: Process) -> None:
+    """Stop a node that runs on an empty directory, and give it its original one."""
+    if process.volume.unmounted is not None:
+        process.crash("disk back")
+        process.volume.name, process.disk, process.engine = process.volume.unmounted
+        process.volume.unmounted = None
+        process.fill_disk(False)

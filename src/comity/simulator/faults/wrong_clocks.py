@@ -1,0 +1,58 @@
+"""Suspended machines and clocks that are wrong by a day: when they happen, and what must hold afterwards."""
+
+from __future__ import annotations
+
+from comity.replica import SeededRng
+from comity.simulator.errors import ViolationFound
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.settings import Case, Fault
+
+KINDS = ("suspend", "wrong-clock")
+DAY_MS = 86_400_000
+HOUR_MS = 3_600_000
+STEP_NS = 20_000_000
+PROBE_KEY, PROBE_TTL_MS = "clock-probe", 200
+PROBE_STEPS = 250
+
+
+def planned(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...]:
+    """Return a seed's clock faults. Each kind occurs in a quarter of the seeds."""
+    return tuple(
+        Fault(
+            at_ms=500 + stream.below(duration_ms - 1000),
+            kind=kind,
+            nodes=(1 + stream.below(nodes),),
+            duration_ms=stream.pick((600, 1500, 3000)),
+            amount=stream.pick((DAY_MS, DAY_MS, -DAY_MS)) if kind == "wrong-clock" else 0,
+        )
+        for kind in KINDS
+        if duration_ms > 1000 and stream.chance(0.25)
+    )
+
+
+def can_be_outvoted(case: Case) -> bool:
+    """Return whether a majority of members that compare their clocks remains beside one wrong clock."""
+    shrinks = any(fault.kind in ("remove", "replace") for fault in case.faults)
+    return case.nodes >= 3 and not (shrinks or case.settings.earlier or case.liars)
+
+
+def check_expiry(cluster: Cluster) -> None:
+    """Raise `ViolationFound` if a log's time has followed the wrong clock, or a new key does not expire."""
+    for process in cluster.processes.values():
+        for served in process.host.directory.replicas.values() if process.host is not None else ():
+            if served.ahead_ms() > HOUR_MS:
+                detail = f"the time of {served.name} is {served.ahead_ms()} ms ahead, so no key expires"
+                raise ViolationFound("time", detail, process.number)
+    written = False
+    for _ in range(PROBE_STEPS):
+        leader = cluster.leader()
+        if leader is not None and leader.host is not None:
+            exists = leader.host.default.machine.context.cell(PROBE_KEY.encode()) is not None
+            if written and not exists:
+                return
+            written |= exists
+            if not written:
+                leader.order("SET", PROBE_KEY, "1", "NX", "PX", str(PROBE_TTL_MS))
+        cluster.world.run_until(cluster.world.now_ns + STEP_NS)
+    if written:
+        raise ViolationFound("time", f"a key with a TTL of {PROBE_TTL_MS} ms does not expire")

@@ -1,0 +1,68 @@
+"""A protocol from outside the tree, made known to the simulations of this process.
+
+Plans and cases carry their source, so each worker and each replay includes it for itself.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from comity.protocols.plugins import UnusableProtocol, blamed, read
+from comity.replica import LINEARIZABLE, KeyedProtocol, Protocol
+from comity.replica.sim_profiles import DiagramStyle, SimProfile
+from comity.simulator import mutants, sim_profiles
+from comity.simulator.mutants import Mutant
+from comity.simulator.mutants.mutation import replacements_of
+
+
+class Included(NamedTuple):
+    """The names that a source brings."""
+
+    trials: tuple[str, ...] = ()
+    """The first is that of the protocol."""
+    mutants: tuple[str, ...] = ()
+
+
+def include(source: str) -> Included:
+    """Have `trial_of` and `mutant_named` know what a source declares; "" has nothing. Of two sources with the
+    same names the later one counts. Raises `UnusableProtocol`."""
+    if not source:
+        return Included()
+    outside = read(source)
+    name = outside.protocol.name
+    outside.declared("DRAWN", DiagramStyle, "trials")  # A mistake shows now, and not after a campaign.
+    declared = outside.declared("TRIALS", SimProfile, "trials")
+    bugs = outside.declared("MUTANTS", Mutant, "mutants")
+    with blamed(source):
+        filled = (
+            sim_profiles.filled(outside.protocol, each)
+            for each in (_default_trial(outside.protocol), *declared)
+        )
+        tried = {trial.name: msgspec.structs.replace(trial, source=source) for trial in filled}
+        if taken := tried.keys() & {*sim_profiles.TRIALS, *sim_profiles.VARIANTS}:
+            raise UnusableProtocol(
+                f"the simulation profile name {min(taken)!r} is already in use; choose another name"
+            )
+        names = [bug.name for bug in (*mutants.MUTANTS, *bugs)]
+        for bug in bugs:
+            if names.count(bug.name) > 1:
+                raise UnusableProtocol(f"two mutants are named {bug.name!r}; choose another name")
+            if bug.trial and bug.trial not in tried:
+                raise UnusableProtocol(f"the trial of {bug.name} must be one of {', '.join(tried)}")
+            for owner, attribute, _ in replacements_of(bug):
+                if not hasattr(owner, attribute):
+                    raise UnusableProtocol(f"{bug.name} replaces {attribute}, which {owner.__name__} lacks")
+    sim_profiles.INCLUDED.update(tried)
+    mutants.INCLUDED.update({bug.name: msgspec.structs.replace(bug, protocol=name) for bug in bugs})
+    return Included(tuple(tried), tuple(bug.name for bug in bugs))
+
+
+def _default_trial(protocol: Protocol | KeyedProtocol) -> SimProfile:
+    """Return the trial of a protocol that declares none.
+
+    Linearizable registers need only a majority of current replicas, so their replicas need not converge.
+    """
+    linearizable = sim_profiles.filled(protocol, SimProfile()).level == LINEARIZABLE
+    return SimProfile(converges=not (isinstance(protocol, KeyedProtocol) and linearizable))

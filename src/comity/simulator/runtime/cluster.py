@@ -1,0 +1,136 @@
+"""The nodes of a simulation, and what their clients saw."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.checkers import History, Recorder
+from comity.checkers.models import LEVELS
+from comity.keyspaces.catalogue import GroupSpec
+from comity.node import Host
+from comity.node.groups.log.replica import LogReplica
+from comity.replica import Protocol
+from comity.simulator.runtime.environment import CLIENT_DELAY_NS, Environment, Protocols
+from comity.simulator.runtime.process import Process
+from comity.simulator.settings import Case
+from comity.simulator.sim_profiles import NAME
+from comity.simulator.workloads.collections import Elements
+
+
+class Cluster(Environment):
+    """An environment with processes in it."""
+
+    def __init__(self, case: Case, protocols: Protocols | None = None) -> None:
+        super().__init__(case, protocols)
+        self.processes = {number: Process(self, number) for number in range(1, case.nodes + 1)}
+        for process in self.processes.values():
+            self.network.add(process)
+        self.recorder = Recorder()
+        """Of the linearizable clients."""
+        self.transactions = Recorder()
+        """Those on lists, over several keyspaces."""
+        self.levels = {(level, ""): Recorder() for level in LEVELS}
+        """By level and keyspace ("" for the default): their logs are independent, so no order spans two."""
+        self.totals: dict[str, list[int]] = {}
+        """Counter -> INCRs acknowledged, and of unknown outcome."""
+        self.elements = Elements()
+        self._next_process = 0
+
+    def leader(self) -> Process | None:
+        """The running process that leads the keyspace under trial, or else the control group, in the highest
+        term."""
+        return (None if self.trial.chartered else self._leader(NAME)) or self._leader("default")
+
+    def _leader(self, name: str) -> Process | None:
+        found: Process | None = None
+        best = -1
+        for process in self.processes.values():
+            if process.host is None or process.paused:
+                continue
+            for group in process.host.directory.replicas.values():
+                wanted = group.name.partition(":")[0] == name if name == NAME else not group.number
+                if not isinstance(group, LogReplica) or not wanted:
+                    continue
+                core: Any = group.core
+                if core.leader == process.number and getattr(core, "term", 0) > best:
+                    found, best = process, getattr(core, "term", 0)
+        return found
+
+    def may_lose(self, number: int) -> bool:
+        """Whether this node may fail for good without breaking what is promised."""
+        lost = {
+            process.number
+            for process in self.processes.values()
+            if process.dead_for_good or process.disk.damaged or process.number == number
+        }
+        holders = self.case.settings.replicas or self.case.nodes
+        few = self.trial.spares and len(lost) <= (holders - 1) // 2
+        return few and not self._removes_members() and self._survives(number, lost)
+
+    def _survives(self, number: int, lost: set[int]) -> bool:
+        """Whether those who hold the keyspace under trial could do without this node, and without those."""
+        hosts = [process.host for process in self.processes.values() if process.host is not None]
+        if not hosts:
+            return True
+        newest = max(hosts, key=lambda host: host.control.catalogue.version)
+        groups = [group for group in newest.control.catalogue.keyspaces.values() if group.keyspace == NAME]
+        return all(self._survives_in(newest, group, number, lost) for group in groups)
+
+    def _survives_in(self, newest: Host, found: GroupSpec, number: int, lost: set[int]) -> bool:
+        hosts = [process.host for process in self.processes.values() if process.host is not None]
+        if number not in found.view.nodes:
+            return True
+        protocol = newest.protocols[found.replication]
+        left = [node for node in found.view.nodes if node not in lost]
+        if isinstance(protocol, Protocol) and protocol.views:
+            # Of those who are away the survivors may take leave at any moment: one must be there, and whoever
+            # decides on that must know it.
+            governors = [host.keyspaces.governor for host in hosts if host.control.leads]
+            known = [node for node in left if all(governor.alive(node) for governor in governors)]
+            return any(self._present(node) for node in known)
+        return 2 * len(left) > len(found.view.nodes)
+
+    def _present(self, number: int) -> bool:
+        """Whether a node runs, and hears and is heard by at least half of the others."""
+        process = self.processes[number]
+        links = self.network.links
+        joined = [
+            other
+            for other in self.processes
+            if other != number and not links[number, other].cuts and not links[other, number].cuts
+        ]
+        return process.host is not None and not process.paused and 2 * len(joined) >= len(self.processes) - 1
+
+    def _removes_members(self) -> bool:
+        return any(fault.kind in ("remove", "replace") for fault in self.case.faults)
+
+    # -- clients
+
+    def new_process(self) -> int:
+        """A process of the history: one an operation, for clients pipeline."""
+        self._next_process += 1
+        return self._next_process
+
+    def send_bytes(self, process: Process, life: int, connection: int, data: bytes) -> None:
+        """From a client to its node, in order."""
+        self.world.after(CLIENT_DELAY_NS, self._arrive, process, life, connection, data)
+
+    def _arrive(self, process: Process, life: int, connection: int, data: bytes) -> None:
+        if process.host is not None:
+            process.stimulus(life, process.host.clients.data, connection, data)
+
+    def level(self, level: str, key: str) -> Recorder:
+        """Where what a client of a weaker level does with a key is recorded."""
+        name, colon, _ = key.partition(":")
+        if self.reshapes:
+            name, colon = key, "it may be in a shard of its own"
+        return self.levels.setdefault((level, name if colon else ""), Recorder())
+
+    @property
+    def reshapes(self) -> bool:
+        """Whether the keyspace under trial gets other shards, or another protocol."""
+        return any(fault.kind == "reshape" for fault in self.case.faults)
+
+    def history(self) -> History:
+        """What the clients saw."""
+        return self.recorder.history()

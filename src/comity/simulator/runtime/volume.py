@@ -1,0 +1,35 @@
+"""The identity of a simulated node's data directory, and which peers the node has had time to record."""
+
+from __future__ import annotations
+
+from comity.simulator.runtime.disk import Disk
+from comity.simulator.settings import Case
+from comity.store.engines.memory import MemoryEngine
+
+EMPTY_DISK = "empty-disk"
+"""The kind of fault that restarts a node on an empty directory, see `comity.simulator.faults.lost_disk`."""
+
+
+class Volume:
+    """Names the data directory of one node. Directories have names only in cases that empty a disk."""
+
+    def __init__(self, case: Case, node: int) -> None:
+        self.name = f"disk of {node}" if any(fault.kind == EMPTY_DISK for fault in case.faults) else ""
+        self.unmounted: tuple[str, Disk, MemoryEngine] | None = None
+        """The original name, log and state, while the node runs on an empty directory."""
+        self._recorded_by: dict[int, int] = {}
+        """For each peer, the sequence of a log write that began after the peer's hello."""
+
+    def met(self, peer: int, disk: Disk) -> None:
+        """A peer has said hello. One write may have begun already, so only the one after it counts."""
+        if self.unmounted is None:
+            self._recorded_by.setdefault(peer, disk.written + 2)
+
+    def knows(self, peer: int, disk: Disk) -> bool:
+        """Whether a correct node would have a durable record of the peer's directory by now."""
+        return peer in self._recorded_by and disk.written >= self._recorded_by[peer]
+
+    def crashed(self, disk: Disk) -> None:
+        """Forget the peers whose record may not have reached the disk."""
+        if self.unmounted is None:
+            self._recorded_by = {peer: at for peer, at in self._recorded_by.items() if disk.written >= at}

@@ -1,0 +1,164 @@
+"""A world that somebody has chosen: only some kinds of fault, a topology, a fixed schedule."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from comity.replica import SeededRng
+from comity.simulator.byzantine.simulation import OF_SIEGES
+from comity.simulator.faults.injector import KINDS, fault_of
+from comity.simulator.faults.lost_disk import episode
+from comity.simulator.faults.mixed_versions import STEPS
+from comity.simulator.faults.wrong_clocks import KINDS as CLOCK_KINDS
+from comity.simulator.generate import MEMBERSHIP
+from comity.simulator.runtime.topologies import Topology
+from comity.simulator.runtime.volume import EMPTY_DISK
+from comity.simulator.schedule_text import Schedule
+from comity.simulator.settings import Case, Client, Settings
+from comity.simulator.sim_profiles import Trial, trial_of
+
+FAMILIES = {
+    "crash": (*(kind for kind in KINDS if kind.startswith("crash")), "restart", "crash-follower", "unseat"),
+    "pause": ("pause",),
+    "partition": (
+        "isolate",
+        "isolate-leader",
+        "split",
+        "one-way",
+        "freeze-links",
+        "flap",
+        "banish",
+        "depose",
+    ),
+    "network": ("loss", "duplicate", "reorder", "slow-link"),
+    "disk": ("slow-disk", "full-disk", "rot", EMPTY_DISK, "torn", "misdirect"),
+    "clock": ("jump", "drift", *CLOCK_KINDS),
+    "membership": ("transfer", "remove", "replace"),
+    "reshape": ("reshape", "found", "alter"),
+    "upgrade": STEPS,
+}
+"""A word for several kinds of fault, with those that only the worlds of mutants have."""
+THROUGHOUT: dict[str, tuple[str, Any, tuple[Any, ...]]] = {
+    "loss": ("loss", 0.0, (0.01, 0.05, 0.15)),
+    "duplicate": ("duplicate", 0.0, (0.01, 0.05)),
+    "reorder": ("reorder", 0.0, (0.01, 0.1)),
+    "misdirect": ("misdirect", 0.0, (0.3,)),
+    "torn": ("torn", False, (True,)),
+    "drift": ("drift_ppm", 0, (50, 200)),
+    "upgrade": ("earlier", (), ()),
+}
+"""Kinds that are settings: which one, its value without them, and those with them."""
+NAMED = (*KINDS, *(kind for kind in THROUGHOUT if kind not in KINDS), "reshape", EMPTY_DISK, *CLOCK_KINDS)
+"""Kinds that can be asked for."""
+AFTER_STORY_MS = 1_000
+"""For the last answers, and for a flap to end."""
+
+
+def kinds_of(words: str) -> frozenset[str]:
+    """Those that a list like "crash,rot" means. Raises `ValueError`."""
+    kinds: set[str] = set()
+    for word in map(str.strip, words.split(",")) if words not in ("", "none") else ():
+        if word not in FAMILIES and word not in NAMED:
+            rows = (
+                f"\n  {name:12}{', '.join(filter(NAMED.__contains__, of))}" for name, of in FAMILIES.items()
+            )
+            raise ValueError(
+                f"unknown fault {word!r}; pass none, or any of these families and faults:{''.join(rows)}"
+            )
+        kinds.update(FAMILIES.get(word, (word,)))
+    return frozenset(kinds)
+
+
+def possible(trial: Trial, nodes: int) -> list[str]:
+    """The kinds that can strike such a keyspace."""
+    never = {
+        *(MEMBERSHIP if trial.prefix else ()),
+        *((EMPTY_DISK,) if nodes < 3 else ()),
+        *(() if trial.kin else ("reshape",)),
+        *(("rot", "misdirect", "upgrade", "wrong-clock") if trial.chartered else ()),
+        *((*FAMILIES["partition"], *FAMILIES["network"]) if nodes == 1 else ()),
+    }
+    return [kind for kind in NAMED if kind not in never]
+
+
+def commands_of(trial: Trial) -> dict[str, str]:
+    """What a story may ask of such a keyspace -> the kind of operation as which it is judged."""
+    if trial.levels[0] != "linearizable":
+        return {"set": "put", "get": "look", "put": "put", "look": "look"}
+    kinds = [kind for kind, _ in trial.registers] or ["set", "get", "setnx", "getset", "del"]
+    return {kind: kind for kind in kinds}
+
+
+class Choice(msgspec.Struct, frozen=True, kw_only=True):
+    """What is not left to the seed."""
+
+    only: frozenset[str] | None = None
+    """Faults are drawn anew, from these kinds."""
+    without: frozenset[str] = frozenset()
+    """These are left out; all else stays as the seed has it."""
+    topology: Topology | None = None
+    story: Schedule | None = None
+    """Its faults are the only ones; so are its operations, if it has any."""
+    words: tuple[str, ...] = ()
+    """How it was asked for on the command line."""
+
+    def applied(self, case: Case) -> Case:
+        """The case of a seed, in this world."""
+        if self.story is not None:
+            case = _scheduled(case, self.story)
+        if self.only is not None:
+            case = _drawn(case, self.only - self.without)
+        changes = {name: off for kind, (name, off, _) in THROUGHOUT.items() if kind in self.without}
+        if self.topology is not None:
+            changes |= {"latencies_us": self.topology.latencies_us(), "zones": self.topology.nodes}
+        faults = tuple(fault for fault in case.faults if fault.kind not in self.without)
+        return replace(case, settings=replace(case.settings, **changes), faults=faults)
+
+
+def _drawn(case: Case, allowed: frozenset[str]) -> Case:
+    """A swarm as `faults.plan` draws it, but never an empty one. An upgrade stays as it is, or goes."""
+    stream = SeededRng(case.seed, "chosen faults")
+    kinds = [kind for kind in possible(trial_of(case.protocol), case.nodes) if kind in allowed]
+    upgrades = "upgrade" in kinds and case.settings.earlier
+    kinds = [kind for kind in kinds if kind != "upgrade" and not (upgrades and kind in ("remove", "replace"))]
+    kinds = [kind for kind in kinds if stream.chance(0.5)] or kinds
+    changes = {
+        name: stream.pick(on) if kind in kinds else off for kind, (name, off, on) in THROUGHOUT.items()
+    }
+    changes |= {"earlier": upgrades or (), "lease": case.settings.lease and "drift" not in kinds}
+    faults = [fault for fault in case.faults if fault.kind in OF_SIEGES or (upgrades and fault.kind in STEPS)]
+    timed = [kind for kind in kinds if kind in (*KINDS, "reshape", *CLOCK_KINDS)]
+    at_ms, gap_ms = stream.below(min(1000, case.duration_ms)), stream.pick((250, 700, 1500))
+    while timed and at_ms < case.duration_ms:
+        faults.append(fault_of(stream, stream.pick(timed), case.nodes, at_ms))
+        at_ms += 1 + stream.below(2 * gap_ms)
+    if EMPTY_DISK in kinds:
+        faults += episode(stream, case.nodes, stream.below(1 + case.duration_ms // 2))
+    return replace(case, settings=replace(case.settings, **changes), faults=tuple(faults))
+
+
+def _scheduled(case: Case, story: Schedule) -> Case:
+    trial, old = trial_of(case.protocol), case.settings
+    case = replace(
+        case,
+        settings=Settings(
+            steady=story.steady, drift_ppm=0, options=old.options, bounds=old.bounds, groups=old.groups
+        ),
+        duration_ms=max(story.end_ms + AFTER_STORY_MS, 0 if story.operations else case.duration_ms),
+        faults=tuple(story.faults),
+        delays=tuple(story.delays),
+    )
+    if not story.operations:
+        return case
+    first = {each.client: each.node for each in reversed(story.operations)}
+    return replace(
+        case,
+        settings=replace(case.settings, groups=1, listeners=False),
+        clients=tuple(Client(number=each, node=first[each], level=trial.levels[0]) for each in sorted(first)),
+        operations=tuple(
+            replace(each, key=trial.prefix + each.key.removeprefix(trial.prefix)) for each in story.operations
+        ),
+    )

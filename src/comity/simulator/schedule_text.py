@@ -1,0 +1,214 @@
+"""What happens in a case, a sentence a line: told of a shrunk one, or read as a fixed schedule."""
+
+from __future__ import annotations
+
+import re
+from difflib import get_close_matches
+from functools import cache
+from typing import Any
+
+import msgspec
+
+from comity.simulator.runtime.message_names import shortened
+from comity.simulator.settings import Case, Delay, DelayKind, Fault, Operation
+
+FAULTS = {
+    "crash": "node {node} crashes for {duration}",
+    "crash-in-turn": "node {node} crashes in the middle of a turn for {duration}",
+    "crash-leader": "the leader crashes for {duration}",
+    "crash-all": "all nodes crash for {duration}",
+    "crash-voters": "nodes begin to crash after they vote, for {duration}",
+    "crash-young-leaders": "leaders begin to crash after their election, for {duration}",
+    "restart": "node {node} restarts",
+    "pause": "node {node} pauses for {duration}",
+    "isolate": "node {node} is cut off for {duration}",
+    "isolate-leader": "the leader is cut off for {duration}",
+    "split": "a partition parts {nodes} from the others for {duration}",
+    "one-way": "node {node} cannot reach node {other} for {duration}",
+    "freeze-links": "node {node} and node {other} lose each other for {duration}",
+    "flap": "the links of node {node} flap",
+    "slow-link": "the link from node {node} to node {other} is {factor} times slower for {duration}",
+    "slow-disk": "the disk of node {node} is {factor} times slower for {duration}",
+    "full-disk": "the disk of node {node} is full for {duration}",
+    "rot": "the log of node {node} rots while it is down for {duration}",
+    "jump": "the clock of node {node} jumps by {amount} ms",
+    "wrong-clock": "the clock of node {node} is off by {offset} ms for {duration}",
+    "suspend": "node {node} is suspended for {duration}",
+    "drift": "the clock of node {node} drifts by {amount} ppm",
+}
+DELAYS: dict[DelayKind, str] = {
+    "loss": "every {message} from node {node} to {nodes} is lost",
+    "delay": "every {message} from node {node} to {nodes} is held up until {until}",
+    "reorder": "every {message} from node {node} to {nodes} is overtaken and arrives at {until}",
+    "duplicate": "every {message} from node {node} to {nodes} arrives again at {until}",
+    "turn": "the turn of node {node} waits until {until}",
+    "sync": "a sync at node {node} takes until {until}",
+    "job": "a job of the engine at node {node} takes until {until}",
+    "dial": "a call from node {node} to {nodes} takes until {until}",
+    "time-out": "a broken link from node {node} to {nodes} is not noticed until {until}",
+}
+SENTENCES = {
+    "nodes": "there are {count} nodes",
+    "steady": "the world is steady",
+    "asks": "at {at} client {client} asks node {node}: {command}",
+    **{kind: "at {at} " + words for kind, words in FAULTS.items()},
+    **{str(kind): "from {at} to {to} " + words for kind, words in DELAYS.items()},
+}
+_GAPS = {
+    **dict.fromkeys(("at", "to", "until", "duration"), r"\d{1,9}(?:\.\d+)? ?m?s"),
+    **dict.fromkeys(("node", "other", "count", "client"), r"\d{1,3}"),
+    "nodes": r"nodes? \d{1,3}(?:(?:, | and )\d{1,3})*",
+    "factor": r"[1-9]\d{0,3}",
+    "offset": r"-?\d{1,9}",
+    "amount": r"-?\d{1,5}",
+    "message": r"\w+",
+    "command": r".+",
+}
+ANY_MESSAGE = "message"
+WRITES = ("set", "cas", "setnx", "getset", "append", "pair", "put")
+"""Operations whose value is worth saying."""
+LONGEST_MS = 600_000
+MOST_NODES = 15
+LINES = 12
+"""A case with more is not told."""
+
+
+class StoryError(ValueError):
+    """Says which line cannot be, and what would do."""
+
+
+class Schedule(msgspec.Struct, kw_only=True):
+    """A fixed schedule."""
+
+    nodes: int
+    steady: bool = False
+    end_ms: int = 0
+    """When the last of it is over."""
+    faults: list[Fault] = []
+    delays: list[Delay] = []
+    operations: list[Operation] = []
+
+
+def command_of(operation: Operation) -> str:
+    """An operation in a few words."""
+    value = f" {shortened(operation.value.rstrip('.'), 20)}" if operation.kind in WRITES else ""
+    return f"{operation.kind} {operation.key}{value}"
+
+
+def told(case: Case) -> list[str]:
+    """Its faults, delays and operations in the order of time; nothing where they are many."""
+    if len(case.faults) + len(case.delays) + len(case.operations) > LINES:
+        return []
+    lines: list[tuple[float, str]] = []
+
+    def say(kind: str, at_ms: float, nodes: tuple[int, ...] = (), **gaps: Any) -> None:
+        several = f"node{'s' * (len(nodes) != 1)} {', '.join(map(str, nodes))}" if nodes else "the cluster"
+        sentence = SENTENCES.get(kind, "at {at} the fault {kind} strikes {nodes}")
+        lines.append((at_ms, sentence.format(kind=kind, at=_time(at_ms), nodes=several, **gaps)))
+
+    for fault in case.faults:
+        node, other, *_ = *fault.nodes, 0, 0
+        much = {"duration": _time(fault.duration_ms), "factor": fault.amount, "amount": fault.amount}
+        much["offset"] = fault.amount
+        say(fault.kind, fault.at_ms, fault.nodes, node=node, other=other, **much)
+    for delay in case.delays:
+        gaps = {"to": _time(delay.to_ms), "until": _time(delay.until_ms), "node": delay.node}
+        say(delay.kind, delay.from_ms, delay.peers, message=delay.message or ANY_MESSAGE, **gaps)
+    first = {client.number: client.node for client in case.clients}
+    for each in case.operations:
+        node = each.node or first.get(each.client, 0)
+        say("asks", each.at_ms, client=each.client, node=node, command=command_of(each))
+    return [line for _, line in sorted(lines, key=lambda line: line[0])]
+
+
+def _time(time_ms: float) -> str:
+    return f"{time_ms:.12g} ms"
+
+
+def read(text: str, nodes: int, commands: dict[str, str]) -> Schedule:
+    """Raises `StoryError`. nodes: unless it says how many. commands: what may be asked -> its kind."""
+    story = Schedule(nodes=nodes)
+    for number, written in enumerate(text.splitlines(), 1):
+        if line := " ".join(written.partition("#")[0].split()):
+            try:
+                _add(story, *_understood(line), commands)
+            except StoryError as error:
+                raise StoryError(f"line {number}, {shortened(line, 100)!r}: {error}") from None
+    if not story.end_ms:
+        raise StoryError("the schedule has no events; add a line such as 'at 500 ms node 1 crashes for 2 s'")
+    return story
+
+
+@cache
+def _pattern(sentence: str) -> re.Pattern[str]:
+    return re.compile(
+        sentence.format(**{gap: f"(?P<{gap}>{fits})" for gap, fits in _GAPS.items()}), re.IGNORECASE
+    )
+
+
+def _understood(line: str) -> tuple[Any, dict[str, str]]:
+    for kind, sentence in SENTENCES.items():
+        if match := _pattern(sentence).fullmatch(line.removesuffix(".")):
+            return kind, match.groupdict()
+    samples = {"at": "100 ms", "to": "200 ms", "until": "300 ms", "duration": "2 s", "nodes": "nodes 2, 3"}
+    samples = {
+        **dict.fromkeys(_GAPS, "3"),
+        **samples,
+        "node": "1",
+        "message": ANY_MESSAGE,
+        "command": "get x",
+    }
+    known = [sentence.format(**samples) for sentence in SENTENCES.values()]
+    nearest = get_close_matches(line[:200], known, 1, 0)[0]
+    raise StoryError(f"unknown statement; the closest valid form is {nearest!r}")
+
+
+def _add(story: Schedule, kind: Any, gaps: dict[str, str], commands: dict[str, str]) -> None:
+    if kind == "steady":
+        story.steady = True
+        return
+    if kind == "nodes":
+        story.nodes = int(gaps["count"])
+        if story.end_ms or not 1 <= story.nodes <= MOST_NODES:
+            raise StoryError(f"the number of nodes must be 1 to {MOST_NODES} and must come before all events")
+        return
+    at, to, until, duration = (_ms(gaps.get(gap, "0s")) for gap in ("at", "to", "until", "duration"))
+    named = " ".join(gaps.get(gap, "") for gap in ("node", "other", "nodes"))
+    nodes = tuple(map(int, re.findall(r"\d+", named)))
+    if len(set(nodes)) < len(nodes) or not all(1 <= node <= story.nodes for node in nodes):
+        raise StoryError(f"node IDs must be 1 to {story.nodes} and must not repeat in a statement")
+    story.end_ms = max(story.end_ms, int(max(at + duration, to, until)) + 1)
+    if story.end_ms > LONGEST_MS:
+        raise StoryError(f"a schedule must end within {LONGEST_MS // 1000} s")
+    if kind in FAULTS:
+        if duration % 1:
+            raise StoryError("the duration of this fault must be a whole number of milliseconds")
+        amount = int(gaps.get("factor") or gaps.get("amount") or gaps.get("offset") or 0)
+        fault = Fault(at_ms=at, kind=kind, nodes=nodes or (1,), duration_ms=int(duration), amount=amount)
+        story.faults.append(fault)
+    elif kind in DELAYS:
+        if to < at or ("until" in gaps and until < at):
+            raise StoryError("the end time is before the start time; all times are absolute")
+        name = "" if gaps.get("message") == ANY_MESSAGE else gaps.get("message", "")
+        story.delays.append(
+            Delay(
+                kind=kind, node=nodes[0], peers=nodes[1:], message=name, from_ms=at, to_ms=to, until_ms=until
+            )
+        )
+    else:
+        verb, *words = gaps["command"].split()
+        kind = commands.get(verb.lower())
+        if kind is None or len(words) != 1 + (kind in WRITES):
+            known = ", ".join(f"{verb} KEY{' VALUE' * (verb in WRITES)}" for verb in commands)
+            raise StoryError(f"unsupported command; this keyspace supports: {known}")
+        key, value, *_ = *words, ""
+        if value and any((each.key, each.value) == (key, value) for each in story.operations):
+            raise StoryError("this value was already written to the key; use a unique value for each write")
+        asked = Operation(
+            at_ms=at, client=int(gaps["client"]), node=nodes[0], kind=kind, key=key, value=value
+        )
+        story.operations.append(asked)
+
+
+def _ms(time: str) -> float:
+    return round(float(time.lower().rstrip("ms ")) * (1 if time.lower().endswith("ms") else 1000), 6)

@@ -1,0 +1,398 @@
+"""Ways to make a case smaller or plainer. Each gives candidates, the boldest first; `shrink` tries them."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterator, Sequence
+from itertools import combinations, islice, pairwise, product
+from typing import Any
+
+from msgspec.structs import replace
+
+from comity.simulator.diagrams.recording import record
+from comity.simulator.settings import Case, Client, Delay, Fault, Settings
+from comity.simulator.simulation import Result, Simulation
+
+Reduction = Callable[[Case, Result], Iterator[Case]]
+"""Of a case, and of how it fails."""
+
+FEW = 16
+"""Up to so many things are changed one by one."""
+SLACK_MS = 5
+BEAT_MS = 300
+"""Time is cut out in multiples of this, so that what comes regularly keeps its place."""
+MILD = Settings(torn=False, drift_ppm=0, job_late=0.0)
+"""The values at which settings do least."""
+HARD = (
+    ("earlier",),
+    ("lease", "groups", "remembered", "misdirect", "torn", "drift_ppm", "job_late"),
+    ("loss", "duplicate", "reorder", "jitter_us"),
+    ("options", "bounds"),
+    ("fsync_us", "latency_us"),
+)
+"""Settings that are made mild together, or else one by one."""
+PLAINER = {
+    **dict.fromkeys(("crash-in-turn", "crash-all", "restart", "rot", "upgrade", "downgrade"), "crash"),
+    "flap": "isolate",
+}
+IN_WAIT = {
+    "crash at a delicate moment": ("crash-voters", "crash-young-leaders"),
+    "crash in turn": ("crash-in-turn",),
+}
+"""What happens to a node -> the faults that choose the moment for it."""
+INSIDE = ("invariant", "state-machine-safety", "election-safety", "digest")
+ANYWHERE = ("crash-leader", "crash-all", "crash-voters", "crash-young-leaders", "isolate-leader", "reshape")
+"""Faults that find their nodes themselves."""
+
+
+def recorded(ran: Simulation) -> Case:
+    """The case that has the luck of this run in writing: its delays, and when and where clients asked."""
+    case, timing = ran.case, ran.cluster.network.timing
+    if timing is None:
+        return case
+    operations = [
+        replace(operation, at_ms=(time_ns - timing.began_ns) / 1e6, node=0 if plan.doubts else node)
+        for plan in case.clients
+        for operation, time_ns, node in ran.clients[plan.number].begun
+    ]
+    return replace(
+        case,
+        settings=replace(case.settings, steady=True),
+        operations=tuple(sorted(operations, key=lambda operation: operation.at_ms)),
+        delays=tuple(timing.struck if timing.steady else timing.noted),
+    )
+
+
+def spelled_out(case: Case, ran: Simulation) -> Iterator[Case]:
+    """Instead of faults that lie in wait, the crashes that they came to in this run: those stay where they
+    are when something else goes, and each is counted."""
+    events = [((time_ns - ran.began_ns) / 1e6, node, what) for time_ns, node, what in ran.cluster.events]
+    for event, kinds in IN_WAIT.items():
+        faults = [fault for fault in case.faults if fault.kind not in kinds]
+        if len(faults) == len(case.faults):
+            continue
+        for place, (at_ms, node, what) in enumerate(events):
+            if what == event:
+                back_ms = next(
+                    (each[0] for each in events[place:] if each[1:] == (node, "boot")),
+                    at_ms + case.duration_ms,
+                )
+                faults.append(
+                    Fault(at_ms=at_ms, kind="crash", nodes=(node,), duration_ms=round(back_ms - at_ms))
+                )
+        yield replace(case, faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)))
+
+
+def _guilty_ms(result: Result) -> tuple[float, float]:
+    """From when to when it went wrong, in the time of the case."""
+    assert result.violation is not None
+    guilt, found_ms = result.violation.guilt, result.violation.time_ms
+    start_ms, end_ms = (guilt.from_ns / 1e6, guilt.to_ns / 1e6) if guilt else (found_ms, found_ms)
+    return start_ms - result.began_ms, end_ms - result.began_ms
+
+
+def shows_early(case: Case, result: Result) -> bool:
+    """Whether it goes wrong before the faults are over."""
+    return _guilty_ms(result)[1] + 1 < case.duration_ms
+
+
+def _changed(case: Case, name: str, position: int, **changes: Any) -> Case:
+    items = list(getattr(case, name))
+    items[position] = replace(items[position], **changes)
+    return replace(case, **{name: tuple(items)})
+
+
+# -- time
+
+
+def earlier_end(case: Case, result: Result) -> Iterator[Case]:
+    """End the faults where it has gone wrong, or as early as keeps that."""
+    ends = [int(_guilty_ms(result)[1]) + SLACK_MS]
+    if ends[0] > case.duration_ms + SLACK_MS:
+        last_ms = max([*(each.at_ms for each in case.operations), *(each.at_ms for each in case.faults), 0])
+        ends = sorted([int(last_ms) + 50, case.duration_ms // 2, case.duration_ms * 3 // 4])
+    for end_ms in ends:
+        if 0 < end_ms < case.duration_ms - SLACK_MS:
+            yield replace(
+                case,
+                duration_ms=end_ms,
+                faults=tuple(each for each in case.faults if each.at_ms <= end_ms),
+                operations=tuple(each for each in case.operations if each.at_ms <= end_ms),
+                delays=tuple(each for each in case.delays if each.from_ms <= end_ms),
+            )
+
+
+def later_start(case: Case, result: Result) -> Iterator[Case]:
+    """Begin shortly before it goes wrong."""
+    start_ms = min(int(_guilty_ms(result)[0]), case.duration_ms)
+    for before_ms in (30, 400, 1200, 3000):
+        if (cut_ms := (start_ms - before_ms) // BEAT_MS * BEAT_MS) > 0:
+            yield _without(case, 0, cut_ms)
+
+
+def shorter_waits(case: Case, result: Result) -> Iterator[Case]:
+    """Cut out time in which nothing begins."""
+    moments = {
+        0,
+        *(int(fault.at_ms) for fault in case.faults),
+        *(int(each.at_ms) for each in case.operations),
+    }
+    for start_ms, end_ms in pairwise(sorted(moments)) if len(moments) <= FEW else ():
+        beats = (end_ms - start_ms - 40) // BEAT_MS
+        for count in (beats, beats // 2):
+            if count > 0:
+                yield _without(case, end_ms - 20 - count * BEAT_MS, end_ms - 20)
+
+
+def closer_operations(case: Case, result: Result) -> Iterator[Case]:
+    """One soon after the other: less is sent again meanwhile, and lost again."""
+    for one, other in pairwise(case.operations) if len(case.operations) <= FEW else ():
+        if (start_ms := int(one.at_ms) + SLACK_MS) < (end_ms := int(other.at_ms)):
+            yield _without(case, start_ms, end_ms)
+
+
+def _without(case: Case, start_ms: int, end_ms: int) -> Case:
+    """Without a stretch of time, and what lies wholly in it."""
+
+    def moved(time_ms: Any) -> Any:
+        return time_ms if time_ms < start_ms else max(start_ms, round(time_ms - end_ms + start_ms, 6))
+
+    def stays(from_ms: float, to_ms: float) -> bool:
+        return from_ms < start_ms or to_ms >= end_ms
+
+    return replace(
+        case,
+        duration_ms=moved(case.duration_ms),
+        faults=tuple(
+            replace(each, at_ms=moved(each.at_ms), duration_ms=round(moved(over_ms) - moved(each.at_ms)))
+            for each in case.faults
+            if stays(each.at_ms, over_ms := each.at_ms + each.duration_ms)
+        ),
+        operations=tuple(
+            replace(each, at_ms=moved(each.at_ms))
+            for each in case.operations
+            if stays(each.at_ms, each.at_ms)
+        ),
+        delays=tuple(
+            replace(each, from_ms=moved(each.from_ms), to_ms=moved(each.to_ms), until_ms=moved(each.until_ms))
+            for each in case.delays
+            if stays(each.from_ms, each.to_ms)
+        ),
+    )
+
+
+def rounder_times(case: Case, result: Result) -> Iterator[Case]:
+    """Whole milliseconds, or tenths or hundredths of them."""
+    yield replace(case, faults=tuple(replace(each, at_ms=round(each.at_ms)) for each in case.faults))
+    for parts in (1, 10, 100):
+        operations = (replace(each, at_ms=round(each.at_ms * parts) / parts) for each in case.operations)
+        yield replace(case, operations=tuple(operations))
+        delays = (
+            replace(
+                each,
+                from_ms=math.floor(round(each.from_ms * parts, 6)) / parts,
+                to_ms=math.ceil(round(each.to_ms * parts, 6)) / parts,
+                until_ms=math.ceil(round(each.until_ms * parts, 6)) / parts,
+            )
+            for each in case.delays
+        )
+        yield replace(case, delays=tuple(delays))
+
+
+# -- delays
+
+
+def no_delays(case: Case, result: Result) -> Iterator[Case]:
+    """Most bugs need none."""
+    yield replace(case, delays=())
+
+
+def fewer_delays(case: Case, result: Result) -> Iterator[Case]:
+    """Only those around the guilty operations, or without all of a kind."""
+    start_ms, end_ms = _guilty_ms(result)
+    near = (
+        each for each in case.delays if each.from_ms <= end_ms and max(each.to_ms, each.until_ms) >= start_ms
+    )
+    yield replace(case, delays=tuple(near))
+    for kinds in (("job", "dial", "time-out", "duplicate"), ("turn",), ("sync",), ("delay",), ("loss",)):
+        yield replace(case, delays=tuple(each for each in case.delays if each.kind not in kinds))
+
+
+def named(case: Case, delay: Delay, names: Sequence[str]) -> Iterator[Case]:
+    """A delay of one of the messages it has met, also where that leaves earlier: then no other delay is
+    needed just to have it leave at that moment."""
+    for early_ms in (50, 3, 0):
+        for name in dict.fromkeys(reversed(names)):
+            from_ms = max(0.0, round(delay.from_ms - early_ms, 6))
+            yield _changed(case, "delays", case.delays.index(delay), message=name, from_ms=from_ms)
+
+
+def joined_delays(case: Case, result: Result) -> Iterator[Case]:
+    """One delay for two of one node."""
+    for one, other in combinations(case.delays, 2) if len(case.delays) <= FEW else ():
+        alike = one.kind == other.kind or {one.kind, other.kind} <= {"delay", "reorder", "loss"}
+        for kind in dict.fromkeys((one.kind, other.kind)) if alike and one.node == other.node else ():
+            both = Delay(
+                kind=kind,
+                node=one.node,
+                peers=tuple(sorted({*one.peers, *other.peers})),
+                message=one.message if one.message == other.message else "",
+                from_ms=min(one.from_ms, other.from_ms),
+                to_ms=max(one.to_ms, other.to_ms),
+                until_ms=0 if kind == "loss" else max(one.until_ms, other.until_ms),
+            )
+            yield replace(case, delays=(both, *(each for each in case.delays if each not in (one, other))))
+
+
+def loss_for_faults(case: Case, result: Result) -> Iterator[Case]:
+    """Several crashes and cuts may do no more than keep one message of an operation from all peers, or from
+    all but one. Then that loss does for them all."""
+    if len(case.faults) < 2 or not 3 < len(case.faults) + len(case.delays) <= FEW:
+        return
+    asked = {each.node for each in case.operations if each.kind not in ("get", "look")}
+    sent = dict.fromkeys(
+        (frame.source, name)
+        for frame in record(case).frames
+        if frame.source in asked
+        for name in re.findall(r"\w+", frame.words)
+    )
+    nodes = range(1, case.nodes + 1)
+    for (node, name), spared in islice(product(sent, nodes), 4 * FEW):
+        peers = tuple(peer for peer in nodes if peer not in (node, spared))
+        loss = Delay(kind="loss", node=node, peers=peers, message=name, from_ms=0, to_ms=case.duration_ms)
+        yield replace(case, faults=(), delays=(loss, *case.delays))
+
+
+def sidesteps(case: Case, result: Result) -> Iterator[Case]:
+    """No smaller, but maybe something else is not needed then: a delay is for longer, or for all peers; a
+    fault lasts longer; a client asks elsewhere, or later instead of being held up, or sooner."""
+    nodes, end_ms = range(1, case.nodes + 1), case.duration_ms
+    for position, delay in enumerate(case.delays):
+        until_ms = delay.until_ms and max(delay.until_ms, end_ms)
+        yield _changed(case, "delays", position, to_ms=max(delay.to_ms, end_ms), until_ms=until_ms)
+        yield _changed(case, "delays", position, from_ms=0)
+        peers = tuple(node for node in nodes if node != delay.node and delay.peers)
+        yield _changed(case, "delays", position, peers=peers)
+    for position, fault in enumerate(case.faults):
+        yield _changed(
+            case, "faults", position, duration_ms=max(fault.duration_ms, end_ms - int(fault.at_ms))
+        )
+    for position, operation in enumerate(case.operations):
+        for node in nodes:
+            yield _changed(case, "operations", position, node=node)
+        later = [each.until_ms for each in case.delays if operation.at_ms < each.until_ms < end_ms]
+        yield _changed(case, "operations", position, at_ms=min(later, default=operation.at_ms))
+        before = [each.at_ms + SLACK_MS for each in case.operations[:position][-1:]]
+        yield _changed(case, "operations", position, at_ms=min([operation.at_ms, *before]))
+
+
+# -- nodes, faults and operations
+
+
+def no_listeners(case: Case, result: Result) -> Iterator[Case]:
+    """Before operations go: else what listeners write would stand in for them, and not be counted."""
+    yield replace(case, settings=replace(case.settings, listeners=False))
+
+
+def guilty_key(case: Case, result: Result) -> Iterator[Case]:
+    """Ask only for the key that shows it."""
+    if result.violation is not None and (guilt := result.violation.guilt) is not None:
+        yield replace(case, operations=tuple(each for each in case.operations if each.key == guilt.key))
+
+
+def fewer_nodes(case: Case, result: Result) -> Iterator[Case]:
+    """An odd number of them, those first that are asked most. Liars and topologies keep their clusters."""
+    if case.liars or case.settings.latencies_us:
+        return
+    asked = [operation.node for operation in case.operations]
+    nodes = sorted(range(1, case.nodes + 1), key=lambda node: -asked.count(node))
+    for count in range(case.settings.replicas | 1, case.nodes, 2):
+        for kept in islice(combinations(nodes, count), 10 if count > 1 else 1):
+            yield _on(case, sorted(kept))
+
+
+def _on(case: Case, kept: Sequence[int]) -> Case:
+    numbers = {node: number for number, node in enumerate((0, *kept))}
+
+    def left(nodes: Sequence[int]) -> tuple[int, ...]:
+        return tuple(numbers[node] for node in nodes if node in numbers)
+
+    def instead(node: int) -> int:
+        return numbers.get(node, (node - 1) % len(kept) + 1)
+
+    return replace(
+        case,
+        nodes=len(kept),
+        settings=replace(case.settings, earlier=left(case.settings.earlier)),
+        clients=tuple(replace(each, node=instead(each.node)) for each in case.clients),
+        operations=tuple(replace(each, node=instead(each.node)) for each in case.operations),
+        faults=tuple(
+            replace(each, nodes=left(each.nodes) or (1,))
+            for each in case.faults
+            if each.kind in ANYWHERE
+            or len(left(each.nodes)) >= (1 if each.kind == "split" else len(each.nodes))
+        ),
+        delays=tuple(
+            replace(each, node=numbers[each.node], peers=left(each.peers))
+            for each in case.delays
+            if each.node in numbers and (left(each.peers) or not each.peers)
+        ),
+    )
+
+
+def milder_settings(case: Case, result: Result) -> Iterator[Case]:
+    """See `HARD`."""
+    for together in HARD:
+        for names in (together, *((name,) for name in together)):
+            mild = {name: getattr(MILD, name) for name in names}
+            yield replace(case, settings=replace(case.settings, **mild))
+
+
+def one_less(case: Case, result: Result) -> Iterator[Case]:
+    """Without one fault or delay."""
+    for fault in case.faults:
+        yield replace(case, faults=tuple(each for each in case.faults if each is not fault))
+    for delay in case.delays:
+        yield replace(case, delays=tuple(each for each in case.delays if each is not delay))
+
+
+def joined_faults(case: Case, result: Result) -> Iterator[Case]:
+    """One long fault for two alike."""
+    for one, other in combinations(case.faults, 2):
+        if (one.kind, one.nodes) == (other.kind, other.nodes) and one.at_ms < other.at_ms:
+            both = replace(one, duration_ms=round(other.at_ms + other.duration_ms - one.at_ms))
+            yield replace(
+                case, faults=tuple(both if each is one else each for each in case.faults if each is not other)
+            )
+
+
+def gentler_faults(case: Case, result: Result) -> Iterator[Case]:
+    """Of a plainer kind, and shorter."""
+    for position, fault in enumerate(case.faults):
+        yield _changed(case, "faults", position, kind=PLAINER.get(fault.kind, fault.kind))
+        for duration_ms in (10, 100, 500):
+            yield _changed(case, "faults", position, duration_ms=min(duration_ms, fault.duration_ms))
+
+
+def plainer_clients(case: Case, result: Result) -> Iterator[Case]:
+    """None that asks nothing, no greeting, no pipelining, no long values, GET and SET."""
+    asking = {operation.client for operation in case.operations}
+    clients: list[Client] = [each for each in case.clients if each.number in asking]
+    yield replace(case, clients=tuple(clients))
+    yield replace(case, clients=tuple(replace(each, protocol=2) for each in clients))
+    operations = case.operations
+    yield replace(case, operations=tuple(replace(each, pipelined=False) for each in operations))
+    yield replace(case, operations=tuple(replace(each, value=each.value.rstrip(".")) for each in operations))
+    for kind, plainer in (("behind", "get"), ("cas", "set"), ("getset", "set")):
+        yield replace(
+            case,
+            operations=tuple(
+                replace(each, kind=plainer) if each.kind == kind else each for each in operations
+            ),
+        )
+    # Only what replicas find among themselves: clients judge each key by the commands that it is made for.
+    plain = len(operations) <= FEW and result.violation is not None and result.violation.kind in INSIDE
+    for position, operation in enumerate(operations if plain else ()):
+        for kind in ("set", "get") if operation.kind not in ("get", "set", "put", "look") else ():
+            yield _changed(case, "operations", position, kind=kind, value=f"v{position}", amount=0)

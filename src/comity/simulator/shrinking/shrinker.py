@@ -1,0 +1,238 @@
+"""A failing case -> a smaller case that fails in the same way."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from hashlib import blake2b
+from itertools import islice
+from typing import Any, TypeVar
+
+import msgspec
+
+from comity.simulator.errors import Violation
+from comity.simulator.generate import run_case
+from comity.simulator.settings import Case
+from comity.simulator.shrinking import reductions
+from comity.simulator.simulation import Result, Simulation
+
+Item = TypeVar("Item")
+Run = Callable[[Case, Callable[[Simulation], None] | None], Result]
+
+
+class Shrunk(msgspec.Struct, frozen=True, kw_only=True):
+    """A smaller case and how it fails."""
+
+    case: Case
+    violation: Violation
+    trace_hash: str
+    runs: int
+    complete: bool
+    """Whether nothing more could be removed; False where the runs or the time were used up."""
+
+
+class NotFailing(Exception):
+    """The case to be shrunk does not fail."""
+
+
+class _Exhausted(Exception):
+    pass
+
+
+def shrink(
+    case: Case,
+    *,
+    runs: int = 400,
+    expired: Callable[[], bool] = lambda: False,
+    progress: Callable[[int, Case], None] | None = None,
+    run: Run = run_case,
+) -> Shrunk:
+    """Remove what the failure does not need: time, faults, operations, delays, nodes, hard settings.
+
+    The luck of the run is written into the case first (see `timing`). Then come the `reductions`, and delta
+    debugging (Zeller & Hildebrandt 2002) over each list in turn, until a whole round removes
+    nothing. Every kept case was run and broke a promise of the same kind (`Violation.kind`). The
+    outcome depends only on the case and `runs`, unless `expired` (asked before each run) ends it.
+    progress: called after each run with the runs so far and the smallest case. Raises `NotFailing`.
+    """
+    first = run(case, None)
+    if first.violation is None:
+        raise NotFailing(f"the case of seed {case.seed} does not fail")
+    work = _Work(case, first, runs, expired, progress, run)
+    complete = True
+    try:
+        work.reduce()
+    except _Exhausted:
+        complete = False
+    for small in reversed(work.kept):
+        result = first if small is case else run(small, None)
+        if result.violation is not None and result.violation.kind == work.kind:
+            return Shrunk(
+                case=small,
+                violation=result.violation,
+                trace_hash=result.trace_hash,
+                runs=work.runs,
+                complete=complete,
+            )
+    raise AssertionError("the first case fails")
+
+
+class _Work:
+    """The smallest failing case so far, and attempts to replace it by a smaller one."""
+
+    def __init__(
+        self,
+        case: Case,
+        result: Result,
+        limit: int,
+        expired: Callable[[], bool],
+        progress: Callable[[int, Case], None] | None,
+        run: Run,
+    ) -> None:
+        assert result.violation is not None
+        self.case = case
+        self.kind = result.violation.kind
+        self.kept = [case]
+        """Each was the smallest once. Most were not run to the end, where they may fail otherwise."""
+        self.result = result
+        self.runs = 1
+        self._limit = limit
+        self._expired = expired
+        self._progress = progress
+        self._run = run
+        self._seen: set[bytes] = {_digest(case)}
+
+    def reduce(self) -> None:
+        """Rounds of every reduction until one changes nothing. What makes runs cheap comes first."""
+        self._apply(reductions.earlier_end)
+        while True:
+            before = self.case
+            self._record()
+            self._apply(reductions.no_listeners, reductions.no_delays)
+            self._apply(reductions.no_listeners, reductions.later_start, reductions.guilty_key)
+            self._items("faults")
+            self._apply(reductions.no_delays, reductions.earlier_end)
+            self._items("operations")
+            self._apply(reductions.no_delays, reductions.shorter_waits, reductions.fewer_delays)
+            self._items("delays")
+            self._name_delays()
+            self._apply(reductions.joined_delays, reductions.plainer_clients, reductions.fewer_nodes)
+            self._apply(reductions.milder_settings, reductions.joined_faults, reductions.gentler_faults)
+            self._apply(reductions.loss_for_faults)
+            if _size(self.case) == _size(before) and not self._sidestep():
+                break
+        self._apply(reductions.closer_operations, reductions.earlier_end, reductions.rounder_times)
+
+    def _count(self) -> None:
+        if self.runs >= self._limit or self._expired():
+            raise _Exhausted
+        self.runs += 1
+
+    def _watched(self) -> Simulation:
+        """A run of the case that has noted its luck."""
+        self._count()
+        return watched(self.case)
+
+    def _attempt(self, candidate: Case) -> bool:
+        """Whether a case that was not tried before fails alike; it is kept then."""
+        if candidate == self.case or (digest := _digest(candidate)) in self._seen:
+            return False
+        self._count()
+        self._seen.add(digest)
+        result = self._run(candidate, _hurry if reductions.shows_early(self.case, self.result) else None)
+        if result.violation is not None and result.violation.kind == self.kind:
+            self.case, self.result = candidate, result
+            self.kept.append(candidate)
+        if self._progress is not None:
+            self._progress(self.runs, self.case)
+        return self.case is candidate
+
+    def _apply(self, *several: reductions.Reduction) -> None:
+        """Go through the candidates of each; after one is kept, through those of that from the same place."""
+        for reduction in several:
+            place = 0
+            candidates = reduction(self.case, self.result)
+            while (candidate := next(candidates, None)) is not None:
+                if self._attempt(candidate):
+                    candidates = islice(reduction(self.case, self.result), place, None)
+                else:
+                    place += 1
+
+    def _items(self, name: str) -> None:
+        def fails(items: Sequence[Any]) -> bool:
+            return self._attempt(msgspec.structs.replace(self.case, **{name: tuple(items)}))
+
+        minimise(getattr(self.case, name), fails)
+
+    def _record(self) -> None:
+        ran = self._watched()
+        self._attempt(reductions.recorded(ran))
+        self._apply(lambda case, _: reductions.spelled_out(case, ran))
+
+    def _sidestep(self) -> bool:
+        """Whether changes that make nothing smaller have let a fault go; they are taken back otherwise."""
+        before = self.case, self.result, list(self.kept)
+        faults, operations, _ = _size(self.case)
+        if faults <= 2 or max(faults, operations) > reductions.FEW:
+            return False
+        places = len(list(reductions.sidesteps(self.case, self.result)))
+        for place in 2 * list(range(places)):
+            if self._attempt(list(reductions.sidesteps(self.case, self.result))[place]):
+                self._apply(reductions.one_less, reductions.joined_delays)
+                if _size(self.case)[0] < faults:
+                    return True
+        self.case, self.result, self.kept = before
+        return False
+
+    def _name_delays(self) -> None:
+        if 0 < len(self.case.delays) <= reductions.FEW and (timing := self._watched().cluster.network.timing):
+            for delay, names in timing.struck.items():
+                if not delay.message:
+                    any(map(self._attempt, reductions.named(self.case, delay, names)))
+            self._items("delays")
+
+
+def watched(case: Case) -> Simulation:
+    """Run a case, and have its luck noted."""
+    ran: list[Simulation] = []
+
+    def attach(simulation: Simulation) -> None:
+        simulation.notes_luck = True
+        ran.append(simulation)
+
+    run_case(case, attach)
+    return ran[0]
+
+
+def _hurry(simulation: Simulation) -> None:
+    simulation.recovers = False
+
+
+def _size(case: Case) -> tuple[int, int, int]:
+    return len(case.faults) + len(case.delays), len(case.operations), case.nodes
+
+
+def _digest(case: Case) -> bytes:
+    return blake2b(msgspec.json.encode(case), digest_size=16).digest()
+
+
+def minimise(items: Sequence[Item], fails: Callable[[Sequence[Item]], bool]) -> list[Item]:
+    """A part of `items` that still fails and from which no single item can be removed.
+
+    fails: whether a part, in the order of `items`, fails; it is not asked about all of them.
+    """
+    items = list(items)
+    if items and fails([]):
+        return []
+    size = len(items)
+    while len(items) >= 2:
+        size, before = -(-min(size, len(items)) // 2), len(items)
+        start = 0
+        while start < len(items):
+            rest = items[:start] + items[start + size :]
+            if rest and fails(rest):
+                items = rest
+            else:
+                start += size
+        if size == 1 and len(items) == before:
+            break
+    return items

@@ -1,0 +1,394 @@
+"""One transaction whose coordinator crashes, by either protocol of two-phase commit, in virtual time.
+
+Node 1 coordinates; each of the others stands for a participant that does not crash, as a replicated group
+does not. Other clients want the same keys soon afterwards. In the classical protocol (`two_phase.classic`)
+they may have to wait until the coordinator is back; in ours (`CommitProtocol`) the participants find out by
+themselves.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from comity.checkers import History
+from comity.protocols.two_phase import CommitProtocol, Name, Request, Step, classic
+from comity.replica import SeededRng
+from comity.simulator.diagrams.recording import Asked, Frame, Recording, Reign
+from comity.simulator.errors import Violation
+from comity.simulator.runtime.event_loop import EventLoop
+from comity.simulator.settings import Case, Settings
+from comity.simulator.simulation import Result
+from comity.store.txn_table import PreparedTxn, TxnTable
+
+MILLISECOND_NS = 1_000_000
+CLASSIC, OURS = "two-phase-classic", "two-phase"
+NODES = 4
+BEGINS_MS = 20
+LINK_MS = (15, 25)
+"""How long a message is on its way: long enough to see it in a picture."""
+WRITE_MS = (5, 15)
+CRASHES_WITHIN_MS = 80
+"""The coordinator crashes at some time in the first milliseconds of the transaction,"""
+AWAY_MS = 1000
+"""and is away so long."""
+ASKED_MS = 120
+"""When others want the keys."""
+SILENCE_MS = 300
+"""A participant that has heard nothing for so long asks."""
+ENDS_MS = 1400
+
+TITLES = {
+    CLASSIC: "Classic two-phase commit: a coordinator crash blocks the participants",
+    OURS: "comity's two-phase commit: participants finish without the coordinator",
+}
+LOCK_COLOUR = 3
+COLOURS = {"prepare": "#1c7ed6", "vote": "#2f9e44", "outcome": "#e8590c", "question": "#c2255c"}
+
+
+class Told(msgspec.Struct, frozen=True):
+    """What one such transaction came to."""
+
+    seed: int
+    committed: bool | None
+    """None where participants differ, which must never be."""
+    waited_ms: float
+    """The longest that another client waited for a key."""
+
+    @property
+    def blocked(self) -> bool:
+        """Whether nobody could go on before the coordinator was back."""
+        return self.waited_ms > AWAY_MS / 2
+
+
+class _Play:
+    """What both protocols are played on: clocks, links, a coordinator that crashes, and clients."""
+
+    def __init__(self, protocol: str, seed: int) -> None:
+        self.protocol, self.seed = protocol, seed
+        self.world = EventLoop()
+        self.stream = SeededRng(seed, "commitment")
+        self.frames: list[Frame] = []
+        self.events: list[tuple[int, int, str]] = [(0, node, "boot") for node in range(1, NODES + 1)]
+        self.locks: list[Reign] = []
+        self.client = Asked(1, 1, "transfer money", BEGINS_MS * MILLISECOND_NS)
+        self.others = [
+            Asked(node, node, f"read key {node}", ASKED_MS * MILLISECOND_NS) for node in range(2, NODES + 1)
+        ]
+        self.life = 0
+        """Of the coordinator: what it had begun before a crash is not gone on with."""
+        self.up = True
+
+    def run(self) -> None:
+        """From the beginning to the end."""
+        world = self.world
+        world.at(BEGINS_MS * MILLISECOND_NS, self.begin)
+        crashes_ms = BEGINS_MS + 1 + self.stream.unit() * CRASHES_WITHIN_MS
+        world.at(int(crashes_ms * MILLISECOND_NS), self._crash)
+        world.at(int((crashes_ms + AWAY_MS) * MILLISECOND_NS), self._restart)
+        for asked in self.others:
+            world.at(asked.start_ns, self._serve, asked)
+        world.run_until(ENDS_MS * MILLISECOND_NS)
+
+    def _crash(self) -> None:
+        self.up, self.life = False, self.life + 1
+        self.events.append((self.world.now_ns, 1, "crash"))
+        if self.client.end_ns < 0:
+            self.client.end_ns, self.client.outcome = self.world.now_ns, "info"
+
+    def _restart(self) -> None:
+        self.up = True
+        self.events.append((self.world.now_ns, 1, "boot"))
+        self.back()
+
+    def _serve(self, asked: Asked) -> None:
+        """A client wants a key: it is answered once that is not locked."""
+        if self.is_locked(asked.node):
+            self.world.after(MILLISECOND_NS, self._serve, asked)
+            return
+        asked.end_ns = self.world.now_ns + MILLISECOND_NS // 2
+        asked.outcome = "ok"
+
+    def send(self, source: int, target: int, kind: str, words: str, hear: Callable[[], None]) -> None:
+        """A message: `hear` is called where it arrives."""
+        now_ns = self.world.now_ns
+        arrival_ns = now_ns + self._drawn_ns(*LINK_MS)
+        self.frames.append(Frame(source, target, now_ns, arrival_ns, kind, words))
+
+        def arrive() -> None:
+            if target != 1 or self.up:
+                hear()
+
+        self.world.at(arrival_ns, arrive)
+
+    def write(self, then: Callable[[], None]) -> None:
+        """The coordinator writes something down, unless it crashes before."""
+        life = self.life
+
+        def written() -> None:
+            if self.life == life:
+                then()
+
+        self.world.after(self._drawn_ns(*WRITE_MS), written)
+
+    def _drawn_ns(self, least_ms: float, most_ms: float) -> int:
+        return int((least_ms + (most_ms - least_ms) * self.stream.unit()) * MILLISECOND_NS)
+
+    def answer(self, committed: bool) -> None:
+        """The client is told, if the coordinator still lives."""
+        if self.client.end_ns < 0 and self.up:
+            self.client.end_ns = self.world.now_ns
+            self.client.outcome, self.client.answer = "ok", "committed" if committed else "aborted"
+
+    def lock(self, node: int) -> None:
+        """From now on a participant's key is locked."""
+        self.locks.append(Reign(node, LOCK_COLOUR, self.world.now_ns, -1, "key locked"))
+
+    def unlock(self, node: int) -> None:
+        """It is not any more."""
+        for lock in self.locks:
+            if lock.node == node and lock.end_ns < 0:
+                lock.end_ns = self.world.now_ns
+
+    def is_locked(self, node: int) -> bool:
+        """Whether it is."""
+        return any(lock.node == node and lock.end_ns < 0 for lock in self.locks)
+
+    # -- the protocol
+
+    def begin(self) -> None:
+        """The client has asked."""
+
+    def back(self) -> None:
+        """The coordinator has started again."""
+
+    def outcomes(self) -> Iterable[bool | None]:
+        """What each participant has done."""
+        return ()
+
+
+class _Classic(_Play):
+    def __init__(self, protocol: str, seed: int) -> None:
+        super().__init__(protocol, seed)
+        self.coordinator = classic.Coordinator(range(2, NODES + 1))
+        self.participants = {node: classic.Participant(node) for node in range(2, NODES + 1)}
+
+    def begin(self) -> None:
+        self._tell(1, self.coordinator.ask())
+
+    def back(self) -> None:
+        before = self.coordinator
+        self.coordinator = classic.Coordinator(before.participants, before.committed)
+        self._tell(1, self.coordinator.started_again())
+
+    def outcomes(self) -> Iterable[bool | None]:
+        return [participant.committed for participant in self.participants.values()]
+
+    def _tell(self, source: int, messages: Iterable[tuple[int, classic.Message]]) -> None:
+        for target, message in messages:
+            match message:
+                case classic.Prepare(participants):
+                    self._ask(target, participants)
+                case classic.Vote(yes):
+                    words = "yes" if yes else "no"
+                    self.send(source, 1, "vote", words, partial(self._voted, source, yes))
+                case classic.Outcome(committed):
+                    words = "committed" if committed else "aborted"
+
+                    def told(node: int = target, committed: bool = committed) -> None:
+                        self.participants[node].told(committed)
+                        self.unlock(node)
+
+                    self.send(source, target, "outcome", words, told)
+                case classic.Inquiry():
+
+                    def asked(node: int = target) -> None:
+                        heard: Any = self.coordinator if node == 1 else self.participants[node]
+                        self._tell(node, [(source, answer) for answer in heard.asked()])
+
+                    self.send(source, target, "question", "query outcome", asked)
+
+    def _ask(self, node: int, participants: tuple[int, ...]) -> None:
+        def asked() -> None:
+            participant = self.participants[node]
+            vote = participant.prepare(participants)
+            if participant.locked:
+                self.lock(node)
+                self.world.after(SILENCE_MS * MILLISECOND_NS, self._wonder, node)
+            self._tell(node, [(1, vote)])
+
+        self.send(1, node, "prepare", "prepare", asked)
+
+    def _voted(self, node: int, yes: bool) -> None:
+        committed = self.coordinator.voted(node, yes)
+        if committed is None:
+            return
+
+        def written() -> None:
+            self._tell(1, self.coordinator.decided(committed))
+            self.answer(committed)
+
+        self.write(written)
+
+    def _wonder(self, node: int) -> None:
+        participant = self.participants[node]
+        if participant.locked:
+            self._tell(node, [(other, classic.Inquiry()) for other in (1, *participant.others)])
+            self.world.after(SILENCE_MS * MILLISECOND_NS, self._wonder, node)
+
+
+class _Ours(_Play):
+    def __init__(self, protocol: str, seed: int) -> None:
+        super().__init__(protocol, seed)
+        self.cores = {node: CommitProtocol(node, 1) for node in range(1, NODES + 1)}
+        """Each node sees to its own transactions, and to those that others have left."""
+        self.ledgers = {node: TxnTable() for node in range(2, NODES + 1)}
+        self.done: dict[int, bool] = {}
+
+    def begin(self) -> None:
+        self.cores[1].begin(range(2, NODES + 1))
+        self._go_on(1)
+
+    def back(self) -> None:
+        self.cores[1] = CommitProtocol(1, 2)  # It remembers nothing, and nobody needs it to.
+
+    def outcomes(self) -> Iterable[bool | None]:
+        return [self.done.get(node) for node in self.ledgers]
+
+    def _go_on(self, node: int) -> None:
+        core = self.cores[node]
+        while core.requests or core.decided:
+            decided, core.decided = core.decided, []
+            for each in decided:
+                if node == 1:
+                    self.answer(each.committed)
+            requests, core.requests = core.requests, []
+            for request in requests:
+                self._ask(node, request)
+
+    def _ask(self, source: int, request: Request) -> None:
+        node, name, step = request.participant, request.name, request.step
+        kind, words = {
+            Step.PREPARE: ("prepare", "prepare"),
+            Step.ASK: ("question", "query vote"),
+            Step.DECIDE: ("outcome", "committed" if request.committed else "aborted"),
+            Step.FORGET: ("outcome", "forget outcome"),
+        }[step]
+
+        def asked() -> None:
+            yes = self._do(node, request)
+            if step in (Step.PREPARE, Step.ASK):
+                words = "yes" if yes else "no"
+                self.send(node, source, "vote", words, lambda: self._voted(source, node, name, yes))
+            else:
+                self.cores[source].did(self.world.now_ns, name, node, step)
+                self._go_on(source)
+
+        if node == source:
+            asked()
+        else:
+            self.send(source, node, kind, words, asked)
+
+    def _do(self, node: int, request: Request) -> bool:
+        """What a group does when the entry is applied; its vote."""
+        ledger, name, now_ms = self.ledgers[node], request.name, self.world.now_ns // MILLISECOND_NS
+        participants = list(self.ledgers)
+        if request.step is Step.PREPARE and name not in ledger.votes and not ledger.refuses(name):
+            ledger.keep(name, PreparedTxn(participants, [], [b"%d" % node], [], now_ms, 0))
+            self.lock(node)
+            self.world.after(SILENCE_MS * MILLISECOND_NS, self._wonder, node, name)
+        elif request.step is Step.ASK and name not in ledger.votes:
+            ledger.end(name, False, participants, now_ms)
+        elif request.step is Step.DECIDE:
+            if ledger.end(name, request.committed, participants, now_ms) is not None or not request.committed:
+                self.done[node] = request.committed
+            self.unlock(node)
+        return name in ledger.votes
+
+    def _voted(self, source: int, node: int, name: Name, yes: bool) -> None:
+        self.cores[source].voted(name, node, yes=yes)
+        self._go_on(source)
+
+    def _wonder(self, node: int, name: Name) -> None:
+        vote = self.ledgers[node].votes.get(name)
+        if vote is not None:
+            self.cores[node].resolve(name, vote.participants)
+            self._go_on(node)
+
+
+KINDS: dict[str, type[_Play]] = {CLASSIC: _Classic, OURS: _Ours}
+
+
+def _told(play: _Play) -> Told:
+    outcomes = {outcome for outcome in play.outcomes() if outcome is not None} or {False}
+    waits = [
+        (asked.end_ns if asked.end_ns >= 0 else play.world.now_ns) - asked.start_ns for asked in play.others
+    ]
+    return Told(play.seed, outcomes.pop() if len(outcomes) == 1 else None, max(waits) / MILLISECOND_NS)
+
+
+def run(protocol: str, seeds: Iterable[int]) -> list[Told]:
+    """One transaction for each seed: the coordinator crashes at another moment."""
+    found = []
+    for seed in seeds:
+        play = KINDS[protocol](protocol, seed)
+        play.run()
+        found.append(_told(play))
+    return found
+
+
+def record(protocol: str, seed: int) -> Recording:
+    """The same for a picture."""
+    play = KINDS[protocol](protocol, seed)
+    play.run()
+    told, end_ns = _told(play), play.world.now_ns
+    differs = Violation(
+        kind="atomicity", detail="some participants committed and others did not", time_ms=ENDS_MS
+    )
+    result = Result(
+        seed=seed,
+        violation=differs if told.committed is None else None,
+        trace_hash=play.world.trace_hash(),
+        simulated_ms=ENDS_MS,
+        events=play.world.events,
+        operations={"ok": sum(asked.outcome == "ok" for asked in (play.client, *play.others))},
+        faults={"crash": 1},
+        elections=0,
+        entries=0,
+        messages=len(play.frames),
+        restarts=1,
+        refused_logs=0,
+    )
+    return Recording(
+        case=Case(seed=seed, protocol=protocol, nodes=NODES, duration_ms=ENDS_MS, settings=Settings()),
+        result=result,
+        frames=play.frames,
+        reigns=play.locks,
+        absences=[],
+        asked=[play.client, *play.others],
+        events=play.events,
+        end_ns=end_ns,
+        history=History((), (), 0),
+        levels={},
+        colours=COLOURS,
+    )
+
+
+def summary(protocol: str, found: list[Told]) -> dict[str, Any]:
+    """What many of them came to."""
+    blocked = [each for each in found if each.blocked]
+    return {
+        "protocol": protocol,
+        "transactions": len(found),
+        "committed": sum(each.committed is True for each in found),
+        "aborted": sum(each.committed is False for each in found),
+        "torn": [each.seed for each in found if each.committed is None],
+        "blocked": len(blocked),
+        "first_blocked": blocked[0].seed if blocked else None,
+        "median_wait_ms": statistics.median(each.waited_ms for each in found) if found else 0.0,
+        "longest_wait_ms": max((each.waited_ms for each in found), default=0.0),
+    }

@@ -1,0 +1,40 @@
+"""How a simulated client numbers its CLIENT ONCE requests."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.simulator.faults.injector import FOUNDED
+from comity.simulator.runtime.cluster import Cluster
+
+
+class OnceNumbering:
+    """One sequence for all requests, except in a run that creates a keyspace over live keys.
+
+    In such a run the client writes to both keyspaces under one id and counts each separately, so the new
+    keyspace inherits receipts whose sequences the client has yet to use there.
+    """
+
+    def __init__(self, cluster: Cluster, client: int) -> None:
+        self._cluster = cluster
+        self._name = f"c{client}"
+        self._last: Counter[str | None] = Counter()
+        self._creates = not cluster.trial.prefix and any(each.kind == "found" for each in cluster.case.faults)
+
+    def next(self, key: str) -> tuple[str, int, str]:
+        """The client id, sequence and key of the next request. `key` is the one that the workload drew."""
+        if self._creates and not self._cluster.case.settings.remembered and self._upgraded():
+            if key.endswith("1") and ":" not in key:
+                key = f"{FOUNDED}:{key}"
+            keyspace = key.rpartition(":")[0]
+            self._last[keyspace] += 1
+            return f"{self._name}-keyspaces", self._last[keyspace], key
+        self._last[None] += 1
+        if self._cluster.case.settings.remembered:
+            return f"{self._name}-{self._last[None]}", 1, key  # One id per request, as for payments.
+        return self._name, self._last[None], key
+
+    def _upgraded(self) -> bool:
+        hosts = [process.host for process in self._cluster.processes.values()]
+        return all(host is None or host.context.format >= WITH_ENTRY_FORMATS for host in hosts)

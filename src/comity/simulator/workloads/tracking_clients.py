@@ -1,0 +1,148 @@
+"""Clients that keep what they have read, and listen: they miss no change, and hear nothing twice."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+import hiredis
+
+from comity.simulator.errors import ViolationFound
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.runtime.process import Process
+from comity.simulator.workloads.clients import encode
+
+MILLISECOND_NS = 1_000_000
+TICK_NS = 40 * MILLISECOND_NS
+PATIENCE_TICKS = 160
+CHANNEL = "news"
+KEYS = 4
+"""Registers that other clients write all the time."""
+
+
+class Listener:
+    """One client. What it keeps is compared with its node in the end."""
+
+    def __init__(self, cluster: Cluster, node: int) -> None:
+        self.cluster = cluster
+        self.node = node
+        self.connection = 0
+        self.life = 0
+        self.kept: dict[str, Any] = {}
+        """key -> its value, as it was read and nobody has told otherwise."""
+        self.expected: deque[str] = deque()
+        """Of each answer that is to come, the key that was read, "" where it was something else."""
+        self.heard: dict[str, int] = {}
+        """The last number from each connection that publishes."""
+        self.told = 0
+        self._silent = 0
+        self._reader = hiredis.Reader()
+        cluster.world.after(TICK_NS, self._tick)
+
+    def _connect(self) -> None:
+        process = self.cluster.processes[self.node]
+        if not process.listening or process.host is None:
+            return
+        self.connection = self.cluster.new_connection(self)
+        self.life = process.life
+        self._reader = hiredis.Reader(encoding="utf-8", errors="surrogateescape")
+        process.stimulus(
+            process.life, process.host.clients.connected, self.connection, f"listener{self.node}"
+        )
+        self.heard.clear()
+        self._send(process, "HELLO", 3)
+        self._send(process, "CLIENT", "TRACKING", "ON")
+        self.cluster.send_bytes(process, self.life, self.connection, encode("SUBSCRIBE", CHANNEL))
+
+    def _send(self, process: Process, *words: str | int, key: str = "") -> None:
+        self.expected.append(key)
+        self.cluster.send_bytes(process, self.life, self.connection, encode(*words))
+
+    def _tick(self) -> None:
+        """Say something, and read the next key that it does not have."""
+        if self.cluster.healed and self.cluster.case.settings.zones:
+            return  # Replicas that are further apart than a tick would never be seen to agree.
+        self.cluster.world.after(TICK_NS, self._tick)
+        if not self.connection:
+            self._connect()
+            return
+        process = self.cluster.processes[self.node]
+        self._silent = self._silent + 1 if self.expected else 0
+        if self._silent > PATIENCE_TICKS:
+            self._leave()
+        elif not self.expected:
+            self._visit(process)
+            self.told += 1
+            self._send(process, "PUBLISH", CHANNEL, f"{self.connection} {self.told}")
+            key = f"{self.cluster.trial.prefix}register{self.told % KEYS}"
+            if key not in self.kept:
+                self._send(process, "GET", key, key=key)
+
+    def _visit(self, process: Process) -> None:
+        """Somebody waits for what never comes, and goes."""
+        if process.host is None:
+            return
+        visitor = self.cluster.new_connection(self)
+        process.stimulus(self.life, process.host.clients.connected, visitor, f"visitor{self.node}")
+        self.cluster.send_bytes(process, self.life, visitor, encode("BLPOP", "nothing", 0))
+        self.cluster.world.after(TICK_NS // 2, self._gone, process, self.life, visitor)
+
+    def _gone(self, process: Process, life: int, visitor: int) -> None:
+        self.cluster.forget(visitor)
+        if process.host is not None:
+            process.stimulus(life, process.host.clients.disconnected, visitor)
+
+    def _leave(self) -> None:
+        process = self.cluster.processes[self.node]
+        self.cluster.forget(self.connection)
+        if process.host is not None:
+            process.stimulus(self.life, process.host.clients.disconnected, self.connection)
+        self.disconnected()
+
+    def disconnected(self) -> None:
+        """The connection broke: nobody tells it of changes any more."""
+        self.connection = self._silent = 0
+        self.kept.clear()
+        self.expected.clear()
+
+    def received(self, connection: int, data: bytes) -> None:
+        """Bytes from the node."""
+        if connection != self.connection:
+            return
+        self._reader.feed(data)
+        while (reply := self._reader.gets()) is not False:
+            if isinstance(reply, hiredis.PushNotification):
+                self._hear(list(reply))
+            elif not self.expected:  # The nodes have not agreed yet on a format that has channels.
+                self._leave()
+                return
+            elif (key := self.expected.popleft()) and not isinstance(reply, Exception):
+                self.kept[key] = reply
+
+    def _hear(self, message: list[Any]) -> None:
+        if message[0] == "invalidate":
+            for key in [*self.kept] if message[1] is None else message[1]:
+                self.kept.pop(key, None)
+        elif message[0] == "message":
+            who, _, number = message[2].partition(" ")
+            if int(number) <= self.heard.get(who, 0):
+                raise ViolationFound(
+                    "message",
+                    f"message {number} from {who} was repeated or out of order (after {self.heard[who]})",
+                    self.node,
+                )
+            self.heard[who] = int(number)
+
+    def check(self) -> None:
+        """All is quiet: what it keeps is what its node has. Raises `ViolationFound`."""
+        host = self.cluster.processes[self.node].host
+        if host is None or not self.connection:
+            return
+        for key, kept in self.kept.items():
+            served = host.directory.of_key(key.encode())
+            found = served.machine.context.get(key.encode()) if served.awaited is not None else None
+            now = found.decode("utf-8", "surrogateescape") if found is not None else None
+            if served.awaited is None or kept != now:
+                raise ViolationFound(
+                    "cache", f"{key} is cached as {kept!r} but its value is {now!r}", self.node
+                )

@@ -1,0 +1,77 @@
+"""Transactions over several groups, as simulated clients ask for them: lists that grow, and money that moves.
+
+Half of the keys are in `default` and half in the keyspace under trial, which may have several shards. What
+clients see of the lists is judged as strict serializability; the money has to be as much as ever.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from comity.replica import SeededRng
+from comity.simulator.errors import ViolationFound
+from comity.simulator.sim_profiles import NAME
+
+LISTS = tuple(f"{prefix}grown{number}" for prefix in ("", f"{NAME}:") for number in range(3))
+ACCOUNTS = tuple(f"{prefix}account{number}" for prefix in ("", f"{NAME}:") for number in range(3))
+KINDS = (("lists", 60), ("transfer", 15), ("script", 10), ("sum", 15))
+NAMES = frozenset(kind for kind, _ in KINDS)
+
+TRANSFER = """
+redis.call('DECRBY', KEYS[1], ARGV[1])
+return redis.call('INCRBY', KEYS[2], ARGV[1])
+"""
+
+Words = tuple[str | int, ...]
+
+
+def drawn(stream: SeededRng, kind: str, number: int) -> str:
+    """What a transaction does, as text: a list of [key, value], where no value means that it is read."""
+    if kind == "lists":
+        steps = [
+            (stream.pick(LISTS), 10 * number + at if stream.chance(0.6) else None)
+            for at in range(stream.between(1, 5))
+        ]
+        return msgspec.json.encode(steps).decode()
+    if kind == "sum":
+        return "[]"
+    source = stream.pick(ACCOUNTS)
+    target = stream.pick([account for account in ACCOUNTS if account != source])
+    return msgspec.json.encode([(source, stream.between(1, 9)), (target, None)]).decode()
+
+
+def commands(kind: str, text: str) -> list[Words]:
+    """As a client sends them."""
+    steps: list[tuple[str, int | None]] = msgspec.json.decode(text)
+    inside: list[Words]
+    if kind == "lists":
+        inside = [("LRANGE", key, 0, -1) if value is None else ("RPUSH", key, value) for key, value in steps]
+    elif kind == "sum":
+        inside = [("GET", account) for account in ACCOUNTS]
+    else:
+        (source, amount), (target, _) = steps
+        assert amount is not None
+        if kind == "script":
+            return [("EVAL", TRANSFER, 2, source, target, amount)]
+        inside = [("DECRBY", source, amount), ("INCRBY", target, amount)]
+    return [("MULTI",), *inside, ("EXEC",)]
+
+
+def steps_of(text: str, replies: list[Any] | None = None) -> list[list[Any]]:
+    """The steps on lists as a history has them, with what was read once that is known."""
+    steps = msgspec.json.decode(text)
+    found = replies or [None] * len(steps)
+    return [
+        ["r", key, None if replies is None else [int(each) for each in reply]]
+        if value is None
+        else ["append", key, value]
+        for (key, value), reply in zip(steps, found, strict=True)
+    ]
+
+
+def judge(kind: str, reply: Any) -> None:
+    """Money neither comes nor goes. Raises `ViolationFound`."""
+    if kind == "sum" and sum([int(each or 0) for each in reply]) != 0:
+        raise ViolationFound("total", f"the account balances should sum to 0, but they are {reply}")
