@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from comity import _aliases
 from comity.version import __version__
 
 if TYPE_CHECKING:
@@ -26,6 +27,8 @@ __all__ = [
     "__version__",
     "open",
 ]
+
+_aliases.install()
 
 
 def __getattr__(name: str) -> object:

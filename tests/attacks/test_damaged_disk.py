@@ -120,7 +120,7 @@ def member(leader: ServedNode, *words: str) -> str:
         [
             sys.executable,
             "-m",
-            "comity.console.main",
+            "comity",
             "member",
             *words,
             "--url",

@@ -123,9 +123,7 @@ def test_a_hot_key(hook: tuple[str, list[Any]]) -> None:
             "--requests",
             "100000000",
         )
-        bench = subprocess.Popen(
-            [sys.executable, "-m", "comity.console.main", "bench", *words], stdout=subprocess.DEVNULL
-        )
+        bench = subprocess.Popen([sys.executable, "-m", "comity", "bench", *words], stdout=subprocess.DEVNULL)
         try:
             found = after(cluster, hook, Load(cluster, 1, 0.1, any_key), 110.0)
         finally:

@@ -130,7 +130,7 @@ def clients_with_near_caches(cluster: Cluster, history: Recording, operations: r
 )
 def test_what_is_kept_near_is_never_older_than_a_session_allows(tmp_path: Path, operations: int) -> None:
     path, length = tmp_path / "history.jsonl", min(operations, ROUND)
-    check = [sys.executable, "-m", "comity.console.main", "check", str(path), "--type=register"]
+    check = [sys.executable, "-m", "comity", "check", str(path), "--type=register"]
     check += [f"--model={model}" for model in LEVELS["session"]]
     with Cluster(3, directory=tmp_path / "cluster") as cluster:
         cluster.start()

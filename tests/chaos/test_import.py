@@ -39,7 +39,7 @@ def test_everything_is_there_and_the_same(source: int, tmp_path: Path) -> None:
         port = cluster.endpoints[1].redis_port
         new = redis.Redis(port=port)
         new.set("s1", "replaced")
-        command = [sys.executable, "-m", "comity.console.main", "import", f"redis://127.0.0.1:{source}"]
+        command = [sys.executable, "-m", "comity", "import", f"redis://127.0.0.1:{source}"]
         command += ["--url", f"redis://127.0.0.1:{port}"]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
         assert done.returncode == 0, done.stdout + done.stderr
@@ -71,7 +71,7 @@ def test_the_file_of_a_redis_is_read_as_well(source: int, tmp_path: Path) -> Non
         command = [
             sys.executable,
             "-m",
-            "comity.console.main",
+            "comity",
             "import",
             str(path),
             "--url",
@@ -90,7 +90,7 @@ def test_what_cannot_be_reached_is_named() -> None:
     command = [
         sys.executable,
         "-m",
-        "comity.console.main",
+        "comity",
         "import",
         "redis://127.0.0.1:1",
         "--url",

@@ -100,7 +100,7 @@ def test_a_deliberate_bug_in_one_node_is_seen(
         lead(cluster, keyspace, 1)
         urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
         words = ("--url", f"redis://{urls}", "--rate", "30", "--keep", str(kept), "--keyspace", keyspace)
-        watch = subprocess.Popen([sys.executable, "-m", "comity.console.main", "watch", *words])
+        watch = subprocess.Popen([sys.executable, "-m", "comity", "watch", *words])
         troubled = threading.Thread(target=trouble, args=(cluster, keyspace, cut, ended))
         troubled.start()
         began_s = time.monotonic()
@@ -114,5 +114,5 @@ def test_a_deliberate_bug_in_one_node_is_seen(
             watch.wait()
     histories = sorted(kept.glob("*.jsonl"))
     assert histories, f"nothing was seen in {SOON_S:.0f} s"
-    command = [sys.executable, "-m", "comity.console.main", "check", str(histories[0])]
+    command = [sys.executable, "-m", "comity", "check", str(histories[0])]
     assert subprocess.run(command, check=False).returncode == 1, "comity check says so too"

@@ -33,7 +33,7 @@ def _own_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def comity(*arguments: str, timeout_s: float = 120) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "comity.console.main", *arguments]
+    command = [sys.executable, "-m", "comity", *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=timeout_s)
 
 

@@ -62,7 +62,7 @@ def test_a_synchronous_failover_keeps_what_one_standby_confirmed_and_nothing_els
 
 
 def chaos(folder: Path, words: str) -> tuple[int, dict[str, Any]]:
-    command = [sys.executable, "-m", "comity.console.main", "chaos", "--json", "--rate=60", "--seed=1"]
+    command = [sys.executable, "-m", "comity", "chaos", "--json", "--rate=60", "--seed=1"]
     done = subprocess.run([*command, *words.split()], capture_output=True, text=True, cwd=folder, check=False)
     assert done.stdout, done.stderr
     found = json.loads(done.stdout)

@@ -154,7 +154,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory:
         skips = Path(directory) / "skips"
         skips.write_text("".join(f"/.*({pattern}).*\n" for pattern in SKIPPED).replace("(^", "("))
-        command = [sys.executable, "-m", "comity.console.main", "up", "--base-port", str(options.port)]
+        command = [sys.executable, "-m", "comity", "up", "--base-port", str(options.port)]
         nodes = subprocess.Popen([*command, "--data", f"{directory}/data"], stdout=subprocess.PIPE, text=True)
         assert nodes.stdout is not None
         try:

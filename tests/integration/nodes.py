@@ -116,7 +116,7 @@ class ServedNode:
         return Path(self.flags["data"])
 
     def start(self) -> ServedNode:
-        command = [sys.executable, "-m", "comity.console.main", "serve"]
+        command = [sys.executable, "-m", "comity", "serve"]
         for name, value in self.flags.items():
             flag = "--" + name.replace("_", "-")
             if value is True:

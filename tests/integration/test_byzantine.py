@@ -19,7 +19,7 @@ from comity.chaos.processes import wait_until
 
 pytestmark = pytest.mark.slow
 
-COMITY = (sys.executable, "-m", "comity.console.main")
+COMITY = (sys.executable, "-m", "comity")
 POISON = """
 from comity.keyspaces import definition
 

@@ -253,7 +253,7 @@ def test_a_client_that_does_not_read_holds_little_memory(node: ServedNode, level
 def member(nodes: Nodes, *words: str) -> str:
     url = "redis://" + ",".join(f"127.0.0.1:{each.port}" for each in nodes.all)
     done = subprocess.run(
-        [sys.executable, "-m", "comity.console.main", "member", *words, "--url", url],
+        [sys.executable, "-m", "comity", "member", *words, "--url", url],
         capture_output=True,
         text=True,
         timeout=60,

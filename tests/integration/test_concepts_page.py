@@ -27,7 +27,7 @@ PORT = re.compile(r"\b7[012][012][123]\b")
 RETRY_S = 60
 PRELUDE = f"""
 python() {{ "{sys.executable}" "$@"; }}
-comity() {{ python -m comity.console.main "$@"; }}
+comity() {{ python -m comity "$@"; }}
 redis-cli() {{ command redis-cli --no-raw "$@"; }}
 """
 

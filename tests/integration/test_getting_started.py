@@ -55,7 +55,7 @@ PRELUDE = f"""
 python() {{ {shlex.quote(sys.executable)} "$@"; }}
 comity() {{
     if [ "$1" = up ]; then set -- "$@" --base-port 7001; fi
-    python -m comity.console.main "$@"
+    python -m comity "$@"
 }}
 redis-cli() {{ command redis-cli --no-raw "$@"; }}
 """

@@ -26,7 +26,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 def begin(folder: Path, *words: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-m", "comity.console.main", "tour", *words],
+        [sys.executable, "-m", "comity", "tour", *words],
         env=os.environ | {"TMPDIR": str(folder), "COMITY_CONFIG": "of-another-cluster.toml"},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

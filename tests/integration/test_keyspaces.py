@@ -50,7 +50,7 @@ def connect(nodes: Nodes, position: int) -> Any:
 
 def comity(*words: str) -> tuple[int, str, str]:
     done = subprocess.run(
-        [sys.executable, "-m", "comity.console.main", *words],
+        [sys.executable, "-m", "comity", *words],
         capture_output=True,
         text=True,
         timeout=60,

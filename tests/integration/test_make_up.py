@@ -25,7 +25,7 @@ def environment(tmp_path: Path) -> Path:
     programs = tmp_path / "environment" / "bin"
     programs.mkdir(parents=True)
     (programs / "python").symlink_to(sys.executable)
-    (programs / "comity").write_text(f'#!/bin/sh\nexec {sys.executable} -m comity.console.main "$@"\n')
+    (programs / "comity").write_text(f'#!/bin/sh\nexec {sys.executable} -m comity "$@"\n')
     (programs / "comity").chmod(0o755)
     (programs.parent / ".user").touch()
     return programs.parent

@@ -57,7 +57,7 @@ def cluster() -> Iterator[Cluster]:
 def comity(cluster: Cluster, *words: str, code: int = 0, cwd: Path | None = None) -> str:
     """What a command says."""
     urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
-    command = [sys.executable, "-m", "comity.console.main", *words, "--url", f"redis://{urls}"]
+    command = [sys.executable, "-m", "comity", *words, "--url", f"redis://{urls}"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60, cwd=cwd)
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout

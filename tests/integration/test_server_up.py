@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 from tests.integration.nodes import PATIENCE_S, Talk, until
 
-COMITY = [sys.executable, "-m", "comity.console.main"]
+COMITY = [sys.executable, "-m", "comity"]
 
 
 def free_base() -> int:

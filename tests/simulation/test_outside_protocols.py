@@ -134,7 +134,7 @@ def test_protocol_still_takes_the_name_of_one_that_is_built_in(capsys: Captured)
 def test_workers_and_saved_cases_find_the_file(capsys: Captured) -> None:
     Path("own.py").write_text(ABD.replace("copy.tag > self", "copy.tag < self"))
     words = "simulate --protocol own.py --seeds 2 --jobs 2 --nodes 1 --seconds 0.5 --no-shrink --json"
-    command = [sys.executable, "-m", "comity.console.main", *words.split()]
+    command = [sys.executable, "-m", "comity", *words.split()]
     case = json.loads(subprocess.run(command, capture_output=True, check=False).stdout)["failures"][0]["case"]
     assert comity(f"simulate --replay {case}") == 1
     Path("mended.py").write_text(ABD)

@@ -65,7 +65,7 @@ def main() -> None:
             for name, words in KEYSPACES.items():
                 client.execute_command("KEYSPACE", "CREATE", name, *words)
         urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
-        watch = [sys.executable, "-m", "comity.console.main", "probe", "--url", f"redis://{urls}"]
+        watch = [sys.executable, "-m", "comity", "probe", "--url", f"redis://{urls}"]
         watcher = subprocess.Popen([*watch, "--rate", "40", "--keep", str(cluster.directory / "broken")])
         clients = [threading.Thread(target=load, args=(cluster, ended, number)) for number in range(12)]
         for each in clients:

@@ -50,7 +50,7 @@ ROWS = (
 
 def run(number: int, row: Row) -> dict[str, Any]:
     """What the command finds."""
-    command = [sys.executable, "-m", "comity.console.main", "chaos", "--target", row.target, *COMMON.split()]
+    command = [sys.executable, "-m", "comity", "chaos", "--target", row.target, *COMMON.split()]
     command += [f"--setting={setting}" for setting in row.settings.split()]
     command += ["--faults", row.faults, "--history", f"results/target-{number}.jsonl", "--json"]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)

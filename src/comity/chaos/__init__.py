@@ -1,5 +1,1 @@
-"""Faults on real processes: `comity chaos`, and the pieces `comity demo` and the benchmarks share."""
-
-from comity.cli.chaos import chaos
-
-__all__ = ["chaos"]
+"""Chaos testing: fault injection on real processes, with recorded and checked client histories."""

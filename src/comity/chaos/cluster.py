@@ -100,6 +100,7 @@ def serve_command(
 ) -> list[str]:
     """The command line of one node."""
     return [
+        # Earlier releases, which an upgrade test runs, have only this entry point.
         *(sys.executable, "-m", "comity.console.main", "serve"),
         *("--node", str(endpoint.node)),
         *("--data", str(data)),

@@ -148,7 +148,7 @@ def _verified(place: str, key: str, within: Path) -> str:
         "nice",
         sys.executable,
         "-m",
-        "comity.console.main",
+        "comity",
         "backup",
         "verify",
         place,

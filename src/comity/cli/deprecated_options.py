@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-ADMIN: Final = "admin://"
-"""Before an address of an admin port, where `--url` has Redis addresses."""
+from comity.ops.admin_http import ADMIN_SCHEME
 
 RENAMED: Final[Mapping[str, Mapping[str, str]]] = {
     "explain": {"--node": "--url", "--level": "--consistency"},
@@ -61,7 +60,7 @@ def rewritten(command: str, words: Sequence[str]) -> list[str]:
         elif name == "--port":
             port = value
         else:
-            options += [names[name], ADMIN + value if name == "--admin" else value]
+            options += [names[name], ADMIN_SCHEME + value if name == "--admin" else value]
     return [*options, *_server(host, port)]
 
 

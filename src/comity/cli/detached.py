@@ -42,7 +42,7 @@ def detach(
     with written, said:
         said.seek(0, os.SEEK_END)
         process = subprocess.Popen(
-            [sys.executable, "-u", "-m", "comity.console.main", *words],
+            [sys.executable, "-u", "-m", "comity", *words],
             env={**os.environ, **(environment or {})},
             stdin=subprocess.DEVNULL,
             stdout=written,

@@ -15,7 +15,8 @@ format what is new in it
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that the control group has in force. The cluster goes on
-to the next when an upgrade is finalized (`comity.node.control.cluster_version`). What is written tells its format
+to the next when an upgrade is finalized (`comity.node.control.cluster_version`). What is written
+tells its format
 once, in the first record of a segment of the log and in the meta record of a state or a snapshot; nodes
 tell which ones they read when a link begins. So no single record or message has to tell.
 

@@ -145,7 +145,8 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     are. wishes: how keyspaces are to be that are not so yet. moves: by keyspace, what is under way for that.
     troubles: by keyspace, why a wish cannot be. cluster_key: what nodes show one another, so that no stranger
     speaks for one. format: the one that all nodes write, see `comity.formats.versions`. settings: those that
-    are not at their default, see `comity.node.runtime.dynamic_config`. libraries: of functions, by name. users: by name, as
+    are not at their default, see `comity.node.runtime.dynamic_config`. libraries: of functions, by
+    name. users: by name, as
     `security.users` writes them. users_changed: that they are as of, until every node goes by them, then 0.
     guarded: whether every node knows that there are users. token_key: with which tokens are signed. revoked:
     the numbers of tokens, each with when it would have ended. invited: nodes that may join, each with its

@@ -1,0 +1,1 @@
+"""Simulated measurements of latency, availability, load balancing and failure detectors."""

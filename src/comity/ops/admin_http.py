@@ -11,6 +11,9 @@ from comity.server.http_client import open_url
 
 TIMEOUT_S = 20.0
 
+ADMIN_SCHEME = "admin://"
+"""Marks the address of an admin port where `--url` expects Redis addresses."""
+
 
 def ask(address: str, path: str, timeout_s: float = 2.0) -> dict[str, Any] | None:
     """GET JSON; None when there is no answer."""

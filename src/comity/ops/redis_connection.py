@@ -8,8 +8,8 @@ from typing import Any, NoReturn
 
 import typer
 
-from comity.cli.deprecated_options import ADMIN
 from comity.ops import admin_http
+from comity.ops.admin_http import ADMIN_SCHEME
 from comity.ops.login import current, login_in, use
 from comity.security.redaction import redact_url
 
@@ -51,8 +51,8 @@ def nodes_at(url: str) -> list[str]:
     url = url.strip() or _local_url()
     if not url:
         return list(DEFAULT_NODES)
-    if url.startswith(ADMIN):
-        return _behind_admin_ports(url.removeprefix(ADMIN))
+    if url.startswith(ADMIN_SCHEME):
+        return _behind_admin_ports(url.removeprefix(ADMIN_SCHEME))
     login, rest = login_in(url)
     use(login)
     rest, _, database = rest.partition("/")

@@ -43,6 +43,7 @@ def load() -> dict[str, Protocol | KeyedProtocol]:
 
 def beside(module: str) -> dict[str, ModuleType]:
     """The modules of that name in the folders of protocols, by protocol; some have none."""
+    module = {"trials": "sim_profiles", "promise": "guarantees"}.get(module, module)  # Earlier names.
     return {
         protocol.name: importlib.import_module(f"{folder}.{module}")
         for folder, protocol in _folders()

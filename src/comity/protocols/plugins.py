@@ -23,6 +23,9 @@ from comity.replica import KeyedProtocol, Protocol
 GROUP = "comity.protocols"
 """Of entry points; each names a module."""
 
+_FILE_NAMES = {"sim_profiles": ("sim_profiles", "trials")}
+"""The names that a file in a plugin's package may have. Earlier releases read only `trials.py`."""
+
 Declared = TypeVar("Declared")
 
 
@@ -40,9 +43,10 @@ class Plugin(NamedTuple):
     def declared(self, name: str, kind: type[Declared], file: str) -> tuple[Declared, ...]:
         """The tuple of that name beside `PROTOCOL`, or in that module of its folder; empty without one."""
         with blamed(self.source):
-            module, inner = self.module, f"{self.module.__name__}.{file}"
-            if not hasattr(module, name) and hasattr(module, "__path__") and find_spec(inner):
-                module = importlib.import_module(inner)
+            module = self.module
+            if not hasattr(module, name) and hasattr(module, "__path__"):
+                paths = [f"{module.__name__}.{each}" for each in _FILE_NAMES.get(file, (file,))]
+                module = next((importlib.import_module(path) for path in paths if find_spec(path)), module)
             found = getattr(module, name, ())
             if not isinstance(found, tuple | list) or not all(isinstance(each, kind) for each in found):
                 raise UnusableProtocol(f"{name} must be a tuple of {kind.__name__}")

@@ -71,6 +71,10 @@ from comity.replica.rng import SeededRng
 from comity.replica.term_bound import within_reach
 from comity.replica.views import View
 
+# The names of earlier releases.
+Promise = Guarantees
+Stream = SeededRng
+
 __all__ = [
     "CAUSAL",
     "EVENTUAL",
@@ -109,6 +113,7 @@ __all__ = [
     "NodeId",
     "Operation",
     "Outcome",
+    "Promise",
     "PromoteMember",
     "Protocol",
     "ReadAt",
@@ -126,6 +131,7 @@ __all__ = [
     "SnapshotChunk",
     "SnapshotRead",
     "SnapshotWrite",
+    "Stream",
     "TransferLeadership",
     "Unknown",
     "UnusableRecord",

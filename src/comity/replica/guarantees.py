@@ -56,7 +56,8 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     less. refusals: for each other level why not, and what would do. partition: "C" where a side without a
     quorum refuses (CAP), "A" where others answer too. otherwise: what it prefers without a partition
     (PACELC), "C" or "L"; pacelc_reason: why it is in these classes. read_quorum, write_quorum,
-    read_round_trips, write_round_trips, reads, writes, stale: as in `LevelGuarantees`, at the first level; weaker: of
+    read_round_trips, write_round_trips, reads, writes, stale: as in `LevelGuarantees`, at the first
+    level; weaker: of
     other levels, where they differ. crash_faults, byzantine_faults: how many replicas may fail while it goes
     on serving. control_group: whether its views come from the control group, so that it also needs that
     group's majority to go on after a failure. failover_ns: about how long the majority's side may be without

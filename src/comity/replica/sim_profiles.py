@@ -1,6 +1,7 @@
 """How a protocol is tried and drawn in simulations. Its folder may say so in `trials.py`; all has a default.
 
-`TRIALS` there is a tuple of `SimProfile`, `DRAWN` one of `DiagramStyle`. Without them a protocol is tried once, with what
+`TRIALS` there is a tuple of `SimProfile`, `DRAWN` one of `DiagramStyle`. Without them a protocol is
+tried once, with what
 its kind allows, and its messages are drawn by the words in their names.
 """
 

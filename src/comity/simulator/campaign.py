@@ -260,3 +260,6 @@ def hunts(
     """`hunt` for each of several mutants, in parallel, as they end: see `spread`."""
     task = partial(hunt, first=first, seeds=seeds, source=source)
     return spread(task, mutants, jobs=jobs, backend=backend, tell=tell)
+
+
+Hunt = MutantSearch  # The name of earlier releases.

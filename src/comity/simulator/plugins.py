@@ -32,8 +32,8 @@ def include(source: str) -> Included:
         return Included()
     outside = read(source)
     name = outside.protocol.name
-    outside.declared("DRAWN", DiagramStyle, "trials")  # A mistake shows now, and not after a campaign.
-    declared = outside.declared("TRIALS", SimProfile, "trials")
+    outside.declared("DRAWN", DiagramStyle, "sim_profiles")  # A mistake shows now, and not after a campaign.
+    declared = outside.declared("TRIALS", SimProfile, "sim_profiles")
     bugs = outside.declared("MUTANTS", Mutant, "mutants")
     with blamed(source):
         filled = (

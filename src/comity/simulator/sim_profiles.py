@@ -45,8 +45,8 @@ class Trial(Declared, frozen=True, kw_only=True):
     def drawn(self) -> tuple[DiagramStyle, ...]:
         """How its protocol wants its messages drawn."""
         if self.source:
-            return read(self.source).declared("DRAWN", DiagramStyle, "trials")
-        return getattr(beside("trials").get(self.replication), "DRAWN", ())
+            return read(self.source).declared("DRAWN", DiagramStyle, "sim_profiles")
+        return getattr(beside("sim_profiles").get(self.replication), "DRAWN", ())
 
     def create(self, name: str = NAME, options: dict[str, Any] | None = None, replicas: int = 0) -> list[str]:
         """The command that creates the keyspace, with more options, on so many nodes (0: on all)."""
@@ -88,7 +88,9 @@ def _strongest(protocol: Protocol | KeyedProtocol, options: dict[str, Any]) -> s
 
 
 _PROTOCOLS = load()
-_DECLARED = {name: getattr(module, "TRIALS", (Declared(),)) for name, module in beside("trials").items()}
+_DECLARED = {
+    name: getattr(module, "TRIALS", (Declared(),)) for name, module in beside("sim_profiles").items()
+}
 _ALL = {
     trial.name: trial
     for name, protocol in _PROTOCOLS.items()

@@ -52,7 +52,8 @@ class ClientRow:
 
     answers: by sequence, in the order they were given. size: their bytes.
     receipts: the requests recorded with a digest, which `last`, `answers` and `size` do not cover.
-    checked: the value of `ExpiredSessions.imports` when the client was last found to have no trace. It is a cache.
+    checked: the value of `ExpiredSessions.imports` when the client was last found to have no trace.
+    It is a cache.
     """
 
     __slots__ = ("answers", "checked", "last", "receipts", "size", "used")

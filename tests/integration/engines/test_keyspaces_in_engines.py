@@ -192,9 +192,7 @@ def test_an_etcd_that_is_full_takes_nothing_more_and_can_be_left(cluster: Cluste
 def test_explain_finds_the_asynchronous_standby(urls: dict[str, str]) -> None:
     with PostgreSQL(2, replication="asynchronous") as target:
         words = ["explain", "--replication", "engine", "--option", f"url={target.url}", "--json"]
-        loss = json.loads(subprocess.check_output([sys.executable, "-m", "comity.console.main", *words]))[
-            "loss"
-        ]
+        loss = json.loads(subprocess.check_output([sys.executable, "-m", "comity", *words]))["loss"]
     assert loss["possible"]
     assert "when an asynchronous standby is promoted" in loss["text"]
 

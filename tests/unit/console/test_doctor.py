@@ -21,7 +21,7 @@ def test_a_taken_port_a_low_limit_and_leftovers_are_found_before_a_node_runs(tmp
     with socket.create_server(("127.0.0.1", 0)) as other:
         address = f"127.0.0.1:{other.getsockname()[1]}"
         config.write_text(f'data = "{tmp_path}"\npeer = "{address}"\nredis = "127.0.0.9:10999"\nadmin = ""')
-        command = f"ulimit -n 500; {sys.executable} -m comity.console.main doctor --json --config {config}"
+        command = f"ulimit -n 500; {sys.executable} -m comity doctor --json --config {config}"
         done = subprocess.run(command, shell=True, capture_output=True, check=False)
     found = {each["subject"]: each["text"] for each in json.loads(done.stdout) if each["remedy"]}
     assert done.returncode == 1

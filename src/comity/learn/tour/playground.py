@@ -128,7 +128,7 @@ class Playground:
         if any(words[: len(each)] == each for each in OUTLIVING):
             raise ValueError("that command could outlive the tour; run it in another terminal")
         done = subprocess.run(
-            [sys.executable, "-u", "-m", "comity.console.main", *words],
+            [sys.executable, "-u", "-m", "comity", *words],
             cwd=self.directory,
             env=os.environ | {"COMITY_URL": self.url},
             stdin=subprocess.DEVNULL,

@@ -1,0 +1,1 @@
+"""Access control: ACL checks and the ACL log."""

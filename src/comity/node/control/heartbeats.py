@@ -1,7 +1,8 @@
 """Signs of life: a node gives one every 100 ms to those with which it has keyspaces in common, however many
 these are, and every second to all others, so that a cluster may have many nodes.
 
-Quiet keyspaces rely on them (see `comity.protocols.raft.quiescence`): their leaders send no heartbeats. Silence is
+Quiet keyspaces rely on them (see `comity.protocols.raft.quiescence`): their leaders send no
+heartbeats. Silence is
 counted in signs that this node gave itself meanwhile, not in time: a process that was not scheduled has not
 heard the others either, though they spoke.
 """

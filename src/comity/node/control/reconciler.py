@@ -1,6 +1,7 @@
 """The catalogue of keyspaces on this node: adopted as the control group decides, confirmed, changed.
 
-The catalogue that is applied here decides which keyspaces there are. `CatalogueReconciler.consider` brings the replicas
+The catalogue that is applied here decides which keyspaces there are. `CatalogueReconciler.consider`
+brings the replicas
 of this node in line, and tells the leader once nothing is served under an older catalogue. A node that starts
 serves nothing of the catalogue until it has applied everything that was committed before.
 """

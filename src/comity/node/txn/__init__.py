@@ -1,0 +1,1 @@
+"""Transactions and scripts, within one replication group and across several."""

@@ -271,7 +271,9 @@ class ScriptExecutor(Commands):
         watches: Collection[Read],
         back: Callable[[], None],
     ) -> None:
-        """Carry out a transaction with scripts in it. commands: see `encode_exec`. back: see `SpeculativeRequest`."""
+        """Carry out a transaction with scripts in it. commands: see `encode_exec`. back: see
+        `SpeculativeRequest`.
+        """
 
         def work(trial: Overlay) -> bytes:
             return resp.array([self.within(served, connection, trial, given) for given in commands])

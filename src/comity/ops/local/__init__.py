@@ -1,0 +1,1 @@
+"""The local cluster that `comity up` runs as child processes."""

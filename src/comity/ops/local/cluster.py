@@ -129,7 +129,7 @@ class LocalCluster:
         self.signalled = True
 
     def _command(self, node: int, members: str) -> list[str]:
-        command = [sys.executable, "-m", "comity.console.main", "serve", "--node", str(node)]
+        command = [sys.executable, "-m", "comity", "serve", "--node", str(node)]
         command += ["--data", str(self.data / f"node-{node}"), "--members", members]
         command += ["--redis", self.address(node), "--peer", self.address(node, 100)]
         if self.secrets is not None:
@@ -309,7 +309,7 @@ class LocalCluster:
         environment = {**os.environ, "COMITY_URL": login.url(urls)}
         if login.ca:
             environment["COMITY_CA"] = login.ca
-        command = [sys.executable, "-m", "comity.console.main", "probe", "--keep", str(self.data / "broken")]
+        command = [sys.executable, "-m", "comity", "probe", "--keep", str(self.data / "broken")]
         with (self.data / "watch.log").open("ab") as log:
             self.watcher = subprocess.Popen(
                 [*command, "--stop-with-parent", str(os.getpid())],

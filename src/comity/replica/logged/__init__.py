@@ -3,10 +3,12 @@
 A core (`LoggedCore`) owns parts, and a part never knows its core:
 
 - `DurableLog` is the log with its books: what is on disk, what is the leader's too, what is committed.
-  `LogRecovery` brings it back from the journal. `DurabilityTracker` says what must be durable before a message leaves.
+  `LogRecovery` brings it back from the journal. `DurabilityTracker` says what must be durable
+  before a message leaves.
 - `Replicator` are the replicas that are sent the log, each with its `Progress`, and snapshots for those that
   need one. `IncomingSnapshot` is the other end of a snapshot's way.
-- `HeartbeatRounds` are numbered heartbeats, and the reads of a leader that they confirm. `ReadIndexClient` are the reads
+- `HeartbeatRounds` are numbered heartbeats, and the reads of a leader that they confirm.
+`ReadIndexClient` are the reads
   of a follower.
 
 The messages of a protocol are made of those in `messages`.

@@ -1,0 +1,1 @@
+"""Byzantine nodes, and the simulation of Byzantine keyspaces."""

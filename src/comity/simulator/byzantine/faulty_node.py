@@ -1,6 +1,7 @@
 """Nodes that lie: an honest host, and between it and the world somebody who has its keys.
 
-`FaultyNode` knows no protocol: it treats messages as bytes and fields, and so can be set on any. `Traitor` knows
+`FaultyNode` knows no protocol: it treats messages as bytes and fields, and so can be set on any.
+`Traitor` knows
 the Byzantine one. Neither knows a shell, so chaos has the same in real processes.
 """
 

@@ -33,7 +33,7 @@ def page(recording: Recording, window: Window | None = None, title: str = "") ->
             for each in drawing.frames
         ],
     }
-    return Template(files("comity.simulator").joinpath("page.html").read_text("utf-8")).substitute(
+    return Template(files("comity.simulator.diagrams").joinpath("page.html").read_text("utf-8")).substitute(
         title=escape(drawing.title),
         diagram=drawing.svg(),
         verdict=escape(f"{violation.kind}: {violation.detail}" if violation else "No violations found."),

@@ -1,0 +1,1 @@
+"""Fault planning and injection."""

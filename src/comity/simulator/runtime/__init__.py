@@ -1,0 +1,1 @@
+"""The simulated environment: event loop, clocks, disks, network and processes."""

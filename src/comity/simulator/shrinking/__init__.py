@@ -1,0 +1,1 @@
+"""Reduces a failing case to a small one that fails in the same way."""

@@ -1,4 +1,6 @@
-"""CRDT values behind the Redis commands: `CrdtSemantics` is what the gossip protocol is given as its semantics."""
+"""CRDT values behind the Redis commands: `CrdtSemantics` is what the gossip protocol is given as
+its semantics.
+"""
 
 from comity.store.crdt.commands import meaning, refusal
 from comity.store.crdt.payloads import Payload, payload_of

@@ -158,7 +158,9 @@ ENTRY_BYTES = 32
 
 
 class OneKey:
-    """One key of a gossip keyspace as command functions see a keyspace: the part of `CommandContext` they use."""
+    """One key of a gossip keyspace as command functions see a keyspace: the part of
+    `CommandContext` they use.
+    """
 
     made_deadline = False
     """Whether a command has given the key a TTL."""

@@ -1,0 +1,1 @@
+"""Online migration of keys between replication groups."""

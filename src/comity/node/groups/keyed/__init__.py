@@ -1,0 +1,1 @@
+"""Replicas of leaderless groups, which replicate each key independently."""

@@ -1,0 +1,1 @@
+"""Replicas of log-replicated groups."""

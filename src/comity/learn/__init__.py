@@ -1,0 +1,1 @@
+"""Teaching tools: the course, the laboratory, the tour and the protocol skeletons."""
