@@ -1,6 +1,6 @@
-"""The laboratory: what cannot be done, as experiments. Its page is `docs/learning/laboratory.md`.
+"""The laboratory: impossibility results as runnable experiments. See `docs/learning/laboratory.md`.
 
-`cores` has three consensus protocols, `system` runs one of them a step at a time, `adversary` chooses the
-steps, and `flp` is the referee. `generals`, `clocks`, `hashing` and `split_brain` stand alone.
-`pictures` draws.
+For the FLP experiments, `cores` has three consensus protocols, `system` runs one step by step, `adversary`
+chooses the steps, and `flp` verifies the adversary's claims. `generals`, `clocks`, `hashing` and
+`split_brain` are independent experiments, and `pictures` renders their diagrams.
 """

@@ -1,8 +1,8 @@
-"""The proof of Fischer, Lynch and Paterson (1985) as a program. It knows no protocol.
+"""The proof of Fischer, Lynch and Paterson (1985) as a scheduler that works for any protocol.
 
-A configuration is bivalent when it has two witnesses: a schedule that decides 0, and one that decides 1.
-In each stage the adversary takes the event that has been due for longest, which makes it fair, and lets it
-happen at a moment that leaves two witnesses.
+A configuration is bivalent if it has two witnesses: a schedule that decides 0 and one that decides 1. For
+fairness, each stage delivers the oldest pending event. The adversary places that event at a point where both
+witnesses remain.
 """
 
 from __future__ import annotations
@@ -11,17 +11,20 @@ from comity.learn.lab.cores import NODES
 from comity.learn.lab.system import Event, System
 
 Witnesses = dict[int, list[Event]]
-"""A schedule for each value that is known to be possible."""
+"""Maps each decision value that is known to be reachable to a schedule that reaches it."""
 
 HORIZON = 500
-"""After so many steps a continuation is given up."""
+"""The maximum number of steps in a search for a decision."""
 
 
 def without(system: System, silent: int) -> Witnesses:
-    """What the others decide while one node takes no step. They must decide: it might have crashed."""
+    """Return the decision reached while node `silent` takes no step, with its schedule; empty if none is.
+
+    A correct protocol must decide in that case, because the silent node might have crashed.
+    """
 
     def rank(event: Event) -> tuple[bool, int, int]:
-        """Messages come before time-outs. Ties favour another node for each that is silent."""
+        """Order messages before timeouts, and break ties differently for each silent node."""
         return event.message is None, event.due_ns, (event.target - silent) % len(NODES)
 
     twin = system.fork()
@@ -36,7 +39,7 @@ def without(system: System, silent: int) -> Witnesses:
 
 
 def look(system: System, known: Witnesses) -> Witnesses:
-    """Add what is decided without one node or another, until there are two witnesses."""
+    """Add witnesses, by silencing each node in turn, until there is one for each value."""
     for node in NODES:
         if len(known) < 2:
             known = without(system, node) | known
@@ -44,10 +47,10 @@ def look(system: System, known: Witnesses) -> Witnesses:
 
 
 def detour(system: System, event: Event, witnesses: Witnesses) -> tuple[list[Event], Witnesses]:
-    """Lemma 3: steps that end with the event and leave a bivalent system bivalent, and the new witnesses.
+    """Apply lemma 3: return steps that end with `event` and keep the system bivalent, and the new witnesses.
 
-    Without the event's target the others decide some value, whether or not the event happens. Follow the
-    witness of the other value, and stop at the last moment at which they still do.
+    Without the event's target, the other nodes decide some value, whether or not the event happens. The
+    search follows the witness of the opposite value, and stops at the last step at which that still holds.
     """
     twin = system.fork()
     for value, silent in without(twin, event.target).items():
@@ -58,9 +61,9 @@ def detour(system: System, event: Event, witnesses: Witnesses) -> tuple[list[Eve
                 return way[: taken + 1], {value: kept, other: way[taken + 1 :]}
             twin.step(step)
             if step.target == event.target:
-                continue  # The others cannot tell.
+                continue  # The other nodes cannot observe this step.
             found = without(twin, event.target)
-            if other in found:  # This step tips it, and commutes with the event.
+            if other in found:  # This step changes the decision, and commutes with the event.
                 return [*way[:taken], event], {value: kept, other: [step, *found[other]]}
             if not found:
                 break
@@ -69,23 +72,23 @@ def detour(system: System, event: Event, witnesses: Witnesses) -> tuple[list[Eve
 
 
 class Bivalent:
-    """Chooses each step so that both values stay possible; where it sees no way, the oldest event."""
+    """An adversary that keeps both decisions reachable, or else delivers the oldest event."""
 
     def __init__(self) -> None:
         self.stage: list[Event] = []
-        """The steps that are left of this stage."""
+        """The remaining steps of the current stage."""
         self.after: Witnesses = {}
-        """The witnesses of the end of the stage."""
+        """The witnesses that hold at the end of the current stage."""
         self.expected: list[Event] = []
 
     @property
     def witnesses(self) -> Witnesses:
-        """Those of the system after the step that was chosen last."""
+        """The witnesses that hold after the most recently chosen step."""
         return {value: self.stage + schedule for value, schedule in self.after.items()}
 
     def __call__(self, system: System) -> Event:
-        """The next step. The system is a fork, the adversary's own."""
-        if system.pending != self.expected:  # A coin fell otherwise, or the referee stepped in.
+        """Choose the next event. `system` is a private copy, which this call may modify."""
+        if system.pending != self.expected:  # A coin toss differed, or the run overruled the choice.
             valid = {value: way for value, way in self.witnesses.items() if system.outcome(way) == value}
             self.stage, self.after = [], look(system, valid)
         if not self.stage:

@@ -1,4 +1,4 @@
-"""Which clock tells what happened before what (Lamport 1978)? Three are held against the truth."""
+"""Compares wall, Lamport and vector clocks with the true happened-before relation (Lamport 1978)."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from comity.learn.lab.pictures import Arrow, Mark, Panel
 from comity.replica import SeededRng
 
 SKEW = {1: 0, 2: 6, 3: -6}
-"""By how much each wall clock is wrong. One event happens in each unit of time."""
+"""The offset of each node's wall clock. One event happens per unit of time."""
 
 
 class Stamped(NamedTuple):
-    """An event, and what each clock showed."""
+    """An event with its timestamp from each kind of clock."""
 
     node: int
     wall: int
     lamport: LamportTime
     vector: VectorClock
     past: frozenset[int] = frozenset()
-    """The numbers of this event and of all from which a path leads to it. No clock is asked for that."""
+    """The indexes of this event and of its causal predecessors, computed without any clock."""
     sent: int | None = None
-    """The number of the event whose message it receives."""
+    """For a receive event, the index of the matching send event."""
 
 
 def talk(seed: int, length: int) -> list[Stamped]:
-    """Nodes send and receive at random."""
+    """Generate `length` random send and receive events."""
     stream = SeededRng(seed, "talk")
     last = {node: Stamped(node, 0, LamportTime(0, node), VectorClock()) for node in NODES}
     mail: dict[int, list[int]] = {node: [] for node in NODES}
@@ -50,7 +50,7 @@ def talk(seed: int, length: int) -> list[Stamped]:
 
 
 def judge(events: list[Stamped], clock: str) -> dict[str, int | str]:
-    """Of all pairs of events, how many the clock (wall, lamport or vector) tells wrongly."""
+    """Count the event pairs that `clock` (wall, lamport or vector) orders wrongly."""
     causal, concurrent = [], []
     for a, b in combinations(events, 2):
         first, second = getattr(a, clock), getattr(b, clock)
@@ -68,7 +68,7 @@ def judge(events: list[Stamped], clock: str) -> dict[str, int | str]:
 
 
 def panel(events: list[Stamped]) -> Panel:
-    """The events with their stamps."""
+    """Return a diagram panel that labels each event with its logical timestamps."""
     shown = Panel("Each event shows its Lamport timestamp and its vector clock", [], [])
     for now, each in enumerate(events):
         vector = " ".join(str(each.vector.count(node)) for node in NODES)

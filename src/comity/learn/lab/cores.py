@@ -1,7 +1,8 @@
-"""Three nodes, of which one may crash, agree on a bit: by Ben-Or, by Chandra and Toueg, and by Raft.
+"""Binary consensus among three nodes, one of which may crash: Ben-Or, Chandra-Toueg and Raft.
 
-Each core has the part of `replica.Core` that needs no disk and no client: `start`, `receive`, `wake`, `take`
-and `deadline_ns`. The first command that it applies is its decision. It can also copy itself.
+Each core implements the part of `replica.Core` that needs no disk or client: `start`, `receive`, `wake`,
+`take` and `deadline_ns`. The first command that a core applies is its decision. Each core also has a `copy`
+method.
 """
 
 from __future__ import annotations
@@ -30,17 +31,17 @@ MAJORITY = 2
 
 
 class Message(NamedTuple):
-    """What the protocols with rounds send."""
+    """A message of a round-based protocol."""
 
     kind: str
     round: int
     value: int | None
     adopted: int = 0
-    """Of an estimate: the round in which its value was adopted."""
+    """In an estimate message, the round in which the sender adopted the value."""
 
 
 class Rounds(abc.ABC):
-    """A core that goes from round to round, and in each waits for messages of one kind after another."""
+    """Base class of protocols that proceed in rounds and wait for one kind of message at a time."""
 
     def __init__(self, node: int, value: int, seed: int) -> None:
         self.node, self.value, self.seed = node, value, seed
@@ -57,36 +58,36 @@ class Rounds(abc.ABC):
 
     @abc.abstractmethod
     def advance(self, now_ns: int) -> bool:
-        """Go on to the next wait, if what is awaited has come."""
+        """Move to the next phase if the awaited messages have arrived, and return whether it did."""
 
     def wake(self, now_ns: int) -> None:
-        """Time has passed."""
+        """Handle an expired timer. Protocols without timeouts do nothing."""
 
     def go_on(self, now_ns: int) -> None:
-        """Go on as far as possible."""
+        """Advance until the node decides or has to wait for messages."""
         while not self.decided and self.advance(now_ns):
             pass
 
     def receive(self, now_ns: int, sender: int, message: Message) -> None:
-        """Links neither lose nor repeat, so messages can be counted without their senders."""
+        """Queue a message and advance. Links are reliable, so messages are counted without their senders."""
         if message.kind == "decision":
             self.decide(message.value)
         self.inbox += (message,)
         self.go_on(now_ns)
 
     def heard(self) -> list[Message]:
-        """What has come of what is awaited."""
+        """Return the received messages of the current round and the awaited kind."""
         return [each for each in self.inbox if each.round == self.round and each.kind == self.awaited]
 
     def tell(self, nodes: tuple[int, ...], kind: str, value: int | None, adopted: int = 0) -> None:
-        """Send a message of this round. A node hears itself at once."""
+        """Send a message of the current round. A message to this node is delivered immediately."""
         message = Message(kind, self.round, value, adopted)
         self.effects.send += [Send(node, message) for node in nodes if node != self.node]
         if self.node in nodes:
             self.inbox += (message,)
 
     def decide(self, value: int | None) -> None:
-        """Decide once, and pass it on, so that nobody waits for a node that has finished."""
+        """Decide once, and broadcast the decision so that no node waits for one that has finished."""
         assert value is not None
         if not self.decided:
             self.decided, self.deadline_ns = True, NEVER
@@ -94,12 +95,14 @@ class Rounds(abc.ABC):
             self.tell(NODES, "decision", value)
 
     def take(self, now_ns: int) -> Effects:
-        """Hand over the effects of this step."""
+        """Return and clear the accumulated effects."""
         taken, self.effects = self.effects, Effects()
         return taken
 
     def copy(self) -> Self:
-        """A core that goes its own way from here. All fields but the effects are immutable."""
+        """Return an independent copy. A shallow copy suffices: all fields except the effects are
+        immutable.
+        """
         twin = object.__new__(type(self))
         twin.__dict__ = {**self.__dict__, "effects": Effects()}
         return twin
@@ -109,13 +112,13 @@ class BenOr(Rounds):
     """Ben-Or 1983, the protocol for crashes. Its safety does not depend on the coin."""
 
     def start(self, now_ns: int) -> None:
-        """Report the value to all."""
+        """Begin the next round by reporting this node's value to all nodes."""
         super().start(now_ns)
         self.awaited = "report"
         self.tell(NODES, "report", self.value)
 
     def advance(self, now_ns: int) -> bool:
-        """Propose what a majority reports; decide what a majority proposes; adopt what anybody proposes."""
+        """Propose a value that a majority reports, and decide one that a majority proposes."""
         values = [each.value for each in self.heard()]
         if len(values) < MAJORITY:
             return False
@@ -131,30 +134,32 @@ class BenOr(Rounds):
         return True
 
     def adopt(self, proposed: list[int]) -> int:
-        """The value for the next round: somebody may have decided what was proposed."""
+        """Return the next round's value. A proposed value wins, because another node may have decided it."""
         return proposed[0] if proposed else self.coin()
 
     def coin(self) -> int:
-        """A toss of this node's own coin."""
+        """Toss this node's private coin for the current round."""
         return SeededRng(self.seed, f"coin {self.node} {self.round}").below(2)
 
 
 class Deterministic(BenOr):
-    """The same without chance."""
+    """Ben-Or's protocol without randomness."""
 
     def coin(self) -> int:
-        """In doubt, 0."""
+        """Always return 0."""
         return 0
 
 
 class ChandraToueg(Rounds):
-    """Chandra & Toueg 1996, the rotating coordinator. At its deadline a node suspects the coordinator."""
+    """The rotating coordinator of Chandra and Toueg (1996). A timeout makes a node suspect the
+    coordinator.
+    """
 
     adopted = 0
 
     @property
     def coordinator(self) -> int:
-        """Who coordinates this round."""
+        """The ID of the current round's coordinator."""
         return NODES[self.round % len(NODES)]
 
     def start(self, now_ns: int) -> None:
@@ -166,7 +171,7 @@ class ChandraToueg(Rounds):
         self.deadline_ns = NEVER if leads else now_ns + 20 * MILLISECOND_NS
 
     def wake(self, now_ns: int) -> None:
-        """Phase 3, where the detector suspects the coordinator: refuse."""
+        """Phase 3: if the timeout has expired, send the coordinator a negative acknowledgement."""
         if now_ns >= self.deadline_ns:
             self.tell((self.coordinator,), "answer", None)
             self.start(now_ns)
@@ -193,19 +198,19 @@ class ChandraToueg(Rounds):
         return True
 
     def latest(self, estimates: list[Message]) -> Message:
-        """The estimate that was adopted last: somebody may have decided it."""
+        """Return the most recently adopted estimate, which some node may already have decided."""
         return max(estimates, key=lambda each: each.adopted)
 
 
 def _unnoted(event: str, **fields: object) -> None:
-    """The laboratory keeps no log."""
+    """Discard a log event."""
 
 
 class Raft(RaftCore):
-    """The store's own core on a disk that takes no time. Each new leader proposes its input.
+    """comity's Raft core with an instantaneous disk. Each new leader proposes its input value.
 
-    Elections are the paper's: comity's pre-vote, and the head start of a new group's first node, would
-    break ties by the nodes' numbers.
+    Elections follow the paper exactly. PreVote, and the head start of a new group's first node, are disabled
+    because they would break ties by node ID.
     """
 
     stream_type = SeededRng
@@ -217,15 +222,15 @@ class Raft(RaftCore):
         super().__init__(context, self.OPTIONS, Recovered())
         self.value, self.fresh, self.records = value, False, 0
         self.pickled = b""
-        """This state, kept for further copies until the next step."""
+        """This core's pickled state, cached for further copies until the next step."""
 
     def begin_leading(self, now_ns: int) -> None:
-        """Propose the input."""
+        """Become leader and propose this node's input value."""
         super().begin_leading(now_ns)
         self.propose(now_ns, self.elections.term, bytes([self.value]))
 
     def take(self, now_ns: int) -> Effects:
-        """Hand over the effects of this step, and of its records being durable."""
+        """Return this step's effects, treating every log record as durable immediately."""
         total, self.pickled = Effects(), b""
         while effects := super().take(now_ns):
             total.send += effects.send + effects.send_durable
@@ -236,7 +241,7 @@ class Raft(RaftCore):
         return total
 
     def copy(self) -> Self:
-        """A core that goes its own way from here; `copy.deepcopy` is far slower."""
+        """Return an independent copy, by pickling, which is much faster than `copy.deepcopy`."""
         self.pickled = self.pickled or pickle.dumps(self)
         twin: Self = pickle.loads(self.pickled)  # noqa: S301 - the bytes were made a line above
         return twin
@@ -248,6 +253,6 @@ class _Least(SeededRng):
 
 
 class FixedRaft(Raft):
-    """Every time-out is the shortest that could be drawn."""
+    """Raft without randomized timeouts: every node uses the minimum."""
 
     stream_type = _Least

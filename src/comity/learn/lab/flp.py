@@ -1,4 +1,6 @@
-"""The experiments on consensus, and their referee, who executes every witness and measures every delay."""
+"""Runs the consensus experiments. A run executes each of the adversary's witnesses and measures its
+delays.
+"""
 
 from __future__ import annotations
 
@@ -18,27 +20,27 @@ from comity.replica.logged import MILLISECOND_NS
 Adversary = Callable[[System], Event]
 
 PATIENCE = 200
-"""The referee delivers an event that has waited so many steps. `Bivalent` is fair without that."""
+"""A run forces the delivery of an event that has waited this many steps. `Bivalent` is fair by itself."""
 DRAWN = 6
-"""A picture shows so many steps before the continuation."""
+"""The number of steps that a diagram shows before the witness begins."""
 BOUND_NS = 50 * MILLISECOND_NS
-"""Once delays are bounded, no event overtakes one that was due so much earlier."""
+"""Once delays are bounded, no event may overtake one that was due more than this much earlier."""
 
 
 class Experiment(msgspec.Struct, frozen=True):
-    """A protocol, and what it may count on."""
+    """A consensus protocol and its assumptions about timing and randomness."""
 
     summary: str
     core: type[Rounds | Raft]
     way_out: bool = False
-    """Whether it is expected to decide."""
+    """Whether the protocol is expected to reach a decision."""
     secret_coins: bool = False
     calm: tuple[int, int] | None = None
-    """From a step in this range on, the detector is right, or Raft's delays are bounded."""
+    """The range of the step from which the failure detector is accurate, or Raft's delays are bounded."""
 
     @property
     def provable(self) -> bool:
-        """Whether the theorem applies: nothing is left to chance, and nothing is promised about time."""
+        """Whether the FLP theorem applies: the protocol has no secret randomness and no timing assumption."""
         return not self.secret_coins and self.calm is None
 
 
@@ -62,7 +64,7 @@ EXPERIMENTS = {
 
 
 def beginning(experiment: Experiment, seed: int) -> System:
-    """Lemma 2: some inputs leave both values possible. The seed says in which order they are tried."""
+    """Return a bivalent initial configuration (lemma 2). The seed determines the order of the search."""
     for inputs in SeededRng(seed, "inputs").shuffled(list(itertools.product((0, 1), repeat=len(NODES)))):
         system = System(experiment.core, inputs, seed, even=issubclass(experiment.core, Raft))
         if len(look(_shown(system, experiment, seed), {})) == 2:
@@ -71,7 +73,7 @@ def beginning(experiment: Experiment, seed: int) -> System:
 
 
 def _shown(system: System, experiment: Experiment, seed: int) -> System:
-    """What the adversary gets: all states and all messages, but no secret coin before it is tossed."""
+    """Return the adversary's copy of the system: all states and messages, but no future secret coin toss."""
     return system.with_coins(SeededRng(seed, "guess").word()) if experiment.secret_coins else system.fork()
 
 
@@ -84,22 +86,24 @@ class Run:
         self.calm = SeededRng(seed, "calm").between(*experiment.calm) if experiment.calm else None
         self.schedule: list[Event] = []
         self.waiting = [(0, event) for event in self.system.pending]
-        """The pending events, each with the step that caused it, the earliest first."""
+        """The pending events, oldest first, each with the step that created it."""
         self.undecided = 0
-        """Steps after which nobody had decided."""
+        """The number of steps after which no node had decided."""
         self.proved = 0 if experiment.provable and isinstance(adversary, Bivalent) else None
-        """Steps after which both witnesses were executed; None where none are asked for."""
+        """The number of steps after which both witnesses were verified; None if the theorem does
+        not apply.
+        """
         self.overruled = 0
         self.longest_delay = 0
-        """Of a message, in steps. Those that are still on their way count too."""
+        """The longest message delay in steps, including messages still in flight."""
 
     @property
     def decided(self) -> bool:
-        """Whether every node has."""
+        """Whether all nodes have decided."""
         return len(self.system.decisions) == len(NODES)
 
     def play(self, steps: int, stepped: Callable[[], None] = lambda: None) -> Run:
-        """Go on until all have decided, or so many steps are taken. Raises `Refuted`."""
+        """Run until all nodes have decided or the schedule has `steps` steps. Raises `Refuted`."""
         system = self.system
         while len(self.schedule) < steps and not self.decided:
             event = self._choose()
@@ -133,7 +137,7 @@ class Run:
 
 
 def tally(name: str, runs: Iterable[Run]) -> dict[str, Any]:
-    """What the runs of one experiment came to. Steps and delays are the longest of any run."""
+    """Summarize the runs of one experiment. Steps and delays are the maximum over all runs."""
     rows = [(run.decided, run.undecided, run.proved, run.longest_delay, run.overruled) for run in runs]
     decided, undecided, proved, delays, overruled = zip(*rows, strict=True)
     return {
@@ -148,7 +152,7 @@ def tally(name: str, runs: Iterable[Run]) -> dict[str, Any]:
 
 
 def replay(run: Run, witness: list[Event]) -> tuple[dict[int, int], Panel]:
-    """Execute a run and a continuation on new cores, without an adversary: the decisions, and a picture."""
+    """Replay a run and then a witness on new cores, and return the decisions and a diagram panel."""
     system, fork = beginning(run.experiment, run.seed), len(run.schedule)
     first = max(0, fork - DRAWN)
     sent: dict[tuple[int, int], int] = {}

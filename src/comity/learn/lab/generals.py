@@ -1,7 +1,7 @@
 """Two generals (Akkoyunlu, Ekanadham & Huber 1975; Gray 1978): no number of acknowledgements is enough.
 
-The first general sends an order, and each messenger who arrives is answered by another, up to a limit. All
-that a general knows is how many have reached him, so a rule is a table from that number to "attack or not".
+The first general sends an order, and each messenger that arrives is answered by another, up to a limit. A
+general knows only how many messengers have arrived, so a rule maps that count to "attack or not".
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ Rule = tuple[bool, ...]
 
 
 def attacks(first: Rule, second: Rule, arrived: int) -> tuple[bool, bool]:
-    """What the two do when so many messengers arrive and the next one is caught."""
+    """Return whether each general attacks when `arrived` messengers get through and the next is lost."""
     return first[arrived // 2], second[(arrived + 1) // 2]
 
 
 def try_all(messengers: int) -> dict[str, int]:
     """Count the pairs of rules that are safe, useful, and both.
 
-    Safe: nobody ever attacks alone. Useful: both attack when all messengers arrive, and the second does not
-    when he has heard nothing, for then there may have been no order.
+    A pair is safe if neither general ever attacks alone. It is useful if both attack when all messengers
+    arrive, and the second does not attack without having received the order.
     """
     counts = {"messengers": messengers, "pairs_of_rules": 0, "safe": 0, "useful": 0, "both": 0}
     rules = [product((False, True), repeat=most + 1) for most in (messengers // 2, (messengers + 1) // 2)]

@@ -1,4 +1,4 @@
-"""How many keys change their node when a node is added: by a remainder, and as quorum keyspaces do it."""
+"""Compares how many keys move to another node under modulo and rendezvous hashing when a node is added."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RULES: dict[str, Callable[[bytes, int], int]] = {
 
 
 def grow(rule: str, nodes: int) -> dict[str, str | int]:
-    """Add one node to so many, and count."""
+    """Add one node to a cluster of `nodes` nodes, and count the keys that move."""
     place, keys = RULES[rule], (b"%d" % number for number in range(KEYS))
     targets = [now for key in keys if (now := place(key, nodes + 1)) != place(key, nodes)]
     needless = len(targets) - targets.count(nodes + 1)

@@ -1,4 +1,4 @@
-"""Small space-time diagrams, one below another. Unlike the simulator's they have steps, and words at each."""
+"""Renders stacked space-time diagrams with discrete steps and a label on each event."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LEFT, LANE, PANEL = 140, 62, 215
 
 
 class Arrow(NamedTuple):
-    """A message. Lanes count from 1."""
+    """A message between two lanes of a diagram. Lanes are numbered from 1."""
 
     sent: int
     sender: int
@@ -24,7 +24,7 @@ class Arrow(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """An event."""
+    """A labelled event on a lane of a diagram."""
 
     time: int
     lane: int
@@ -33,7 +33,7 @@ class Mark(NamedTuple):
 
 
 class Panel(NamedTuple):
-    """One run."""
+    """The diagram of one run."""
 
     heading: str
     arrows: list[Arrow]
@@ -42,7 +42,7 @@ class Panel(NamedTuple):
 
 
 def draw(title: str, panels: Sequence[Panel]) -> str:
-    """The SVG; time runs to the right, at the same pace in all panels."""
+    """Return the panels as one SVG document. Time runs to the right, at the same scale in all panels."""
     width = max(1000, LEFT + 60 + 66 * max(len(panel.marks) for panel in panels))
     scale = (width - LEFT - 60) / max(1, *(mark.time for panel in panels for mark in panel.marks))
     parts = [text(24, 36, title, "title")]
