@@ -83,7 +83,7 @@ MESSAGES = {
         "Fatal error; this node now serves only Byzantine keyspaces"
     ),
     "nothing heard of the control group: nobody's rights are honoured": (
-        "ACL lease expired; rejecting clients until the leader is reachable"
+        "No valid ACL lease; rejecting clients until the leader is reachable"
     ),
     "other members hold a keyspace": "Reassigning the replicas of a keyspace",
     "paxos.behind": "Paxos replica has an outdated configuration",

@@ -357,7 +357,9 @@ def _table(table: str, values: object, options: type[msgspec.Struct], source: st
             raise SettingsError(f"unknown setting {table}.{name} in {source}{hint}")
         result[name] = _number(f"{table}.{name}", value) if known[name] is int else value
     try:
-        return msgspec.structs.asdict(msgspec.convert(result, options, strict=False)) if result else {}
+        checked = msgspec.convert(result, options, strict=False)
+        # Only the given names: the struct's defaults must not override `SERVED_RAFT`.
+        return {name: getattr(checked, name) for name in result}
     except (ValueError, msgspec.ValidationError) as error:
         raise SettingsError(f"{table} from {source} is invalid: {error}") from error
 

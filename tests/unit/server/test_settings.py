@@ -148,3 +148,8 @@ def test_a_renamed_setting_has_both_names(tmp_path: Path, name: str, field: str)
         environment = {f"COMITY_{variable.upper()}": "variable"}
         assert getattr(load(str(file), {}, environment), field) == "variable"
         assert getattr(load(str(file), {field: "flag"}, environment), field) == "flag"
+
+
+def test_setting_one_raft_option_keeps_the_server_defaults_of_the_others() -> None:
+    config = load(None, {}, {"COMITY_RAFT_ELECTION_NS": "700ms"}).host_config("1")
+    assert config.keyspaces[0].options == {"eager_commit": False, "election_ns": 700_000_000}

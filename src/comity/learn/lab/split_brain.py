@@ -1,6 +1,7 @@
-"""Two workers take turns at a lease, and add 1 to a counter while they hold it. Sometimes one stands still.
+"""Two workers take turns holding a lease, and increment a counter while they hold it.
 
-Leases never overlap, and each worker resolves to write early in its own. The pause comes after that.
+Leases never overlap, and each worker decides to write early in its lease. A worker may then pause for so long
+that its write arrives after the lease has expired.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ LANES = ("worker A", "store", "worker B")
 
 
 class Play:
-    """One run. With fencing the store refuses a token below the highest that it has seen, in a read too."""
+    """One run. With fencing, the store rejects a token below the highest it has seen, including on reads."""
 
     def __init__(self, seed: int, fencing: bool) -> None:
         self.world, self.fencing = EventLoop(), fencing
@@ -30,7 +31,7 @@ class Play:
 
     @property
     def lost(self) -> int:
-        """Increments that were acknowledged and are not in the counter."""
+        """The number of acknowledged increments that the counter does not reflect."""
         return self.acknowledged - self.counter
 
     def _begin(self, worker: int, token: int, pause: int) -> None:
@@ -55,7 +56,7 @@ class Play:
 
 
 def count(seeds: range, fencing: bool) -> dict[str, int]:
-    """What many runs come to."""
+    """Total the acknowledged, rejected and lost increments over all seeds."""
     counts = {"fencing": fencing, "runs": len(seeds), "acknowledged": 0, "refused": 0, "lost": 0}
     for seed in seeds:
         play = Play(seed, fencing)

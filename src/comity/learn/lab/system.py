@@ -1,7 +1,7 @@
-"""A configuration as Fischer, Lynch and Paterson have it: the nodes' states, and what is on its way.
+"""A configuration in the sense of Fischer, Lynch and Paterson: all node states and pending events.
 
-A step gives one event to one node. Each node has its own clock, which only its own steps move, so steps of
-different nodes commute (their lemma 1), also in protocols with time-outs.
+A step delivers one event to one node. Each node has its own clock, which only its own steps advance, so steps
+of different nodes commute (their lemma 1), even in protocols with timeouts.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from comity.replica.logged import MILLISECOND_NS
 
 
 class Refuted(Exception):
-    """A protocol was not safe, or a proof did not hold."""
+    """A protocol violated safety, or a witness of the adversary was invalid."""
 
 
 class Event(NamedTuple):
-    """A message on its way, or a time-out. Events are ordered by when they are due."""
+    """A message in flight, or a timeout. Events sort by their due time."""
 
     due_ns: int
     sender: int
     number: int
-    """How many events the sender had made before."""
+    """The sender's sequence number for this event."""
     target: int
     message: Any
-    """None for a time-out."""
+    """The message, or None for a timeout."""
 
     @property
     def words(self) -> str:
-        """What it says, in short."""
+        """A short label for diagrams."""
         if isinstance(self.message, Message):
             return f"{self.message.kind} {'?' if self.message.value is None else self.message.value}"
         return "time-out" if self.message is None else type(self.message).__name__
@@ -45,32 +45,32 @@ class Event(NamedTuple):
 
 
 class System:
-    """Three cores and their events. Nothing is ever lost, repeated or changed."""
+    """Three protocol cores and their pending events. Messages are never lost, duplicated or altered."""
 
     def __init__(self, core: type[Rounds | Raft], inputs: Sequence[int], seed: int, even: bool) -> None:
         self.inputs = inputs
         self.cores = {node: core(node, value, seed) for node, value in zip(NODES, inputs, strict=True)}
         stream = SeededRng(seed, "links")
         self.links_ms = {(a, b): 1 if even else stream.between(1, 5) for a in NODES for b in NODES}
-        """How long a message takes at least."""
+        """The minimum delay of each link."""
         self.pending: list[Event] = []
         self.decisions: dict[int, int] = {}
         self.clocks_ns = dict.fromkeys(NODES, 0)
         self.made = dict.fromkeys(NODES, 0)
         self.timeouts = True
         self.shared: set[int] = set()
-        """Nodes whose cores a fork has too: they are copied before they take a step."""
+        """Nodes whose cores are shared with a fork, and are copied before their next step."""
         for node in NODES:
             self.cores[node].start(0)
             self._carry_out(node)
 
     @property
     def decision(self) -> int | None:
-        """What anybody has decided."""
+        """The decided value, or None if no node has decided."""
         return next(iter(self.decisions.values()), None)
 
     def step(self, event: Event) -> list[Event]:
-        """Let a pending event happen, and return those that it causes."""
+        """Deliver a pending event, and return the events that it causes."""
         self.pending.remove(event)
         node = event.target
         if node in self.shared:
@@ -104,7 +104,7 @@ class System:
         self.made[sender] += 1
 
     def fork(self) -> System:
-        """A system in which steps can be tried without touching this one."""
+        """Return a copy-on-write copy, on which steps can be tried without affecting this system."""
         twin = object.__new__(System)
         twin.__dict__ = dict(self.__dict__)
         twin.cores, twin.pending, twin.decisions = dict(self.cores), list(self.pending), dict(self.decisions)
@@ -113,7 +113,9 @@ class System:
         return twin
 
     def outcome(self, schedule: Iterable[Event]) -> int | None:
-        """What a fork decides by these steps; None also where one of them is not possible."""
+        """Return the value that a fork decides under `schedule`; None if it decides none or a step is
+        impossible.
+        """
         twin = self.fork()
         for event in schedule:
             if event not in twin.pending:
@@ -122,7 +124,7 @@ class System:
         return twin.decision
 
     def with_coins(self, seed: int) -> System:
-        """A fork with the same past, whose coins will fall by another seed."""
+        """Return a fork with the same history whose future coin tosses use `seed`."""
         twin = self.fork()
         for node, core in self.cores.items():
             assert isinstance(core, Rounds)
@@ -131,6 +133,6 @@ class System:
         return twin
 
     def end_timeouts(self) -> None:
-        """From now on nobody is suspected, which is right, for nobody has crashed."""
+        """Stop all timeouts. No node has crashed, so this makes the failure detector accurate."""
         self.timeouts = False
         self.pending = [each for each in self.pending if each.message is not None]

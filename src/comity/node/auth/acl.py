@@ -52,6 +52,7 @@ class AccessControl:
         self.directory = directory
         self.denials = AclLog(context)
         self.until_ns = NEVER
+        self._lease_was_held = False
         """So long it is certain that no rights were taken away unheard."""
         self.doubtful = False
         """Whether that time is over."""
@@ -191,6 +192,7 @@ class AccessControl:
     def trust(self, until_ns: int) -> None:
         """So long nothing was missed; `NEVER` where there is nothing to miss."""
         self.until_ns = until_ns
+        self._lease_was_held |= self.context.now_ns < until_ns < NEVER
         if self.doubtful:
             self._doubt(doubtful=False)
 
@@ -198,7 +200,11 @@ class AccessControl:
         """Nothing was heard for too long."""
         self.until_ns = NEVER
         self._doubt(doubtful=True)
-        self.context.note("nothing heard of the control group: nobody's rights are honoured")
+        # A starting node has no lease yet, which is normal and not worth a warning.
+        self.context.note(
+            "nothing heard of the control group: nobody's rights are honoured",
+            planned=not self._lease_was_held,
+        )
 
     def _doubt(self, *, doubtful: bool) -> None:
         self.doubtful = doubtful
