@@ -1,7 +1,7 @@
-"""The course of docs/course/: exercises, their adversaries, and a judge that trusts no solution.
+"""The exercises of docs/course/, their adversaries, and a grader that runs solutions in sandboxes.
 
-`sheets/` has a module for each sheet: its tasks, what the adversary does and what must hold. They are made of
-a `run.Run`, most of them of a `network.Network`. `grading` plays runs and shrinks one that fails; `picture`
-draws it. Only `seats` and `guest` touch the world: they are the two ends of a node's own process.
-`skeletons/` is what students begin with. Solutions, right and wrong, are in tests/unit/course/.
+`exercises/` has one module per exercise, with its tasks, adversary and invariants, built on `run.Run` and
+usually `network.Network`. `grading` executes runs and shrinks a failing one, and `picture` renders it. Only
+`sandboxes` and `guest` do I/O: they are the two ends of the connection to a node's process. `skeletons/`
+holds the starter files. Correct and incorrect solutions are in the unit tests.
 """

@@ -1,4 +1,4 @@
-"""Objects whose state the adversary carries about, while it notes which events each has heard of."""
+"""Base class for exercises whose objects exchange state. It tracks which events each object has seen."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from comity.replica import SeededRng
 
 
 class Gossip(Run):
-    """An event is the place of its step. Parcels arrive in any order, never, or many times."""
+    """A run in which the adversary delivers state snapshots in any order, repeatedly or never.
+
+    An event is identified by the index of its step.
+    """
 
     gives, takes = "state", "merge"
     length = 40
@@ -17,28 +20,28 @@ class Gossip(Run):
     def start(self) -> None:
         self.known: list[set[int]] = [set() for _ in self.nodes]
         self.past: dict[int, frozenset[int]] = {}
-        """What happened before each event."""
+        """The causal predecessors of each event."""
         self.events: dict[int, tuple[str, Any]] = {}
         self.parcels: dict[int, tuple[Any, int]] = {}
         super().start()
 
-    def update(self, dice: SeededRng) -> tuple[Any, ...]:
-        """A method to call, and its arguments."""
+    def update(self, rng: SeededRng) -> tuple[Any, ...]:
+        """Return a random update: the name of a solution method, followed by its arguments."""
         raise NotImplementedError
 
     def judge(self, node: int, event: int, result: Any) -> None:
-        """Look at a node after an event."""
+        """Check a node's state after an event."""
         raise NotImplementedError
 
-    def attack(self, dice: SeededRng) -> None:
+    def attack(self, rng: SeededRng) -> None:
         for _ in range(self.length):
-            node = dice.pick(self.nodes)
-            if dice.chance(0.4):
-                self.do("act", node, *self.update(dice))
-            elif not self.parcels or dice.chance(0.4):
+            node = rng.pick(self.nodes)
+            if rng.chance(0.4):
+                self.do("act", node, *self.update(rng))
+            elif not self.parcels or rng.chance(0.4):
                 self.do("give", node)
             else:
-                self.do("take", node, dice.pick(list(self.parcels)[-dice.pick((1, 3, 99)) :]))
+                self.do("take", node, rng.pick(list(self.parcels)[-rng.pick((1, 3, 99)) :]))
 
     def act(self, node: int, method: str, *arguments: Any, step: Step | None = None) -> Any:
         event = len(self.steps)

@@ -1,4 +1,4 @@
-"""Play the runs of a task until one fails, and make that one short."""
+"""Executes the runs of a task until one fails, and shrinks the failing run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SHRINKING_CALLS = 3000
 
 
 class Grade(NamedTuple):
-    """What became of a task."""
+    """The result of grading one task."""
 
     task: Task
     verdict: Literal["passed", "failed", "undecided"]
@@ -24,17 +24,19 @@ class Grade(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """A run that broke a rule."""
+    """A run in which the solution violated a rule."""
 
     flaw: Flaw
     steps: list[Step]
     moves: list[Move]
     at_end: bool
-    """Whether only `finish` saw it. The fair moves are then not among `moves`: none may be left out."""
+    """Whether only `finish` found the violation. `moves` then omits the fault-free phase, which must not be
+    shrunk.
+    """
 
 
 def grade(task: Task, seats: Sandboxes, seed: int = 0, effort: int = 1) -> Grade:
-    """The grade, which depends on nothing but the solution, the seed and the effort."""
+    """Grade a task. The result depends only on the solution, the seed and the effort."""
     runs, failure = 0, None
     try:
         seats.renew()
@@ -60,7 +62,7 @@ def grade(task: Task, seats: Sandboxes, seed: int = 0, effort: int = 1) -> Grade
 
 
 def _story(run: Run) -> list[list[str]]:
-    """Without what was printed, which may have addresses of objects in it."""
+    """Return a run's steps for comparison, without printed output, which may contain object addresses."""
     return [[s.words, *(each for each in s.effects if not each.startswith("prints"))] for s in run.steps]
 
 
@@ -86,7 +88,7 @@ def _play(run: Run, plan: SeededRng | list[Move], to_end: bool = True) -> Failur
 
 
 def _shrunk(task: Task, seats: Sandboxes, failure: Failure) -> Failure:
-    """Leave out one move after another, and with it all that it caused, while the same rule is broken."""
+    """Remove moves one at a time, with their consequences, as long as the same rule is still violated."""
     budget, place, kept = seats.calls + SHRINKING_CALLS, 0, 0
     while failure.flaw.rule != LIMITS and kept < len(failure.moves) and seats.calls < budget:
         place %= len(failure.moves)

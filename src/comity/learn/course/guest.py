@@ -1,7 +1,7 @@
-"""The program in which one node of a solution runs. It is run as a file, and knows nothing of comity.
+"""The sandbox process that runs one node of a solution. It runs as a script and does not import comity.
 
-Standard input is a socket to the judge, with one line of JSON for each call and each reply. The first
-process never runs the solution: it forks one for each life of the node, and SIGUSR1 ends that life.
+Standard input is a socket to the grader, with one line of JSON per call and per reply. The first process
+never runs the solution: it forks a child for each start of the node, and SIGUSR1 kills that child.
 """
 
 from __future__ import annotations
@@ -26,15 +26,17 @@ MODULES = (
     *("functools", "heapq", "itertools", "json", "math", "operator", "random", "sys", "typing"),
 )
 REFUSED = ("open", "os.", "resource.", "signal.", "socket.", "ctypes.", "_thread.", "gc.", "builtins.input")
-"""Beginnings of the names of audit events."""
+"""Prefixes of the audit events that a solution may not trigger."""
 UNAUDITED = ("mkfifo", "mknod", "setsid", "setpgid", "setpgrp")
-"""Functions of `os` that make files or leave the group that is killed, and of which no hook is told."""
+"""Functions of `os` that create files or leave the process group, but raise no audit event."""
 CALL_SECONDS, LIFE_SECONDS, MEMORY_BYTES, PRINTED = 2, 30, 512 << 20, 200
 FILE = "solution"
 
 
 class World:
-    """What a node can do. Values are copied at once, as a wire or a disk would."""
+    """The API that a solution's node uses. Values are copied immediately, as a network or disk would copy
+    them.
+    """
 
     def __init__(self, saved: Any) -> None:
         self.saved = saved
@@ -52,7 +54,7 @@ class World:
 
 
 class Printed(io.TextIOBase):
-    """Keeps the beginning of what one call prints."""
+    """Captures the first characters that one call prints."""
 
     words = ""
 
@@ -75,7 +77,7 @@ def _import(name: str, *more: Any, **named: Any) -> ModuleType:
 
 
 def _confine(refused: tuple[str, ...]) -> None:
-    """The hook has no name and reads no global of this module, which a solution could patch."""
+    """Install the audit hook. It reads no global of this module, because a solution could patch one."""
 
     def audit(event: str, _: object, refused: tuple[str, ...] = refused) -> None:
         if event.startswith(refused):
@@ -84,7 +86,7 @@ def _confine(refused: tuple[str, ...]) -> None:
     for name in UNAUDITED:
         delattr(os, name)
         delattr(posix, name)
-    os.supports_dir_fd.clear()  # It holds them too.
+    os.supports_dir_fd.clear()  # This set also refers to the deleted functions.
     sys.addaudithook(audit)
 
 
@@ -110,7 +112,7 @@ def _compiled(source: bytes) -> CodeType:
 def _loaded(source: bytes) -> ModuleType:
     module = sys.modules[FILE] = ModuleType(FILE)
     vars(module)["__builtins__"] = {**vars(builtins), "__import__": _import}
-    exec(_compiled(source), vars(module))  # noqa: S102 - that is what this process is for
+    exec(_compiled(source), vars(module))  # noqa: S102  # Running the solution is this process's purpose.
     return module
 
 
@@ -140,21 +142,22 @@ def _live(source: bytes) -> None:
             _say({**world.effects, "printed": printed.words})
         except MemoryError:
             os._exit(os.EX_OSERR)
-        except BaseException as error:  # noqa: BLE001 - sys.exit() is a mistake like any other
+        # A call of sys.exit() is reported like any other error.
+        except BaseException as error:  # noqa: BLE001
             _say({"error": _described(error), "loading": loading, "printed": printed.words})
 
 
 def main() -> None:
-    """Serve lives until one ends by itself."""
+    """Restart the node on each SIGUSR1, until a child process exits by itself."""
     for name in MODULES:
         __import__(name)
-    vars(time).clear()  # a clock that all nodes share would solve half of the sheets
+    vars(time).clear()  # A shared clock would make several exercises trivial.
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     signal.pthread_sigmask(signal.SIG_BLOCK, awaited := {signal.SIGUSR1, signal.SIGCHLD})
     _say({})
     source = bytes.fromhex(json.loads(sys.stdin.buffer.readline()))
-    with contextlib.suppress(Exception):  # the first call meets it again, and tells
+    with contextlib.suppress(Exception):  # The first call raises the same error again, and reports it.
         _compiled(source)
     while child := os.fork():
         _say({})

@@ -1,17 +1,17 @@
-"""Nodes that send messages, and an adversary that decides what becomes of each.
+"""Base class for message-passing exercises, in which an adversary controls the delivery of each message.
 
-Deliveries in a uniformly random order seldom hurt a protocol of quorums. So the adversary works in episodes:
-it lets one request make some hops within a bare majority, breaks off in the middle of a hop, and keeps the
-rest of the messages for a worse moment.
+Uniformly random delivery rarely breaks a quorum protocol. The adversary therefore works in episodes: it lets
+one request make a few hops within a bare majority, stops in the middle of a hop, and delays the remaining
+messages.
 
-Even so the classic mistakes show in only one run of hundreds. So half of the runs follow a *trap*: a schedule
-that never looks into a message, with the roles a to d dealt at random. Its words are:
+The classic mistakes still show in only one of hundreds of such runs, so half of the runs follow a *trap*: a
+fixed schedule that never inspects messages. Its roles a to d are assigned at random. Its tokens are:
 
-    a! a?   a is asked to change something, or to look
+    a! a?   a receives a write request, or a read request
     a#      a restarts
-    ab      what was sent during the previous word arrives at a and b; `aab`: twice at a
-    ab*     a and b go on with the last request among themselves
-    a>b     all that is on its way from a to b arrives; `a>>b`: all that ever was
+    ab      the messages sent during the previous token arrive at a and b; `aab`: twice at a
+    ab*     a and b continue the last request between themselves
+    a>b     all in-flight messages from a to b arrive; `a>>b`: all that were ever sent
 """
 
 from __future__ import annotations
@@ -28,11 +28,13 @@ DUPLICATES, LOSS, RESTARTS, STOPS = "duplicates", "loss", "restarts", "stops"
 MESSAGE_BYTES, HOP, SAVED_SHOWN = 1000, 25, 100
 SYLLABLES = tuple(first + second for first in "bdklmrst" for second in "aeiou")
 Name = tuple[int, int, int, int]
-"""Of a message: move, sender, target, and which of those. It stays the same when other moves are left out."""
+"""A message's ID: move number, sender, target and position. It is stable when shrinking removes
+other moves.
+"""
 
 
 class Letter(NamedTuple):
-    """A message that was sent."""
+    """A sent message, with the index of the step that sent it."""
 
     sender: int
     target: int
@@ -41,7 +43,7 @@ class Letter(NamedTuple):
 
 
 class Network(Run):
-    """A sheet says what is asked of nodes (`request`), and judges what they `output`."""
+    """A message-passing run. Each exercise implements `request` and checks results in `output`."""
 
     networked = True
     episodes = 8
@@ -54,21 +56,23 @@ class Network(Run):
         self.unused = list(range(1000))
         super().start()
 
-    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
-        """Make a move that gives this node something to do. sign: that of a trap."""
+    def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
+        """Make a move that gives the node a request. In a trap, `sign` is `!` for a write or `?`
+        for a read.
+        """
         raise NotImplementedError
 
     def output(self, node: int, value: Any) -> None:
-        """Judge an output."""
+        """Check a value that a node has output."""
         raise NotImplementedError
 
-    def victims(self, dice: SeededRng) -> list[int]:
-        """The nodes that stop for good."""
-        return dice.shuffled(self.nodes)[: (len(self.nodes) - 1) // 2]
+    def victims(self, rng: SeededRng) -> list[int]:
+        """Choose the nodes that crash permanently: a largest minority."""
+        return rng.shuffled(self.nodes)[: (len(self.nodes) - 1) // 2]
 
-    def fresh(self, dice: SeededRng) -> str:
-        """A value that is new in this run. No part of it tells when it was made: that would be a clock."""
-        return f"{dice.pick(SYLLABLES)}-{self.unused.pop(dice.below(len(self.unused))):03}"
+    def fresh(self, rng: SeededRng) -> str:
+        """Return a value that is unique in this run and does not reveal when it was created."""
+        return f"{rng.pick(SYLLABLES)}-{self.unused.pop(rng.below(len(self.unused))):03}"
 
     def observe(self, node: int, reply: Reply) -> None:
         effects, counts = self.steps[-1].effects, Counter[int]()
@@ -98,33 +102,33 @@ class Network(Run):
                 raise
 
     def blame(self, node: int, value: Any) -> None:
-        """Mark the step in which a node first output what the last output contradicts."""
+        """Highlight the step in which `node` first output `value`, which the latest output contradicts."""
         words = f"outputs {show(value)}"
         next(step for step in self.steps if step.node == node and words in step.effects).guilty = True
 
-    def attack(self, dice: SeededRng) -> None:
-        shaky = dice.pick((0.0, 0.15, 0.4)) if RESTARTS in self.hazards else 0
+    def attack(self, rng: SeededRng) -> None:
+        shaky = rng.pick((0.0, 0.15, 0.4)) if RESTARTS in self.hazards else 0
         traps = [trap for trap in self.traps if ("d" in trap) == (len(self.nodes) == 4)]
         traps = [trap for trap in traps if ("#" in trap) == (RESTARTS in self.hazards)]
-        if traps and dice.chance(0.5):
-            self._spring(dice.pick(traps), dice)
+        if traps and rng.chance(0.5):
+            self._spring(rng.pick(traps), rng)
         else:
-            for _ in range(dice.between(1, self.episodes)):
-                self._episode(dice, shaky)
-        for node in self.victims(dice) if STOPS in self.hazards else ():
+            for _ in range(rng.between(1, self.episodes)):
+                self._episode(rng, shaky)
+        for node in self.victims(rng) if STOPS in self.hazards else ():
             self.do("stop", node)
-        if LOSS in self.hazards and dice.chance(0.7):
+        if LOSS in self.hazards and rng.chance(0.7):
             self.do("lose")
 
-    def _spring(self, trap: str, dice: SeededRng) -> None:
-        roles = dict(zip("abcd", dice.shuffled(self.nodes), strict=False))
+    def _spring(self, trap: str, rng: SeededRng) -> None:
+        roles = dict(zip("abcd", rng.shuffled(self.nodes), strict=False))
         asked = began = 0
         for word in trap.split():
             group = [roles[letter] for letter in word if letter in roles]
             previous, began = began, self.number
             if word[-1] in "!?":
                 asked = self.number
-                self.request(group[0], dice, word[-1])
+                self.request(group[0], rng, word[-1])
             elif "#" in word:
                 self.do("restart", *group)
             elif ">" in word:
@@ -135,33 +139,33 @@ class Network(Run):
                 hops, since, senders = (5, asked, group) if "*" in word else (1, previous, list(self.nodes))
                 for _ in range(hops):
                     hop = [name for name in self.flying if name[0] > since and name[1] in senders]
-                    for name in dice.shuffled([n for n in hop for node in group if n[2] == node])[:HOP]:
+                    for name in rng.shuffled([n for n in hop for node in group if n[2] == node])[:HOP]:
                         self.do("deliver", name)
 
-    def _episode(self, dice: SeededRng, shaky: float) -> None:
-        first, *others = dice.shuffled(self.nodes)
-        size = len(others) if dice.chance(0.15) else len(self.nodes) // 2
-        stale, since = dice.pick((0.0, 0.0, 0.2, 0.7)), self.number
+    def _episode(self, rng: SeededRng, shaky: float) -> None:
+        first, *others = rng.shuffled(self.nodes)
+        size = len(others) if rng.chance(0.15) else len(self.nodes) // 2
+        stale, since = rng.pick((0.0, 0.0, 0.2, 0.7)), self.number
         duplicates = DUPLICATES in self.hazards
-        self.request(first, dice)
-        for left in reversed(range(dice.pick((1, 2, 3, 3, 4, 4, 4, 4, 5)))):
-            if dice.chance(0.1):
-                others = dice.shuffled(others)
-            if dice.chance(0.12):
-                self.request(dice.pick(self.nodes), dice)
+        self.request(first, rng)
+        for left in reversed(range(rng.pick((1, 2, 3, 3, 4, 4, 4, 4, 5)))):
+            if rng.chance(0.1):
+                others = rng.shuffled(others)
+            if rng.chance(0.12):
+                self.request(rng.pick(self.nodes), rng)
             group = {first, *others[:size]}
-            pool = self.letters if duplicates and dice.chance(0.15) else self.flying
-            hop = [name for name in pool if name[2] in group and (name[0] > since or dice.chance(stale))]
-            since, broken = self.number, not left and dice.chance(0.4)
-            for name in dice.shuffled(hop)[: (len(hop) + 1) // 2 if broken else HOP]:
-                for _ in range(1 + (duplicates and dice.chance(0.15))):
+            pool = self.letters if duplicates and rng.chance(0.15) else self.flying
+            hop = [name for name in pool if name[2] in group and (name[0] > since or rng.chance(stale))]
+            since, broken = self.number, not left and rng.chance(0.4)
+            for name in rng.shuffled(hop)[: (len(hop) + 1) // 2 if broken else HOP]:
+                for _ in range(1 + (duplicates and rng.chance(0.15))):
                     self.do("deliver", name)
         for node in self.nodes:
-            if dice.chance(shaky):
+            if rng.chance(shaky):
                 self.do("restart", node)
 
     def drain(self) -> None:
-        """Deliver messages until there are none."""
+        """Deliver messages until none are in flight."""
         while self.flying:
             self.do("deliver", next(iter(self.flying)))
 
@@ -170,7 +174,7 @@ class Network(Run):
         self.drain()
 
     def tick_all(self) -> None:
-        """A tick at every node, and all that comes of it."""
+        """Call `tick` on every live node, and deliver all resulting messages."""
         for node in self.alive:
             self.do("tick", node)
             self.drain()

@@ -1,4 +1,4 @@
-"""Why a task has failed: its steps as lines, and the same beside a space-time diagram. Time runs down."""
+"""Renders a failed run as numbered lines of text, or as a space-time diagram in which time runs downwards."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _line(grade: Grade, step: Step) -> str:
 
 
 def tell(grade: Grade) -> list[str]:
-    """The steps, numbered from 1."""
+    """Return the run's steps as lines, numbered from 1."""
     return [f"{place + 1:3}  {_line(grade, step)}" for place, step in _shown(grade)]
 
 
@@ -46,7 +46,7 @@ def _link(start: tuple[int, int], end: tuple[int, int], lasted: bool, colour: st
 
 
 def draw(sheet: str, grade: Grade) -> str:
-    """The SVG. A message that never arrives has no arrow."""
+    """Return the run as an SVG document. Messages that never arrive are not drawn."""
     title = f"{sheet}, task {grade.task.name}: {grade.rule}"
     left, y = LANE * grade.task.nodes + 60, 42
     back, front = [text(24, 36, title, "title")], []

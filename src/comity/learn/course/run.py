@@ -1,4 +1,4 @@
-"""One run of a task. The adversary acts by moves, which are recorded and can be played again with gaps."""
+"""One run of a task. The adversary's moves are recorded, so that shrinking can replay a subset of them."""
 
 from __future__ import annotations
 
@@ -10,46 +10,50 @@ from comity.learn.course.sandboxes import Reply, Sandboxes
 from comity.replica import SeededRng
 
 LIMITS = "limits"
-"""The rule whose breach is not shrunk: each attempt would cost as much again."""
+"""The rule for resource limits. Its violations are not shrunk, because each attempt would hit the limit
+again.
+"""
 STEPS = 5000
 
 
 class Flaw(Exception):
-    """The solution has broken a rule of its sheet."""
+    """The solution violated a rule of its exercise."""
 
     def __init__(self, rule: str, why: str) -> None:
         self.rule, self.why = rule, printable(why)
 
 
 def printable(words: str) -> str:
-    """A solution's words, which so can neither steer a terminal nor begin a line of the report."""
+    """Truncate a solution's text and remove control characters, so it cannot forge lines of the report."""
     return "".join(letter if letter.isprintable() else " " for letter in words[:600]).strip()
 
 
 def show(*values: Any) -> str:
-    """Values as in Python, cut short."""
+    """Format values as Python literals, truncated to 160 characters."""
     words = ", ".join(map(repr, values))
     return words if len(words) <= 160 else words[:160] + "..."
 
 
 def same(one: Any, other: Any) -> bool:
-    """Equality by which True is not 1."""
+    """Compare two values as JSON, so that True differs from 1."""
     return json.dumps(one) == json.dumps(other)
 
 
 class Task(NamedTuple):
-    """A part of a sheet, worth one point."""
+    """One part of an exercise, worth one point."""
 
     name: str
     kind: type[Run]
     runs: int
     nodes: int = 3
     hazards: tuple[str, ...] = ()
-    """What the adversary may do, in words that `kind` knows."""
+    """The faults that the adversary may use. The run class `kind` defines their names."""
 
 
 class Move(NamedTuple):
-    """A call of the run's method `kind`, which does nothing where earlier moves that it needs are missing."""
+    """A recorded call of the run's method `kind`. It has no effect if a move that it depends on was
+    removed.
+    """
 
     number: int
     kind: str
@@ -58,24 +62,29 @@ class Move(NamedTuple):
 
 @dataclass
 class Step:
-    """A line of the story."""
+    """One line in the report of a run."""
 
     node: int | None
     words: str
     kind: str = "call"
-    """call, receive, fault, or end: of something that lasted since its cause."""
+    """One of `call`, `receive`, `fault` and `end`. An `end` step completes an operation that began at its
+    cause.
+    """
     causes: list[int] = field(default_factory=list)
-    """Earlier steps, from 0."""
+    """The indexes of the earlier steps that caused this one."""
     effects: list[str] = field(default_factory=list)
     guilty: bool = False
-    """Whether its output breaks a rule, alone or with another."""
+    """Whether this step's output violates a rule, alone or together with another step's."""
 
 
 class Run:
-    """The adversary and the judge of a run: `start`, `attack`, `calm`, `finish`. Each may raise `Flaw`."""
+    """The adversary and checker of one run.
+
+    Its phases are `start`, `attack`, `calm` and `finish`. Each may raise `RuleViolation`.
+    """
 
     entry = "Node"
-    """The class of the solution that is a node; none where the solution is functions."""
+    """The name of the solution's node class; empty if the solution consists of functions."""
     lane = "node"
     networked = False
 
@@ -85,39 +94,39 @@ class Run:
         self.steps: list[Step] = []
         self.saved = dict.fromkeys(self.nodes, "null")
         self.number = 0
-        """Of the move that is being made."""
+        """The number of the current move."""
 
     def start(self) -> None:
-        """Make the nodes."""
+        """Create the solution's nodes."""
         for node in self.nodes if self.entry else (0,):
             self.boot(node)
 
-    def attack(self, dice: SeededRng) -> None:
-        """Make moves, by `do`."""
+    def attack(self, rng: SeededRng) -> None:
+        """Make the adversary's moves by calling `do`."""
         raise NotImplementedError
 
     def calm(self) -> None:
-        """Make the fair moves after which progress is due."""
+        """Run the fault-free phase, after which the solution must have made progress."""
 
     def finish(self) -> None:
-        """Judge what must hold in the end."""
+        """Check the conditions that must hold at the end of the run."""
 
     def observe(self, node: int, reply: Reply) -> None:
-        """Take what a node did in the last step."""
+        """Record and check the effects of a node's last step."""
 
     def do(self, kind: str, *arguments: Any) -> None:
-        """Make a new move."""
+        """Record and execute a new move."""
         self.play(Move(self.number + 1, kind, arguments))
 
     def play(self, move: Move) -> None:
-        """Make a move; one that returns False was impossible, and is forgotten."""
+        """Execute a move. A move whose method returns False was impossible, and is not recorded."""
         self.number = move.number
         self.moves.append(move)
         if getattr(self, move.kind)(*move.arguments) is False:
             self.moves.pop()
 
     def boot(self, node: int, *more: Any, step: Step | None = None) -> None:
-        """Make a node. That is a step of the story where one is given, or where it does something."""
+        """Create a node. The report shows this only if `step` is given or the constructor has effects."""
         given, life = (node, len(self.nodes), *more), f"{node} {self.number}"
         told = step or Step(node, "starts")
         self.call(node, "__init__", self.entry, given, self.networked, self.saved[node], life, step=told)
@@ -125,7 +134,9 @@ class Run:
             self.steps.pop()
 
     def call(self, node: int, method: str, *arguments: Any, step: Step | None = None) -> Any:
-        """What a method of a node returns. step: a new one, or the last one again."""
+        """Call a method of a node and return its result. `step` may be the latest step, to extend
+        that line.
+        """
         step = step or Step(node, f"{method}({show(*arguments)})")
         if not self.steps or step is not self.steps[-1]:
             self.steps.append(step)

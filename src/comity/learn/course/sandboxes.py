@@ -1,4 +1,4 @@
-"""A process for each node of a solution. Whatever comes back from one is bounded, and is only data."""
+"""Runs each node of a solution in its own process. Replies are bounded in size and decoded as plain data."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ REPLY_BYTES, DEPTH = 64_000, 30
 
 
 class Reply(msgspec.Struct):
-    """What a node did in one call."""
+    """The result and effects of one call to a node."""
 
     result: Any = None
     sent: list[tuple[Any, str]] = []
-    """Targets, and messages as JSON."""
+    """The sent messages, as pairs of target and JSON text."""
     outputs: list[Any] = []
     saved: str = ""
     printed: str = ""
     error: str = ""
-    """What it raised."""
+    """A description of the exception that the call raised; empty if none."""
     loading: bool = False
-    """Whether the file raised that, before any node was made."""
+    """Whether the exception was raised while the solution's file was loading."""
     fatal: str = ""
-    """Why its process is of no more use."""
+    """The reason why the node's process cannot continue; empty if it can."""
 
 
 def _too_deep(value: Any, room: int = DEPTH) -> bool:
@@ -40,7 +40,9 @@ def _too_deep(value: Any, room: int = DEPTH) -> bool:
 
 
 class Sandboxes:
-    """The processes, started as they are needed. After `seconds` every call raises `TimeoutError`."""
+    """The sandbox processes, started on demand. Once `seconds` have passed, every call raises
+    `TimeoutError`.
+    """
 
     def __init__(self, source: bytes, seconds: float) -> None:
         self.calls = 0
@@ -56,7 +58,7 @@ class Sandboxes:
         return self._exchange(node, (method, arguments))
 
     def kill(self, node: int) -> None:
-        """The next call to this node goes to a process in which the solution has never run."""
+        """Kill a node. Its next call goes to a fresh process in which the solution has never run."""
         os.kill(self._guests[node][0].pid, signal.SIGUSR1)
         self._exchange(node)
 
@@ -66,10 +68,10 @@ class Sandboxes:
             self.kill(node)
 
     def close(self) -> None:
-        """End all processes."""
+        """Stop all sandbox processes."""
         while self._guests:
             _, (process, link) = self._guests.popitem()
-            # A guest that is hung up on reaps its child, which in a container nobody else may do.
+            # Closing the socket makes the guest reap its child; a container may have no init to do that.
             with link, suppress(OSError):
                 link.shutdown(socket.SHUT_WR)
                 link.settimeout(0.2)

@@ -1,4 +1,6 @@
-"""The sheets, in order. Each has a module here, a skeleton, a page and a solution, all of one name."""
+"""The exercises, in order. Each has a module here, a starter file, a page and a solution with the
+same name.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ SHEETS = {
 
 
 def sheet_named(word: str) -> str:
-    """The name of a sheet, from its name or number. Raises `ValueError`."""
+    """Return an exercise's name, given its name or number. Raises `ValueError`."""
     for number, name in enumerate(SHEETS, 1):
         if word in (name, str(number)):
             return name

@@ -1,4 +1,4 @@
-"""Sheet 5: a linearizable register of majorities (Attiya, Bar-Noy and Dolev 1995)."""
+"""Exercise 5: a linearizable register on majority quorums (Attiya, Bar-Noy and Dolev 1995)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ WRITERS = "writers"
 
 
 class Register(Network):
-    """Each node has a client with one operation at a time."""
+    """Checks the linearizability of a register. Each node has one client, with one operation at a time."""
 
     episodes = 12
     traps = (
@@ -22,9 +22,9 @@ class Register(Network):
         "a! a b? ab* c? bc*",
         "a! ab a a c! bc* a>a a>b b>a a? ab* c? ac* b? bc* a? ac*",  # two writers find the same tag
         "a! ab* a! ab* c! bc* b? ab*",  # a writer has missed some writes
-        "c? abc bc* a! ab* c? c c a>c ac*",  # an answer to an earlier question
-        "a! ab* c? cd*",  # two halves
-        "a! abc* d? ddd*",  # one voice, three times
+        "c? abc bc* a! ab* c? c c a>c ac*",  # a response to an earlier request
+        "a! ab* c? cd*",  # two disjoint halves
+        "a! abc* d? ddd*",  # one response counted three times
         "a! aab* c? ccd*",
     )
 
@@ -33,12 +33,12 @@ class Register(Network):
         self.events: list[Event] = []
         super().start()
 
-    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
+    def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
         if node in self.open:
-            for name in dice.shuffled([name for name in self.flying if node in name[1:3]][-4:]):
+            for name in rng.shuffled([name for name in self.flying if node in name[1:3]][-4:]):
                 self.do("deliver", name)
-        elif (WRITERS in self.hazards or node == 0) and (sign or dice.pick(("!", "?"))) == "!":
-            self.do("ask", node, "write", self.fresh(dice))
+        elif (WRITERS in self.hazards or node == 0) and (sign or rng.pick(("!", "?"))) == "!":
+            self.do("ask", node, "write", self.fresh(rng))
         else:
             self.do("ask", node, "read")
 

@@ -1,4 +1,4 @@
-"""Sheet 2: reliable causal broadcast (Birman, Schiper and Stephenson 1991)."""
+"""Exercise 2: reliable causal broadcast (Birman, Schiper and Stephenson 1991)."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ TICKS = 10
 
 
 class Broadcast(Network):
-    """Every value is output once at every node, after its causes."""
+    """Checks that every node outputs every value once, after its causal predecessors."""
 
     def start(self) -> None:
         self.causes: dict[str, set[str]] = {}
         self.seen: list[set[str]] = [set() for _ in self.nodes]
         super().start()
 
-    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
-        if LOSS in self.hazards and dice.chance(0.25):
+    def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
+        if LOSS in self.hazards and rng.chance(0.25):
             self.do("tick", node)
         else:
-            self.do("broadcast", node, self.fresh(dice))
+            self.do("broadcast", node, self.fresh(rng))
 
     def broadcast(self, node: int, value: str) -> None:
         self.causes[value] = set(self.seen[node])

@@ -1,6 +1,6 @@
-"""Sheet 8: agreement in rounds among traitors (Berman, Garay and Perry 1989).
+"""Exercise 8: synchronous Byzantine agreement (Berman, Garay and Perry 1989).
 
-A message is 0, 1 or nothing, so the adversary can tell every lie there is, whatever the algorithm.
+A message is 0, 1 or absent, so the adversary can produce every faulty behaviour for any algorithm.
 """
 
 from __future__ import annotations
@@ -13,34 +13,34 @@ from comity.replica import SeededRng
 LIES: tuple[tuple[int | None, ...], ...] = ((0,), (1,), (None,), (0, 1), (0, 1, None))
 
 
-def _dealt(nodes: list[int], bits: tuple[int | None, ...], dice: SeededRng) -> dict[int, int | None]:
-    """The bits, spread evenly over the nodes: camps of one size are the hardest to unite."""
-    return dict(zip(nodes, dice.shuffled((dice.shuffled(bits) * len(nodes))[: len(nodes)]), strict=True))
+def _dealt(nodes: list[int], bits: tuple[int | None, ...], rng: SeededRng) -> dict[int, int | None]:
+    """Distribute the bits evenly over the nodes, because an even split is the hardest to resolve."""
+    return dict(zip(nodes, rng.shuffled((rng.shuffled(bits) * len(nodes))[: len(nodes)]), strict=True))
 
 
 class Generals(Run):
-    """The moves write the traitors' script, and `finish` plays it. Traitors are otherwise silent."""
+    """A run whose moves script the Byzantine nodes' messages, which `finish` then executes."""
 
     def start(self) -> None:
         self.most = (len(self.nodes) - 1) // 3
         self.rounds = (2 if len(self.nodes) > 4 * self.most else 3) * (self.most + 1)
         self.entry = "Queen" if len(self.nodes) > 4 * self.most else "King"
         self.bits: dict[int, int] = {}
-        """What the loyal nodes begin with."""
+        """The input values of the correct nodes."""
         self.lies: dict[tuple[int, int], dict[int, int | None]] = {}
 
-    def attack(self, dice: SeededRng) -> None:
-        suspects = self.nodes[: dice.pick((self.most, self.most, self.most + 1, len(self.nodes)))]
-        traitors = dice.shuffled(suspects)[: self.most]
+    def attack(self, rng: SeededRng) -> None:
+        suspects = self.nodes[: rng.pick((self.most, self.most, self.most + 1, len(self.nodes)))]
+        traitors = rng.shuffled(suspects)[: self.most]
         loyal = [node for node in self.nodes if node not in traitors]
-        self.do("cast", _dealt(loyal, dice.pick(((0,), (1,), *[(0, 1)] * 8)), dice))
+        self.do("cast", _dealt(loyal, rng.pick(((0,), (1,), *[(0, 1)] * 8)), rng))
         faces: dict[int, int | None] = dict(self.bits)
-        fickle, united = dice.pick((0.0, 0.3, *[1.0] * 6)), dice.chance(0.8)
-        mixed = dice.chance(0.3)
+        fickle, united = rng.pick((0.0, 0.3, *[1.0] * 6)), rng.chance(0.8)
+        mixed = rng.chance(0.3)
         for round_ in range(self.rounds):
             for traitor in traitors:
-                if (traitor == traitors[0] or not united) and dice.chance(fickle):
-                    faces = _dealt(loyal, dice.pick(LIES) if mixed else (0, 1), dice)
+                if (traitor == traitors[0] or not united) and rng.chance(fickle):
+                    faces = _dealt(loyal, rng.pick(LIES) if mixed else (0, 1), rng)
                 self.do("lie", round_, traitor, faces)
 
     def cast(self, bits: dict[int, int]) -> None:

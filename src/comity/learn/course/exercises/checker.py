@@ -1,4 +1,4 @@
-"""Sheet 4: histories of a register and of its mutants. comity's own checker knows the answers."""
+"""Exercise 4: checking histories of correct and faulty registers. comity's checker provides the answers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ REGISTER = CasRegister(initial=0, failed_cas="compare-failed")
 
 
 def _apply(operation: dict[str, Any], values: list[int], bug: str) -> None:
-    """Carry an operation out on a store that has held these values."""
+    """Execute an operation on a register with the given bug, where `values` lists its past values."""
     if bug == ROLLS_BACK:
         values.append(values[-2:][0])
     if operation["kind"] == "read":
@@ -34,7 +34,7 @@ def _named(operation: dict[str, Any]) -> str:
 
 
 class Histories(Run):
-    """A move is an operation, so a history that is judged wrongly shrinks."""
+    """A run in which each move is one operation, so that a misjudged history can be shrunk."""
 
     entry, lane = "", "client"
 
@@ -42,28 +42,28 @@ class Histories(Run):
         self.operations: list[tuple[int, dict[str, Any]]] = []
         super().start()
 
-    def attack(self, dice: SeededRng) -> None:
+    def attack(self, rng: SeededRng) -> None:
         swaps, long = CAS in self.hazards, LONG in self.hazards
-        mutant = dice.pick(("", STALE, EARLY, FORGETS, ROLLS_BACK, *(BLIND, SHY) * swaps))
+        mutant = rng.pick(("", STALE, EARLY, FORGETS, ROLLS_BACK, *(BLIND, SHY) * swaps))
         free, planned = dict.fromkeys(self.nodes, 0), []
-        count = 120 if long else dice.between(4, 8)
+        count = 120 if long else rng.between(4, 8)
         for place in range(count):
             client = min(free, key=free.__getitem__)
-            start = free[client] + dice.between(1, 3 if long else 25)
-            end = free[client] = start + dice.between(1, dice.pick((4, 25)))
-            bug = mutant if place >= count - 20 and dice.chance(0.6) else ""
-            kind = dice.pick(("read", "read", "write", CAS if swaps else "write"))
-            unknown = UNKNOWN in self.hazards and dice.chance(0.3)
+            start = free[client] + rng.between(1, 3 if long else 25)
+            end = free[client] = start + rng.between(1, rng.pick((4, 25)))
+            bug = mutant if place >= count - 20 and rng.chance(0.6) else ""
+            kind = rng.pick(("read", "read", "write", CAS if swaps else "write"))
+            unknown = UNKNOWN in self.hazards and rng.chance(0.3)
             operation = {
                 "kind": kind,
-                "expected": dice.below(3) if kind == CAS else None,
-                "value": None if kind == "read" else dice.below(6 if long else 3),
+                "expected": rng.below(3) if kind == CAS else None,
+                "value": None if kind == "read" else rng.below(6 if long else 3),
                 "result": None,
                 "start": start * 10 + client,
                 "end": None if unknown else end * 10 + client,
             }
             late = 300 * (unknown or bug == EARLY)
-            planned.append((dice.between(start * 10, end * 10 + late) + client, client, operation, bug))
+            planned.append((rng.between(start * 10, end * 10 + late) + client, client, operation, bug))
         values = [0]
         for _, _, operation, bug in sorted(planned, key=lambda each: each[0]):
             _apply(operation, values, bug)
@@ -76,7 +76,7 @@ class Histories(Run):
         self.operations.append((client, operation))
 
     def _history(self) -> History:
-        """The operations for comity's checker; they become steps on the way."""
+        """Build the history for comity's checker, and record its operations as steps."""
         moments = [
             (o[key], n) for n, (_, o) in enumerate(self.operations) for key in ("start", "end") if o[key]
         ]
@@ -98,7 +98,7 @@ class Histories(Run):
         return History.of(events)
 
     def _order(self, history: History) -> str:
-        """An order in words, where the history is short enough to try them all."""
+        """Describe a valid linearization, if the history is short enough for an exhaustive search."""
         counted = [each for each in history.operations if REGISTER.counts(each)]
         for order in permutations(counted) if 0 < len(counted) <= 6 else ():
             state, now = 0, 0

@@ -1,4 +1,4 @@
-"""Sheet 1: stamps are compared with happened-before itself (Lamport 1978, Mattern 1989)."""
+"""Exercise 1: logical clocks, checked against the happened-before relation (Lamport 1978, Mattern 1989)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from comity.replica import SeededRng
 
 
 class Clock(Gossip):
-    """Every call is an event, and returns its stamp."""
+    """A run in which every call is an event and returns that event's timestamp."""
 
     gives, takes = "send", "receive"
     length = 24
@@ -19,12 +19,12 @@ class Clock(Gossip):
         self.stamps: dict[int, Any] = {}
         super().start()
 
-    def update(self, dice: SeededRng) -> tuple[Any, ...]:
+    def update(self, rng: SeededRng) -> tuple[Any, ...]:
         return ("local",)
 
 
 class Lamport(Clock):
-    """A stamp is the length of the longest chain that ends in the event."""
+    """Checks that each timestamp is the length of the longest causal chain that ends in its event."""
 
     entry = "Lamport"
 
@@ -36,7 +36,7 @@ class Lamport(Clock):
 
 
 class Vector(Clock):
-    """A stamp counts the past of the event, node by node."""
+    """Checks that each timestamp counts the event's causal predecessors per node."""
 
     entry = "Vector"
 
@@ -48,7 +48,7 @@ class Vector(Clock):
             raise Flaw("stamp", f"step {event + 1} has timestamp {show(result)}, but {why}")
 
     def ask(self, method: str, arguments: list[Any], due: object, why: str) -> None:
-        """Put a question, which stays in the story only if the answer is wrong."""
+        """Call a method and compare its result with `due`. The report shows the call only if they differ."""
         answer = self.call(0, method, *arguments, step=Step(None, f"{method}({show(*arguments)})"))
         if not same(answer, due):
             raise Flaw(method, f"{method} returns {show(answer)} instead of {due!r}: {why}")
@@ -56,7 +56,7 @@ class Vector(Clock):
 
 
 class Order(Vector):
-    """Stamps alone tell what happened before what."""
+    """Checks that the solution derives the happened-before relation from timestamps alone."""
 
     length = 12
 
@@ -69,13 +69,13 @@ class Order(Vector):
 
 
 class Cuts(Vector):
-    """Stamps alone tell whether a cut has an effect without its cause."""
+    """Checks that the solution recognizes consistent cuts from timestamps alone."""
 
     def finish(self) -> None:
         lanes = [[each for each in self.stamps if self.steps[each].node == node] for node in self.nodes]
-        dice = SeededRng(0, "cuts")
+        rng = SeededRng(0, "cuts")
         for _ in range(20 if all(lanes) else 0):
-            cut = [dice.pick(lane) for lane in lanes]
+            cut = [rng.pick(lane) for lane in lanes]
             inside = {each for lane, last in zip(lanes, cut, strict=True) for each in lane if each <= last}
             missing = [(cause, last) for last in cut for cause in sorted(self.past[last] - inside)]
             why = "is consistent"

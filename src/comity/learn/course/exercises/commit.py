@@ -1,4 +1,4 @@
-"""Sheet 6: two-phase commit with cooperative termination (Bernstein, Hadzilacos and Goodman 1987, 7.4)."""
+"""Exercise 6: two-phase commit with cooperative termination (Bernstein, Hadzilacos and Goodman 1987, 7.4)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ TICKS = 5
 
 
 class Commit(Network):
-    """Node 0 coordinates, and the others vote."""
+    """Checks atomic commit. Node 0 is the coordinator, and the other nodes vote."""
 
     episodes = 12
 
@@ -22,14 +22,14 @@ class Commit(Network):
         self.excused = False
         super().start()
 
-    def victims(self, dice: SeededRng) -> list[int]:
+    def victims(self, rng: SeededRng) -> list[int]:
         return [0]
 
-    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
-        if (silent := [each for each in self.nodes[1:] if each not in self.votes]) and dice.chance(0.7):
-            self.do("vote", dice.pick(silent), dice.chance(0.9))
+    def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
+        if (silent := [each for each in self.nodes[1:] if each not in self.votes]) and rng.chance(0.7):
+            self.do("vote", rng.pick(silent), rng.chance(0.9))
         elif LOSS in self.hazards:
-            self.do("timeout" if dice.chance(0.25) else "tick", node)
+            self.do("timeout" if rng.chance(0.25) else "tick", node)
 
     def vote(self, node: int, yes: bool) -> None:
         self.votes[node] = yes

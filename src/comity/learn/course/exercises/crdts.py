@@ -1,4 +1,6 @@
-"""Sheet 3: what a replica reads is a function of the updates it has heard of (Burckhardt et al. 2014)."""
+"""Exercise 3: CRDTs, whose value is a function of the updates that a replica has seen (Burckhardt et al.
+2014).
+"""
 
 from __future__ import annotations
 
@@ -11,16 +13,16 @@ from comity.replica import SeededRng
 
 
 class Replicas(Gossip):
-    """A replica is read after every step."""
+    """A run that reads a replica after every step and compares the value with the specification."""
 
     state_bytes = 4000
 
     def due(self, node: int) -> Any:
-        """What the node must read."""
+        """Return the value that the node must read."""
         raise NotImplementedError
 
     def heard(self, node: int, method: str) -> dict[int, Any]:
-        """The calls of a method that a node has heard of, with their arguments."""
+        """Return the argument of each call of `method` that the node has seen, by event."""
         return {each: self.events[each][1] for each in self.known[node] if self.events[each][0] == method}
 
     def judge(self, node: int, event: int, result: Any) -> None:
@@ -34,24 +36,24 @@ class Replicas(Gossip):
 
 
 class Counter(Replicas):
-    """The sum."""
+    """A counter: its value is the sum of all updates seen."""
 
     entry, state_bytes, length = "Counter", 120, 80
 
-    def update(self, dice: SeededRng) -> tuple[Any, ...]:
-        return "add", dice.between(-99, 99)
+    def update(self, rng: SeededRng) -> tuple[Any, ...]:
+        return "add", rng.between(-99, 99)
 
     def due(self, node: int) -> Any:
         return sum(self.heard(node, "add").values())
 
 
 class Register(Replicas):
-    """The writes that no other has seen."""
+    """A multi-value register: its value is the writes that no other write has superseded."""
 
     entry = "Register"
 
-    def update(self, dice: SeededRng) -> tuple[Any, ...]:
-        return "write", dice.pick(("red", "green", "blue", "black", "white"))
+    def update(self, rng: SeededRng) -> tuple[Any, ...]:
+        return "write", rng.pick(("red", "green", "blue", "black", "white"))
 
     def due(self, node: int) -> Any:
         writes = self.heard(node, "write")
@@ -59,12 +61,12 @@ class Register(Replicas):
 
 
 class Set(Replicas):
-    """The additions that no removal has seen."""
+    """An observed-remove set: it contains the additions that no removal has seen."""
 
     entry = "Set"
 
-    def update(self, dice: SeededRng) -> tuple[Any, ...]:
-        return dice.pick(("add", "remove")), dice.pick(("milk", "tea"))
+    def update(self, rng: SeededRng) -> tuple[Any, ...]:
+        return rng.pick(("add", "remove")), rng.pick(("milk", "tea"))
 
     def due(self, node: int) -> Any:
         gone = {(each, item) for one, item in self.heard(node, "remove").items() for each in self.past[one]}
@@ -72,7 +74,7 @@ class Set(Replicas):
 
 
 class SmallSet(Set):
-    """The same, for so long that tombstones do not fit."""
+    """An observed-remove set whose run is too long for the state to keep tombstones."""
 
     state_bytes, length = 300, 500
 

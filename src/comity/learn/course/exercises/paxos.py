@@ -1,4 +1,4 @@
-"""Sheet 7: agreement on one value (Lamport 2001)."""
+"""Exercise 7: single-decree Paxos (Lamport 2001)."""
 
 from __future__ import annotations
 
@@ -10,19 +10,21 @@ from comity.replica import SeededRng
 
 
 class Consensus(Network):
-    """Any node proposes at any time; in the end one is left to itself."""
+    """Checks consensus. Any node may propose at any time, and finally one node proposes without
+    competition.
+    """
 
     traps = (
-        "a! ab a a b! bc b bc b a! ac* a! ac*",  # promises tell of two values
-        "a! ac a b! ab b bc b a>c c! ac* c! ac*",  # an acceptor misses a prepare, then hears an old accept
+        "a! ab a a b! bc b bc b a! ac* a! ac*",  # promises report two different values
+        "a! ac a b! ab b bc b a>c c! ac* c! ac*",  # an acceptor misses a prepare, then gets an old accept
         "a! ab c! bc c bc c a! a! a a b>a ab*",  # a promise for an earlier ballot
         "c! ac c c a! abc a>a b>a a>a a>b c>a b>a a>a b! bc*",  # a promise after the value was picked
         "c! ac c c a! abc a>a b>a ab a c>a a>a a>c c! ac*",  # the same, after it was chosen
         "a! ab a a c! bc c c b# a>b b>a a>a c>b b>c c>c",  # a restart after a promise
         "a! ab a ab a b# c! bc* c! bc*",  # after accepting
         "a! bc a bc a a# a! b>>a c>>a abc*",  # after proposing
-        "a! ab* c! cd*",  # two halves
-        "a! aab* c! ccd*",  # one voice, twice
+        "a! ab* c! cd*",  # two disjoint halves
+        "a! aab* c! ccd*",  # one response counted twice
     )
 
     def start(self) -> None:
@@ -30,8 +32,8 @@ class Consensus(Network):
         self.decided: dict[int, tuple[str, int]] = {}
         super().start()
 
-    def request(self, node: int, dice: SeededRng, sign: str = "") -> None:
-        self.do("propose", node, self.fresh(dice))
+    def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
+        self.do("propose", node, self.fresh(rng))
 
     def propose(self, node: int, value: str) -> None:
         self.proposed.append(value)
