@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from comity.node import Host, HostConfig, WriteAheadLog
+from comity.node.runtime.alert_rules import RULES
 from comity.node.status.alert_manager import LEADERLESS
-from comity.node.status.alert_rules import RULES
 from comity.node.status.cluster import Resources
 from comity.observe.metrics import described
 from comity.protocols import load

@@ -17,7 +17,7 @@ SETTING = "comity-alerts-off"
 
 
 def _rules() -> list[str]:
-    from comity.node.status.alert_rules import RULES
+    from comity.node.runtime.alert_rules import RULES
 
     return [rule.name for rule in RULES]
 

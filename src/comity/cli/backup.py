@@ -26,9 +26,9 @@ from comity.backup.spool import Spool
 from comity.cli.backup_options import At, Key, Place, archive_at, bar, chosen, record_of, scratch, told
 from comity.cli.detached import detach
 from comity.cli.options import AsJson, Url, seconds_of
+from comity.node.runtime.alert_rules import BACKUP_S
 from comity.node.runtime.backup_messages import OF, RUN, Progress
 from comity.node.runtime.dynamic_config import SettingError, memory
-from comity.node.status.alert_rules import BACKUP_S
 from comity.ops.redis_connection import ask, connect, fail, nodes_at
 
 FIRST_S = 20.0

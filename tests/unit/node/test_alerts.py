@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from tests.unit.node.small_cluster import Cluster
 
+from comity.node.runtime.alert_rules import RULES, AlertInput
 from comity.node.runtime.messages import GroupStatus, HotKey, NodeStatus, Verdict
 from comity.node.runtime.metrics import BUCKETS_NS
-from comity.node.status.alert_rules import RULES, AlertInput
 
 QUIET = (0,) * (len(BUCKETS_NS) + 2)
 LED = GroupStatus(0, "leader")

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.formats.versions import FIRST, ONCE_FINAL
+from comity.formats.versions import FIRST
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.creation import Edit
 from comity.node.clients.command_info import LOG
@@ -16,8 +16,7 @@ from comity.node.control.metadata_group import ControlGroup
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-
-TOO_OLD = resp.error(f"ERR this {ONCE_FINAL}")
+from comity.node.runtime.errors import TOO_OLD
 
 
 @dataclass(eq=False)

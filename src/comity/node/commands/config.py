@@ -13,9 +13,10 @@ from comity.formats.versions import WITH_ELEMENTS, WITH_REVISIONS
 from comity.keyspaces.catalogue import KeyspaceError, Revision
 from comity.keyspaces.config_history import ALL_NODES, differing, numbered, revised
 from comity.node.clients.connection import Connection
-from comity.node.commands.catalogue_updates import TOO_OLD, CatalogueUpdates
+from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, always, shown
 from comity.node.runtime.dynamic_config import SETTINGS, SettingError, read_setting, setting_of
+from comity.node.runtime.errors import TOO_OLD
 from comity.store.commands import encodings
 from comity.store.commands.arguments import integer
 

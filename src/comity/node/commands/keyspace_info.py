@@ -21,11 +21,13 @@ from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.keyspace_args import name_of, text_of
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.control.reconciler import CatalogueReconciler
+from comity.node.groups.memory_budget import is_enforced
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import KeyspaceConfig
 from comity.node.runtime.context import NodeContext
-from comity.node.status.ineffective_settings import ineffective_settings, is_enforced
-from comity.placement import HASH, RANGE, Shards
+from comity.node.status.cluster import shard_start
+from comity.node.status.ineffective_settings import ineffective_settings
+from comity.placement import RANGE, Shards
 
 LOOKED_AT = 500
 """So many keys are looked at to say how many there are: whoever asks holds everybody up meanwhile."""
@@ -144,7 +146,7 @@ class KeyspaceInfo:
                 {
                     "name": "default" if group is None else group.name,
                     "number": number,
-                    "start": begins_at(shards, start),
+                    "start": shard_start(shards, start),
                     "nodes": list(self.control.members.voters if group is None else group.view.nodes),
                     "to": [] if group is None else sorted(set(group.nodes).difference(group.view.nodes)),
                     "leader": served.leader,
@@ -211,11 +213,6 @@ class KeyspaceInfo:
         return (
             self.decisions.answer_later(connection, look_into) if is_foreign(protocol) else reply(explained)
         )
-
-
-def begins_at(shards: Shards, start: bytes) -> int | str:
-    """Where a shard begins, for people: a slot or a key."""
-    return int.from_bytes(start, "big") if shards.partition == HASH else start.decode(errors="replace")
 
 
 def _describe(keyspace: GroupSpec) -> dict[str, Any]:

@@ -11,10 +11,9 @@ from comity.node.groups.keyed.eviction import PAUSE_NS, LeaderlessEviction
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log.eviction import Eviction
 from comity.node.groups.log.replica import LogReplica
-from comity.node.groups.memory_budget import MemoryBudget
+from comity.node.groups.memory_budget import MemoryBudget, is_enforced
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.node.status.ineffective_settings import is_enforced
 from comity.replica import NEVER
 
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from comity.keyspaces.options import AnyProtocol, is_foreign, is_log
+
 EMPTY_BYTES = 8 << 10
 """The size that is reported for a keyspace without keys."""
 
@@ -47,3 +49,8 @@ class MemoryBudget:
 
     def _total(self) -> int:
         return sum([shard.weight for shard in self.local])
+
+
+def is_enforced(protocol: AnyProtocol, policy: str) -> bool:
+    """Return whether a replication mode enforces `maxmemory` with this eviction policy."""
+    return is_log(protocol) or (policy.startswith("allkeys") and not is_foreign(protocol))

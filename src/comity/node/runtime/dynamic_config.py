@@ -12,7 +12,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from comity.formats.versions import WITH_ELEMENTS, WITH_REVISIONS
-from comity.node.status.alert_rules import RULES, silences
+from comity.node.runtime.alert_rules import RULES, silences
 from comity.security.redaction import redact_url
 from comity.store.commands import encodings
 

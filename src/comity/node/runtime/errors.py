@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from comity.formats import resp
+from comity.formats.versions import ONCE_FINAL
+
 NO_QUORUM = b"-CLUSTERDOWN no quorum: nothing was done; try again, or see comity status\r\n"
 INDETERMINATE = (
     b"-INDETERMINATE no answer within the deadline; the command may have been or may yet be carried out\r\n"
@@ -25,3 +28,5 @@ WAITED = (
 )
 DEFECT = b"-ERR internal error: nothing was done; see this node's log, and please report the bug\r\n"
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"
+TOO_OLD = resp.error(f"ERR this {ONCE_FINAL}")
+"""The reply to a command that needs a newer cluster format than the current one."""

@@ -16,10 +16,10 @@ from functools import partial
 from comity.formats import resp
 from comity.keyspaces.catalogue import Alert, with_alerts
 from comity.node.control.metadata_group import ControlGroup
+from comity.node.runtime.alert_rules import RULES, AlertInput, silences
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeStatus
-from comity.node.status.alert_rules import RULES, AlertInput, silences
 from comity.node.status.cluster import ClusterStatus
 from comity.replica import NEVER
 

@@ -18,22 +18,21 @@ from comity.keyspaces import catalogue as definition
 from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import Catalogue
 from comity.node.clients.manager import ClientManager
-from comity.node.commands.keyspace_info import begins_at
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
+from comity.node.runtime.alert_rules import RULES, silences
 from comity.node.runtime.backup_messages import Progress
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.event_log import KEPT
 from comity.node.runtime.messages import Event, GroupStatus, NodeStatus, SlowCommand, StatusRequest, Verdict
 from comity.node.runtime.metrics import BUCKETS_NS, Histogram
-from comity.node.status.alert_rules import RULES, silences
 from comity.node.status.ineffective_settings import ineffective_settings
 from comity.observe.messages import message_of
-from comity.placement import WHOLE, Shards
+from comity.placement import HASH, WHOLE, Shards
 
 ASK_NS = 700 * MILLISECOND_NS
 """A peer is asked again no sooner."""
@@ -237,7 +236,7 @@ class ClusterStatus:
                 "trouble": catalogue.troubles.get(name, ""),
                 "partition": shards.partition,
                 "shards": [
-                    {"number": number, "start": begins_at(shards, start)}
+                    {"number": number, "start": shard_start(shards, start)}
                     for start, number in zip(shards.starts, shards.groups, strict=True)
                 ],
             }
@@ -296,3 +295,8 @@ def _group(served: GroupHandle) -> GroupStatus:
 
 def _counts(histogram: Histogram) -> tuple[int, ...]:
     return (histogram.sum_ns, *histogram.buckets)
+
+
+def shard_start(shards: Shards, start: bytes) -> int | str:
+    """Return the lower bound of a shard for display: a hash slot or a key."""
+    return int.from_bytes(start, "big") if shards.partition == HASH else start.decode(errors="replace")

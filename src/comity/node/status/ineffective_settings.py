@@ -9,14 +9,10 @@ from collections.abc import Collection, Iterator
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
 from comity.keyspaces.options import AnyProtocol, is_foreign, is_log
+from comity.node.groups.memory_budget import is_enforced
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.placement import HASH
-
-
-def is_enforced(protocol: AnyProtocol, policy: str) -> bool:
-    """Whether a replication mode enforces `maxmemory` with this eviction policy."""
-    return is_log(protocol) or (policy.startswith("allkeys") and not is_foreign(protocol))
 
 
 def ineffective_settings(

@@ -14,13 +14,12 @@ from functools import partial
 from comity.formats import resp
 from comity.node.clients.command_info import ADDS, HERE, LOG, READ, CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
-from comity.node.commands.catalogue_updates import TOO_OLD
 from comity.node.dispatch.dispatcher import check_once, is_once
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.removals import only_remove
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
-from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
+from comity.node.runtime.errors import HELD, MOVED, OVERLOADED, TOO_OLD
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.cross_shard import CrossShardExecutor
 from comity.node.txn.read_only import ReadOnlyTxns
