@@ -12,8 +12,8 @@ from typing import Any
 
 from benchmarks.load import VALUE_BYTES, redis_benchmark_command
 from comity.chaos.cluster import Cluster, Node
-from comity.cli.charter import founded
 from comity.client.verifier import Verifier, quorum_of
+from comity.ops.charter import create_charter
 from comity.protocols.byzantine import signatures
 
 NODES = 4
@@ -27,7 +27,7 @@ def run(rounds: int, seconds: float, say: Callable[[str], None]) -> dict[str, An
     """SET a second of 64 clients in each way, by those of `raft`; and what signatures take of that."""
     with Cluster(NODES) as cluster:
         directory = cluster.directory / "charters"
-        charter = founded(directory, NAME, cluster.members, open_=True)
+        charter = create_charter(directory, NAME, cluster.members, open_=True)
         for node in cluster.nodes:
             node.command += ["--charters", str(directory)]
         cluster.start()

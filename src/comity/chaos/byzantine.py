@@ -1,8 +1,4 @@
-"""Chaos with a Byzantine keyspace: the last node is a malicious build, and clients trust no node.
-
-Run as a program, this is that build: `comity serve` with the simulator's traitor between its host and the
-world. No setting of a real node leads here.
-"""
+"""A chaos run with a Byzantine keyspace: the last node is malicious, and clients verify every reply."""
 
 from __future__ import annotations
 
@@ -10,18 +6,18 @@ import os
 import socket
 from functools import cache
 
-from comity.chaos.cluster import Cluster
-from comity.cli.charter import double_votes, founded, standings
-from comity.cli.main import main
+from comity.chaos.cluster import ENTRY_POINT, Cluster
 from comity.client.verifier import Verifier, quorum_of
 from comity.node import Host, Turn
+from comity.ops.charter import create_charter, double_votes, replica_statuses
 from comity.replica import SeededRng
 from comity.simulator.byzantine.attacker import TREASONS, ProtocolAttacker
 
+BYZANTINE_ENTRY_POINT = "comity.cli.byzantine_node"
 VAULT = "vault"
 SESSIONS = 3
 MOOD_NS = 2_000_000_000
-"""For so long the same lies are told."""
+"""For so long the same lies are reply."""
 
 
 class ByzantineRun:
@@ -29,11 +25,11 @@ class ByzantineRun:
 
     def __init__(self, cluster: Cluster) -> None:
         directory = cluster.directory / "charters"
-        path = founded(directory, VAULT, cluster.members)
+        path = create_charter(directory, VAULT, cluster.members)
         for node in cluster.nodes:
             node.command += ["--charters", str(directory)]
         *self.honest, self.traitor = cluster.nodes
-        self.traitor.command[self.traitor.command.index(main.__module__)] = __name__
+        self.traitor.command[self.traitor.command.index(ENTRY_POINT)] = BYZANTINE_ENTRY_POINT
         listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(SESSIONS)]
         quorums = [quorum_of(path, directory / "client-app.key", 5.0) for _ in listeners]
         self.charter = quorums[0].charter
@@ -44,7 +40,7 @@ class ByzantineRun:
     def finish(self) -> tuple[str, list[str]]:
         """(what is proved of the traitor, what is wrong). It is ended then, so that the others come to
         rest."""
-        proofs = double_votes(self.charter, standings(self.charter))
+        proofs = double_votes(self.charter, replica_statuses(self.charter))
         proof = proofs.pop(self.traitor.number, None)
         self.traitor.kill()
         for verifier in self.verifiers:
@@ -66,7 +62,8 @@ def _traitor(host: Host) -> ProtocolAttacker:
     )
 
 
-def _betray() -> None:
+def install_attacker() -> None:
+    """Patch `Host.turn` so that the simulator's attacker alters the output of every node in this process."""
     honest = Host.turn
 
     def turn(host: Host) -> Turn:
@@ -75,8 +72,3 @@ def _betray() -> None:
         return traitor.twist(honest(host))
 
     Host.turn = turn  # type: ignore[method-assign, assignment]
-    main()
-
-
-if __name__ == "__main__":
-    _betray()

@@ -23,6 +23,9 @@ from comity.chaos.servers import Server, Servers
 from comity.ops.login import Login, current
 from comity.server import pki_dir, tls
 
+ENTRY_POINT = "comity.console.main"
+"""The module that starts a node. Upgrade tests run earlier releases, which have only this entry point."""
+
 
 class NotConverged(RuntimeError):
     """The nodes did not become ready, catch up or agree in the time given."""
@@ -100,8 +103,7 @@ def serve_command(
 ) -> list[str]:
     """The command line of one node."""
     return [
-        # Earlier releases, which an upgrade test runs, have only this entry point.
-        *(sys.executable, "-m", "comity.console.main", "serve"),
+        *(sys.executable, "-m", ENTRY_POINT, "serve"),
         *("--node", str(endpoint.node)),
         *("--data", str(data)),
         *("--engine", engine),

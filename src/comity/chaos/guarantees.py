@@ -19,12 +19,12 @@ from typing import Any
 import redis
 
 from comity.chaos.cluster import Cluster, NotConverged, connect
-from comity.chaos.outcomes import outcome_of
 from comity.checkers import Analysis, Limits, Status, analyse
 from comity.checkers.history import History, Outcome
 from comity.checkers.inputs import write_history
 from comity.checkers.models import LEVELS
 from comity.checkers.recorder import Recorder
+from comity.ops.outcomes import outcome_of
 from comity.simulator.sim_profiles import TRIALS
 
 KEYS = 6

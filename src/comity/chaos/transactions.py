@@ -10,9 +10,9 @@ from typing import Any
 import redis
 
 from comity.chaos.guarantees import KEYSPACE_TIMEOUT_S, Addresses, Promises, Worker, create_keyspaces
-from comity.chaos.outcomes import outcome_of
 from comity.checkers.history import Outcome
 from comity.checkers.recorder import Recorder
+from comity.ops.outcomes import outcome_of
 
 NAME = "transactions"
 CLIENTS = 8

@@ -18,11 +18,11 @@ from typing import Any
 import redis
 
 from comity.chaos.cluster import connect
-from comity.chaos.outcomes import connection_usable, outcome_of, unexpected
 from comity.chaos.workload_keys import Keys, Kind
 from comity.checkers.history import Outcome
 from comity.checkers.recorder import Recorder
 from comity.client.errors import reply_code
+from comity.ops.outcomes import connection_usable, outcome_of, unexpected
 
 PIPELINE = 6
 KINDS = (Kind.REGISTER, Kind.COUNTER, Kind.LOG, Kind.LEDGER)

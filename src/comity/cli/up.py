@@ -154,12 +154,14 @@ def _detach(context: typer.Context, data: Path) -> int:
 
 def _charter(directory: Path, name: str, numbers: list[int], host: str, base_port: int) -> None:
     """All keys are in one place here, which is for trying it."""
-    from comity.cli.charter import founded
+    from comity.ops.charter import create_charter
 
     ports = {node: base_port + node - 1 for node in numbers}
     members = ",".join(f"{node}={host}:{port + 100}/{host}:{port}" for node, port in ports.items())
     try:
-        say(f"signed {founded(directory, name, members)}; clients sign with {directory / 'client-app.key'}")
+        say(
+            f"signed {create_charter(directory, name, members)}; clients sign with {directory / 'client-app.key'}"
+        )
     except (ValueError, OSError) as error:
         say(f"--byzantine, with --nodes {len(numbers)}: {error}")
         raise typer.Exit(USAGE) from None

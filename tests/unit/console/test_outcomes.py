@@ -10,9 +10,9 @@ import pytest
 import redis
 
 from comity.chaos.cluster import connect
-from comity.chaos.outcomes import connection_usable, outcome_of, unexpected
 from comity.checkers.history import Outcome
 from comity.client.errors import reply_code
+from comity.ops.outcomes import connection_usable, outcome_of, unexpected
 
 
 class Scripted:

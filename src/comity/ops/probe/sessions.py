@@ -9,9 +9,9 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from comity.chaos.outcomes import connection_usable, outcome_of
 from comity.checkers import Outcome
 from comity.ops.login import current
+from comity.ops.outcomes import connection_usable, outcome_of
 
 GO_ON = "COMITY.SESSION"
 TIMEOUT_S = 1.0

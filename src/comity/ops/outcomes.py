@@ -1,7 +1,7 @@
-"""What an exception of redis-py says about the command that raised it: refused for certain, or unknown.
+"""Classifies a redis-py exception as a definite failure or an unknown outcome.
 
-Wrong in one direction this hides lost writes, in the other it invents violations; so only an error
-reply that by its meaning says "not done" counts as refused, and everything else is unknown.
+A wrong classification either hides lost writes or reports false violations. Only an error reply that means
+"not executed" therefore counts as a failure, and everything else is unknown.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from comity.checkers.history import Outcome
 from comity.client.errors import INDETERMINATE, REFUSALS, reply_code
 
 CONFLICT = "Watched variable changed."
-"""What redis-py says when EXEC was answered with null: a watched key had changed, nothing was done.
+"""The message of `WatchError` when EXEC returned null because a watched key changed.
 
-It raises the same class when a connection is lost while keys are watched; then EXEC may have happened.
+redis-py also raises `WatchError` when the connection is lost while keys are watched. EXEC may then have run.
 """
 
 
 def outcome_of(error: BaseException) -> Outcome:
-    """FAIL when the command was certainly not done, INFO when that is unknown."""
+    """Return FAIL if the command was definitely not executed, and INFO if that is unknown."""
     if isinstance(error, exceptions.WatchError):
         return Outcome.FAIL if str(error) == CONFLICT else Outcome.INFO
     return Outcome.FAIL if reply_code(error) in REFUSALS else Outcome.INFO
 
 
 def unexpected(error: BaseException) -> str | None:
-    """An error reply that a sound server never gives to the workload's commands; None when all is well."""
+    """Return the error's text if a correct server never sends that reply to the workload, otherwise None."""
     if isinstance(error, exceptions.WatchError):
         return None
     code = reply_code(error)
@@ -37,7 +37,9 @@ def unexpected(error: BaseException) -> str | None:
 
 
 def connection_usable(error: BaseException) -> bool:
-    """Whether the connection can go on: after an error reply or a conflict, not after silence or loss."""
+    """Return whether the connection can be reused: after an error reply or a WATCH conflict, but not after
+    a timeout or disconnect.
+    """
     if isinstance(error, exceptions.WatchError):
         return str(error) == CONFLICT
     return isinstance(error, redis.ResponseError)
