@@ -100,14 +100,17 @@ def test_a_member_with_a_damaged_disk_is_replaced_as_its_refusal_says(tmp_path: 
 def replace(nodes: Nodes, lost: ServedNode, directory: Path) -> None:
     """As docs/operating/replacing-a-node.md tells."""
     leader = nodes.leader()
-    assert member(leader, "remove", str(lost.number)) == f"done: remove {lost.number}\n"
+    assert member(leader, "remove", str(lost.number)) == f"node {lost.number} was removed\n"
     redis, peer, admin = free_ports(3)
     successor = ServedNode(directory, 4, (redis, peer, admin), members=nodes.members, joining=True)
     try:
         successor.start()
         until("it waits", successor.status)
-        assert member(leader, "add", "4", f"127.0.0.1:{peer}", f"127.0.0.1:{redis}") == "done: add 4\n"
-        until("promoted", lambda: member(leader, "promote", "4") == "done: promote 4\n")
+        assert (
+            member(leader, "add", "4", f"127.0.0.1:{peer}", f"127.0.0.1:{redis}")
+            == "node 4 was added as a learner\n"
+        )
+        until("promoted", lambda: member(leader, "promote", "4") == "node 4 was promoted to a voter\n")
         successor.ready()
         assert successor.call("GET", "key19") == b"vvvvv"
     finally:

@@ -272,20 +272,23 @@ def test_a_fourth_node_joins_is_promoted_leads_and_is_removed(tmp_path: Path) ->
         try:
             fourth.start()
             words = ("add", "4", f"127.0.0.1:{peer_port}", f"127.0.0.1:{redis_port}")
-            assert member(nodes, *words) == "done: add 4\n"
+            assert member(nodes, *words) == "node 4 was added as a learner\n"
             fourth.ready()
             nodes.all.append(fourth)
             # A wrong number would take the address of a node that works.
             assert "node 1 is already a member" in member(nodes, "add", "1", *words[2:])
-            assert member(nodes, "move", *words[1:3], f"localhost:{redis_port}") == "done: update 4\n"
-            until("promoted", lambda: member(nodes, "promote", "4") == "done: promote 4\n")
-            assert member(nodes, "transfer", "4") == "done: transfer 4\n"
+            assert (
+                member(nodes, "move", *words[1:3], f"localhost:{redis_port}")
+                == "the addresses of node 4 were updated\n"
+            )
+            until("promoted", lambda: member(nodes, "promote", "4") == "node 4 was promoted to a voter\n")
+            assert member(nodes, "transfer", "4") == "leadership was transferred to node 4\n"
             assert nodes.leader() is fourth
             assert fourth.call("GET", "before") == b"1"
             assert fourth.call("SET", "after", "2") in OK
             assert "failed 2" in member(nodes, "remove", "0")
-            assert member(nodes, "transfer", "1") == "done: transfer 1\n"
-            assert member(nodes, "remove", "4") == "done: remove 4\n"
+            assert member(nodes, "transfer", "1") == "leadership was transferred to node 1\n"
+            assert member(nodes, "remove", "4") == "node 4 was removed\n"
             assert nodes.all[1].call("MGET", "before", "after") == [b"1", b"2"]
             until("the removed node says so", lambda: str(fourth.call("GET", "a")).startswith("CLUSTERDOWN"))
         finally:

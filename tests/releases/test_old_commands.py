@@ -24,7 +24,7 @@ def test_member_added_without_a_redis_address_can_lead_and_be_administered(tmp_p
         try:
             assert first.call("SET", "key", "value") == b"OK"
             added = member("add", 2, f"127.0.0.1:{second.peer}", *admins)
-            assert (added.returncode, added.stdout) == (0, "done: add 2\n"), added.stderr
+            assert (added.returncode, added.stdout) == (0, "node 2 was added as a learner\n"), added.stderr
             assert "comity member update 2" in added.stderr
             second.start().ready()
             until("node 2 is promoted", lambda: member("promote", 2, *admins).returncode == 0)

@@ -236,8 +236,11 @@ def detectors(seed: Seed = 1, as_json: AsJson = False) -> None:
         | {f"wrong_if_{name}": round(wrong.deaths) for name, wrong in row.wrong.items()}
         for row in detection.measure([3], seed=seed)
     ]
-    note = "Wrong: false positives per node per hour in a three-node cluster,\n"
-    _report(rows, as_json, note + "with 10% message loss, with process pauses, or with one slow node.")
+    note = (
+        "The last three columns count false positives per node per hour in a three-node cluster,\n"
+        "with 10% message loss, with process pauses, or with one slow node."
+    )
+    _report(rows, as_json, note, ("detector", "detection time (ms)", "message loss", "pauses", "slow node"))
 
 
 @app.command("hashing")
@@ -308,11 +311,13 @@ def _draw(file: Path | None, title: str, panels: Sequence[pictures.Panel]) -> No
             fail("lab", f"cannot write {file}: {error.strerror}", exit_codes.UNUSABLE)
 
 
-def _report(rows: Sequence[Mapping[str, Any]], as_json: bool, note: str) -> None:
+def _report(rows: Sequence[Mapping[str, Any]], as_json: bool, note: str, headers: Sequence[str] = ()) -> None:
+    """Print rows as JSON, or as a table with a note. The headers default to the keys of a row."""
     if as_json:
         typer.echo(json.dumps(rows, indent=2))
         return
-    lines = [[key.replace("_", " ") for key in rows[0]], *(list(map(_cell, row.values())) for row in rows)]
+    headers = headers or [key.replace("_", " ") for key in rows[0]]
+    lines = [list(headers), *(list(map(_cell, row.values())) for row in rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for name, *figures in lines:
         typer.echo("  ".join([name.ljust(widths[0]), *map(str.rjust, figures, widths[1:])]))

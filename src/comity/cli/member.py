@@ -103,7 +103,7 @@ def add(
         )
     invitation = ask_cluster("member", url, "COMITY.TOKEN", "INVITE", str(node)) if current().secure else ""
     body = {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace}
-    _order(leader, body)
+    _order(leader, body, f"node {node} was added as a learner")
     if not redis:
         typer.echo(
             f"note: node {node} has no Redis address, so tools and clients cannot discover it; "
@@ -111,9 +111,18 @@ def add(
             err=True,
         )
     if invitation:
-        typer.echo(
-            f"start it with: comity serve --node {node} --joining --join-token {invitation} --secrets ..."
-        )
+        typer.echo(_start_hint(leader, node, peer, redis, invitation))
+
+
+def _start_hint(leader: Seen, node: int, peer: str, redis: str, token: str) -> str:
+    """Return the `comity serve` commands that start a new member, with and without a settings file."""
+    members = ",".join(f"{each}={at['peer']}" for each, at in sorted(leader.addresses.items()))
+    listen = f"--peer {peer}" + (f" --redis {redis}" if redis else "")
+    return (
+        f"start it with: comity serve --node {node} --joining --join-token {token} --members {members} "
+        f"{listen} --data DIR --secrets DIR\n"
+        f"or, with those settings in a file: comity serve --config FILE --joining --join-token {token}"
+    )
 
 
 @app.command("update")
@@ -128,7 +137,9 @@ def move(node: NodeNumber, peer: Peer, redis: Redis, url: Url = "", keyspace: Ke
     if node not in leader.addresses:
         fail("member", f"node {node} is not a member; add it with `comity member add`", 1)
     _order(
-        leader, {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace}, "update"
+        leader,
+        {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace},
+        f"the addresses of node {node} were updated",
     )
 
 
@@ -140,7 +151,11 @@ def promote(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> 
     Example:
       comity member promote 4
     """
-    _order(_leader(url, keyspace), {"action": "promote", "node": node, "keyspace": keyspace})
+    _order(
+        _leader(url, keyspace),
+        {"action": "promote", "node": node, "keyspace": keyspace},
+        f"node {node} was promoted to a voter",
+    )
 
 
 @app.command()
@@ -151,7 +166,11 @@ def remove(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> N
     Example:
       comity member remove 2
     """
-    _order(_leader(url, keyspace), {"action": "remove", "node": node, "keyspace": keyspace})
+    _order(
+        _leader(url, keyspace),
+        {"action": "remove", "node": node, "keyspace": keyspace},
+        f"node {node} was removed",
+    )
 
 
 @app.command()
@@ -168,10 +187,16 @@ def transfer(
     Example:
       comity member transfer 3
     """
-    _order(_leader(url, keyspace), {"action": "transfer", "node": node, "keyspace": keyspace})
+    target = f"node {node}" if node else "another voter"
+    _order(
+        _leader(url, keyspace),
+        {"action": "transfer", "node": node, "keyspace": keyspace},
+        f"leadership was transferred to {target}",
+    )
 
 
-def _order(leader: Seen, body: dict[str, Any], word: str = "") -> None:
+def _order(leader: Seen, body: dict[str, Any], success: str) -> None:
+    """Send a membership change to the leader's admin port, and print `success` once it is done."""
     if not leader.admin:
         fail(
             "member",
@@ -190,7 +215,7 @@ def _order(leader: Seen, body: dict[str, Any], word: str = "") -> None:
     status, answer = order(leader.admin, "/members", body)
     if status != 200:
         fail("member", str(answer.get("error", answer)), 2 if status == 400 else 1)
-    typer.echo(f"done: {word or body['action']} {body['node'] or ''}".rstrip())
+    typer.echo(success)
 
 
 def _leader(url: str, keyspace: str) -> Seen:

@@ -153,11 +153,24 @@ def restore(
         return
     typer.echo(f"restored {when(pack.at_ms)} UTC")
     typer.echo("\n".join([*(f"  {each}: {count:,} keys" for each, count in keys.items()), *notes]))
-    if data is not None and (data_key or cluster != "comity"):
-        sealed = f" --encryption-key {data_key}" if data_key else ""
-        typer.echo(f"start it: comity serve --cluster {cluster} --data {data / 'node-1'}{sealed}")
-    elif data is not None:
-        typer.echo(f"start it: comity up --nodes 1 --data {data}")
+    if data is not None:
+        typer.echo(_start_hint(data, cluster, data_key, has_users=bool(image.catalogue.users)))
+
+
+def _start_hint(data: Path, cluster: str, data_key: str, *, has_users: bool) -> str:
+    """Return the command that starts a restored cluster, and the option that it needs for TLS."""
+    if data_key or cluster != "comity":
+        encryption = f" --encryption-key {data_key}" if data_key else ""
+        command = f"comity serve --cluster {cluster} --data {data / 'node-1'}{encryption}"
+        tls = (
+            "add --secrets DIR, where DIR is node 1's directory from `comity init`, and first copy "
+            f"{data / 'node-1' / 'cluster.key'} into DIR"
+        )
+    else:
+        command, tls = f"comity up --nodes 1 --data {data}", "add --secure"
+    return f"start it: {command}" + (
+        f"\nthe backed-up cluster had users; for TLS, {tls}" if has_users else ""
+    )
 
 
 def _notes(

@@ -159,9 +159,8 @@ def _charter(directory: Path, name: str, numbers: list[int], host: str, base_por
     ports = {node: base_port + node - 1 for node in numbers}
     members = ",".join(f"{node}={host}:{port + 100}/{host}:{port}" for node, port in ports.items())
     try:
-        say(
-            f"signed {create_charter(directory, name, members)}; clients sign with {directory / 'client-app.key'}"
-        )
+        path = create_charter(directory, name, members)
+        say(f"signed {path}; clients sign with {directory / 'client-app.key'}")
     except (ValueError, OSError) as error:
         say(f"--byzantine, with --nodes {len(numbers)}: {error}")
         raise typer.Exit(USAGE) from None

@@ -1,0 +1,23 @@
+"""The start commands that `comity member add` and `comity restore` print."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from comity.cli import member, restore
+from comity.ops.node_status import Seen
+
+
+def test_member_add_hint_lists_the_members_and_mentions_the_settings_file() -> None:
+    addresses = {str(node): {"redis": f"h{node}:1", "peer": f"h{node}:2"} for node in (1, 2)}
+    hint = member._start_hint(Seen(1, "h1:1", {"addresses": addresses}), 4, "h4:2", "h4:1", "T")
+    assert "--node 4 --joining --join-token T --members 1=h1:2,2=h2:2 --peer h4:2 --redis h4:1" in hint
+    assert "--config FILE --joining --join-token T" in hint
+
+
+@pytest.mark.parametrize(("cluster", "option"), [("comity", "--secure"), ("prod", "--secrets DIR")])
+def test_restore_hint_names_the_tls_option_only_if_the_cluster_had_users(cluster: str, option: str) -> None:
+    assert f"add {option}" in restore._start_hint(Path("d"), cluster, "", has_users=True)
+    assert option not in restore._start_hint(Path("d"), cluster, "", has_users=False)
