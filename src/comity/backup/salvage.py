@@ -9,15 +9,15 @@ import asyncio
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from comity.backup.errors import BackupError
 from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
 from comity.keyspaces.catalogue import DEFAULT, FIRST_NUMBER
 from comity.keyspaces.migrations import SEALED
 from comity.node import Host
-from comity.node.groups.base import GroupHandle
 from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.groups.local import LogReplicaBase, Replica
 from comity.replica import Committed
 from comity.replica.logged.log import Log
 from comity.server.config import ServerConfig
@@ -59,20 +59,21 @@ def opened(settings: ServerConfig) -> Iterator[Host]:
         asyncio.run(node.close())
 
 
-def _apply_all(served: GroupHandle) -> None:
+def _apply_all(served: Replica) -> None:
+    if not served.logged:
+        return
     log, machine = getattr(served.core, "log", None), served.machine
-    if served.logged and not isinstance(log, Log):
+    if not isinstance(log, Log):
         raise BackupError(
             f"cannot read the log of {served.name}, because {served.protocol.name} does not use a "
             "DurableLog; restore from a backup with `comity restore`"
         )
-    if isinstance(log, Log):
-        for index, entry in enumerate(log.entries, log.base + 1):
-            if index > machine.applied:
-                apply(machine, Committed(index, entry.term, entry.kind, entry.payload))
+    for index, entry in enumerate(log.entries, log.base + 1):
+        if index > machine.applied:
+            apply(machine, Committed(index, entry.term, entry.kind, entry.payload))
 
 
-def _length(served: GroupHandle) -> tuple[int, int]:
+def _length(served: LogReplicaBase) -> tuple[int, int]:
     return served.machine.applied_term, served.machine.applied
 
 
@@ -106,8 +107,9 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
             lost = f"writes that had not reached node {replicas[0].context.node}"
             lost += "; keys with no surviving replica" if group.holders < len(group.nodes) else ""
         else:
-            replicas = [max(replicas, key=_length)]
-            machine = image.machines[number] = replicas[0].machine
+            longest = max((each for each in replicas if each.logged), key=_length)
+            replicas = [longest]
+            machine = image.machines[number] = longest.machine
             index, stamp_ms = machine.applied, machine.stamp_ms
             filled = index and index >= int.from_bytes(floors.get(number, b""), "big")
             lost = "writes after that entry" if filled else "ANY data: this replica was still catching up"
@@ -127,14 +129,15 @@ def _may_be_cleared(image: Image, machine: StateMachine) -> bool:
     return sealed or (ahead and machine.group in image.placed[DEFAULT].groups)
 
 
-def _registers(number: int, replicas: Sequence[GroupHandle], engine: Engine) -> StateMachine:
+def _registers(number: int, replicas: Sequence[Replica], engine: Engine) -> StateMachine:
     machine = StateMachine(number, engine, answers_for=NOBODY)
-    for served in cast("list[KeyedReplica]", list(reversed(replicas))):
+    for served in reversed(replicas):
+        assert isinstance(served, KeyedReplica)
         semantics = served.semantics
         for _, name, cell in served.machine.look():
             if name[:1] == CLIENT:
-                payload = semantics.payload(2, [[GIVE, name[1:]]], name[1:])
-                carry_out(machine, given(semantics.read(payload, served.core.client_value(cell))))
+                reply = semantics.read([[GIVE, name[1:]]], name[1:], served.core.client_value(cell))
+                carry_out(machine, given(reply))
             if machine.dirty_bytes() > FLUSH_BYTES:
                 flush(machine)
     flush(machine)

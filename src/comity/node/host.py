@@ -53,9 +53,10 @@ from comity.node.dispatch.local import LocalCommands
 from comity.node.dispatch.proxy_server import ProxyServer
 from comity.node.dispatch.scatter_gather import ScatterGather, in_parts
 from comity.node.dispatch.tracking import TrackingTable
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.base import ActiveGroup
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.factory import ReplicaFactory
+from comity.node.groups.local import LocalReplica, LogReplicaBase, Replica
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.groups.space_reclaimer import Reclaimer
@@ -85,6 +86,7 @@ PASSES_PER_TURN = 4
 APPLY_BYTES_PER_TURN = 64 << 10
 """Shared by the groups that had more to apply than they did in the turn before."""
 _DUE_NS: Callable[[object], int] = attrgetter("due_ns")
+MANAGED = "the metadata group manages the replicas of this keyspace; use KEYSPACE ALTER"
 STOP_GRACE_NS = 3_000_000_000
 
 
@@ -329,17 +331,17 @@ class Host:
         self.deadline_ns = self._next_deadline()
         return False
 
-    def stirred(self, served: GroupHandle) -> None:
+    def stirred(self, served: Replica) -> None:
         """A peer or the disk told a core something: often that leads to nothing."""
         if served.key in self.context.stirred:
             return
         core = served.core
-        if core.busy or (served.machine.full if served.keyed else core.leader != served.leader):
+        if core.busy or (served.machine.full if served.keyed else served.core.leader != served.leader):
             self.context.stirred[served.key] = None
         elif core.deadline_ns < served.scheduled_ns:
             self._schedule(served)
 
-    def _schedule(self, served: GroupHandle) -> None:
+    def _schedule(self, served: ActiveGroup) -> None:
         """Keep the heap's entry of a group at or before its deadline; entries too early are harmless."""
         due = served.deadline_ns()
         if due < served.scheduled_ns:
@@ -379,7 +381,7 @@ class Host:
         """Stop once leadership is elsewhere (or time is up) and the state is durable."""
         self.farewell.wake()
         served = self.directory.everyone()
-        waiting = any(each.leads and not each.alone and not each.viewed for each in served)
+        waiting = any(log.leads and log.can_hand_over for log in self.directory.logs())
         busy = not self.context.refusing or not all(each.idle for each in served)
         if (waiting or busy) and self.context.now_ns < self._stop_deadline_ns:
             return
@@ -431,11 +433,11 @@ class Host:
         transfer = isinstance(operation, TransferLeadership)
         objection = self.keyspaces.objection(operation) if served is self.default else ""
         if served.viewed or (group in self.control.catalogue.keyspaces and not transfer):
-            objection = "the metadata group manages the replicas of this keyspace; use KEYSPACE ALTER"
-        if objection:
-            done(Refused(REASON_INVALID, objection))
-        else:
+            objection = MANAGED
+        if not objection and isinstance(served, LogReplicaBase):
             served.administer(operation, done)
+        else:
+            done(Refused(REASON_INVALID, objection or MANAGED))
 
     # -- the turn
 
@@ -458,7 +460,7 @@ class Host:
                 served = self.directory.planned(key)
                 if served is None:
                     continue  # It was dropped: what its core has to say is for nobody.
-                if served.core is not None:
+                if isinstance(served, LocalReplica):
                     served.push(now)
                     self._carry_out(served, now)
                     if served.committed and (context.frames or self.journal.due) and served.put_off():
@@ -512,7 +514,7 @@ class Host:
             deadline = min(deadline, self._stop_deadline_ns, self.farewell.due_ns)
         return min(deadline, self._deadlines[0][0]) if self._deadlines else deadline
 
-    def _carry_out(self, served: GroupHandle, now: int) -> None:
+    def _carry_out(self, served: LocalReplica, now: int) -> None:
         """The effects of one core, under the duties of their lanes."""
         effects = served.core.take(now)
         records = served.records()

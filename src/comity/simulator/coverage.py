@@ -15,7 +15,7 @@ from zlib import crc32
 
 import msgspec
 
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import Replica
 from comity.simulator.runtime.message_names import status_of
 from comity.simulator.simulation import Result, Simulation
 
@@ -54,7 +54,7 @@ class Coverage:
         behaviours = tuple(sorted(sent | self._changes))
         return msgspec.structs.replace(result, states=tuple(sorted(self._states)), behaviours=behaviours)
 
-    def _watch(self, node: int, group: GroupHandle) -> None:
+    def _watch(self, node: int, group: Replica) -> None:
         core: Any = group.core
         receive, take, world, seen = core.receive, core.take, self._cluster.world, self._sent.add
         heard: type | None = None

@@ -253,7 +253,12 @@ class Simulation:
             hosts = [each.host for each in live if each.number in everyone and each.host is not None]
             if any(name not in host.directory.replicas for host in hosts):
                 return f"not all members of group {name} have started their replica"
-            members = {host.context.node: host.directory.replicas[name] for host in hosts}
+            members = {
+                host.context.node: log
+                for host in hosts
+                for log in host.directory.logs()
+                if log.number == name
+            }
             applied = {group.machine.applied for group in members.values()}
             if len(applied) != 1:
                 return f"replicas are at different applied indexes: {sorted(applied)}"

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from comity.store.command_table import INTERNAL, find
 from comity.store.crdt import CrdtSemantics
 from comity.store.crdt import payload_of as lattice_payload_of
 from comity.store.crdt import refusal as lattice_refusal
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
+from comity.store.crdt.payloads import Payload as LatticePayload
 from comity.store.registers import (
     MAX_REGISTER_BYTES,
     TOO_LARGE,
+    Payload,
     Registers,
     first_deadline,
     payload_of,
@@ -47,7 +48,7 @@ class Semantics:
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
-        self.meaning: Any = Registers() if kind == "register" else CrdtSemantics()
+        self.meaning: Registers | CrdtSemantics = Registers() if kind == "register" else CrdtSemantics()
         register = kind == "register"
         self.first_deadline: Callable[[bytes], int] = (
             self.meaning.deadline if isinstance(self.meaning, CrdtSemantics) else first_deadline
@@ -56,7 +57,7 @@ class Semantics:
         self._most_bytes = MAX_REGISTER_BYTES if register else MAX_LATTICE_BYTES
         self._too_large = TOO_LARGE if register else TOO_LARGE_FOR_LATTICES
 
-    def payload(self, protocol: int, commands: list[list[bytes]], key: bytes) -> Any:
+    def payload(self, protocol: int, commands: list[list[bytes]], key: bytes) -> Payload | LatticePayload:
         """The payload of commands on one key."""
         if self.kind == "lattice":
             return lattice_payload_of(protocol, commands)
@@ -91,17 +92,15 @@ class Semantics:
 
     def describe(self, value: bytes) -> tuple[bytes, int]:
         """The type of a value, empty if clients see no key, and when all of it has expired, 0 for never."""
-        if self.kind == "lattice":
+        if isinstance(self.meaning, CrdtSemantics):
             return self.meaning.type_name(value), self.meaning.deadline(value)
         return type_of(value), self.meaning.expiry(value)[1] if first_deadline(value) else 0
 
-    def read(self, payload: Any, value: bytes | None) -> bytes:
+    def read(self, commands: list[list[bytes]], key: bytes, value: bytes | None) -> bytes:
         """The reply of commands that change nothing, as if nothing had expired."""
-        lattice = self.kind == "lattice"
-        reply: bytes = (
-            self.meaning.read(payload, value, 0) if lattice else self.meaning.change(payload, value, 0)[1]
-        )
-        return reply
+        if isinstance(self.meaning, CrdtSemantics):
+            return self.meaning.read(lattice_payload_of(2, commands), value, 0)
+        return self.meaning.change(payload_of(2, commands, key), value, 0)[1]
 
     def refusal(self, atomic: bool, args: Sequence[bytes]) -> str | None:
         """Why a command cannot be carried out here, None where it can. atomic: whether the protocol changes

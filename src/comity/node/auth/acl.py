@@ -149,7 +149,7 @@ class AccessControl:
         if route.kind == HERE:
             return "no_auth" in route.command.flags or route.name in ("ping", "echo")
         served = self.directory.of_command(route, args)
-        return served.number != NOBODY and served.divided
+        return served.number != NOBODY and served.guarantees.partition_available
 
     def refuse(
         self, connection: Connection, route: CommandInfo, args: list[bytes], denied: Denial, where: str

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -16,9 +16,10 @@ from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.backup_barrier import WriteBarrier
-from comity.node.groups.base import GroupHandle
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.groups.local import LocalReplica
+from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.peers import Peers
 from comity.node.runtime import backup_messages
 from comity.node.runtime.backup_buffer import ENTRY_BYTES, Tail
@@ -30,6 +31,8 @@ from comity.store.digest import sample_of
 from comity.store.errors import CommandError, StoreError
 from comity.store.keyed_store import CLIENT
 from comity.store.snapshots import SnapshotChunkData, SnapshotSender
+
+_Replica = TypeVar("_Replica", bound=LocalReplica)
 
 ANSWER_BYTES = 1 << 20
 """The last entry or value of an answer may go beyond it."""
@@ -122,9 +125,9 @@ class BackupCommands(Commands):
         )
         return lambda answer: self.clients.deliver([run], [resp.bulk(backup_messages.encode(answer))])
 
-    def _held(self, number: int, *, keyed: bool) -> GroupHandle:
+    def _held(self, number: int, kind: type[_Replica]) -> _Replica:
         served = self.directory.replicas.get(number)
-        if served is None or served.keyed != keyed or served.installing:
+        if not isinstance(served, kind) or served.installing:
             raise CommandError(b"ERR this node no longer has a replica of that shard")
         return served
 
@@ -165,12 +168,14 @@ class BackupCommands(Commands):
                 continue
             served = self.directory.serving(each.number)
             nodes = each.view.nodes if served.viewed else ()
-            holders = 0 if served.logged else served.most_holders
+            holders = 0 if served.logged else served.guarantees.replication_factor
             if holders and (old := each.view.outgoing):  # The new ones may have nothing yet.
                 nodes, holders = tuple(dict.fromkeys(old + nodes)), min(holders, len(old), len(nodes))
-            elif served.logged and served.loses:  # Only the first has all that is acknowledged.
+            elif (
+                served.logged and served.guarantees.may_lose_writes
+            ):  # Only the first has all that is acknowledged.
                 nodes = nodes[:1]
-            quorum = served.write_quorum if holders else 0
+            quorum = served.guarantees.write_quorum if holders else 0
             found[each.number] = Group(
                 each.name, each.replication, each.level, each.ordered, nodes, holders, write_quorum=quorum
             )
@@ -193,11 +198,11 @@ class BackupCommands(Commands):
     def _sample(
         self, connection: Connection, request: backup_messages.Sample
     ) -> tuple[backup_messages.Position, bytes]:
-        machine = self._held(request.group, keyed=False).machine
+        machine = self._held(request.group, LogReplica).machine
         return (machine.applied_term, machine.applied), sample_of(machine.context, machine.applied)
 
     def _lend(self, connection: Connection, request: backup_messages.ReadSnapshot) -> object:
-        context, machine = self.context, self._held(request.group, keyed=False).machine
+        context, machine = self.context, self._held(request.group, LogReplica).machine
         if self._lending:
             raise CommandError(b"ERR another snapshot chunk is being read; wait for its reply")
         if machine.flushed < request.index <= machine.applied:
@@ -233,12 +238,12 @@ class BackupCommands(Commands):
     # -- registers
 
     def _changed(self, connection: Connection, request: backup_messages.Changed) -> list[bytes] | None:
-        keys: list[bytes] | None = self._held(request.group, keyed=True).machine.take_unsaved()
+        keys: list[bytes] | None = self._held(request.group, KeyedReplica).machine.take_unsaved()
         before, self._asked[request.group] = self._asked.get(request.group), request.number
         return keys if before == request.number - 1 else None
 
     def _walk(self, connection: Connection, request: backup_messages.ScanKeys) -> backup_messages.Walked:
-        cells = self._held(request.group, keyed=True).machine.look(int.from_bytes(request.position, "big"))
+        cells = self._held(request.group, KeyedReplica).machine.look(int.from_bytes(request.position, "big"))
         found: list[tuple[bytes, bytes]] = []
         last, size = -1, 0
         for looked, (place, name, cell) in enumerate(cells):
@@ -250,7 +255,7 @@ class BackupCommands(Commands):
         return found, None
 
     def _read(self, connection: Connection, request: backup_messages.Read) -> object:
-        served = cast("KeyedReplica", self._held(request.group, keyed=True))
+        served = self._held(request.group, KeyedReplica)
         keys: dict[bytes, None] = {}
         size = 0
         for key in request.keys:

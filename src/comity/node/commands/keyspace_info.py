@@ -21,6 +21,8 @@ from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.keyspace_args import name_of, text_of
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.control.reconciler import CatalogueReconciler
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.groups.memory_budget import is_enforced
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import KeyspaceConfig
@@ -87,8 +89,8 @@ class KeyspaceInfo:
             "name": name,
             "replication": served.protocol.name,
             "level": served.level,
-            "levels": list(served.levels),
-            "refusals": served.refusals,
+            "levels": list(served.guarantees.levels),
+            "refusals": served.guarantees.unsupported_levels,
             "number": served.number,
             "state": migrations.state_of(catalogue, name),
         }
@@ -103,7 +105,7 @@ class KeyspaceInfo:
         if name == definition.DEFAULT:  # It has the keys of keyspaces that were dropped and are kept.
             groups += [group for other in catalogue.kept for group in catalogue.placed()[other].groups]
         each = max(10, LOOKED_AT // len(groups))
-        counts = {group: self.directory.serving(group).count_keys(each) for group in groups}
+        counts = {group: _count_keys(self.directory.serving(group), each) for group in groups}
         if shards is not None and (len(shards.groups) > 1 or shards.partition == RANGE):
             words["partition"], words["shards"] = shards.partition, self._shards(shards, counts)
         words["homes"] = list(catalogue.homes.get(name, ()))
@@ -149,7 +151,7 @@ class KeyspaceInfo:
                     "start": shard_start(shards, start),
                     "nodes": list(self.control.members.voters if group is None else group.view.nodes),
                     "to": [] if group is None else sorted(set(group.nodes).difference(group.view.nodes)),
-                    "leader": served.leader,
+                    "leader": served.leader if isinstance(served, LocalReplica) else 0,
                     "keys": keys,
                     "keys_exact": exact,
                 }
@@ -176,13 +178,13 @@ class KeyspaceInfo:
             replicas = wanted.replicas
         else:
             served = self.directory.by_name.get(name.encode())
-            if served is None or served.core is None:
+            if not isinstance(served, LogReplicaBase):
                 definition.find(catalogue, name)
                 raise KeyspaceError(f"keyspace {name!r} is not known on this node yet; try again")
             replication, level, replicas = served.protocol.name, served.level, len(served.core.members.voters)
             options = next((each.options for each in self.settings if each.name == name), {})
-            if name.encode() in self.directory.chartered:
-                options = msgspec.to_builtins(served.core.options)
+            if (chartered := self.directory.chartered.get(name.encode())) is not None:
+                options = msgspec.to_builtins(chartered.core.options)
         protocol = find_protocol(self.protocols, replication)
         explained = spelled.explain(name, protocol, options, level, replicas, voters)
         settings, of = self.context.settings, "" if name == definition.DEFAULT else name
@@ -225,3 +227,8 @@ def _describe(keyspace: GroupSpec) -> dict[str, Any]:
         "outgoing": list(view.outgoing),
     }
     return words
+
+
+def _count_keys(group: GroupHandle, most: int) -> tuple[int | None, bool]:
+    """Return the number of keys and whether it is exact. The number is None without a local replica."""
+    return group.count_keys(most) if isinstance(group, LocalReplica) else (None, False)

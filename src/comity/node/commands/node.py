@@ -14,6 +14,7 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.dispatch.local import Commands, Handler
+from comity.node.groups.local import LocalReplica
 from comity.node.runtime.messages import Verdict
 from comity.node.status.cluster import ClusterStatus
 from comity.observe.tables import aligned
@@ -50,7 +51,7 @@ class NodeCommands(Commands):
         if served is None:
             return resp.error("ERR no such keyspace")
         self.clients.read_bytes += READ_BYTES_PER_TURN  # Every key is looked at: others come first now.
-        position, digest = served.digest()
+        position, digest = served.digest() if isinstance(served, LocalReplica) else (0, b"")
         return resp.array([resp.integer(position), resp.bulk(digest.hex().encode())])
 
     def _status(self, connection: Connection, args: list[bytes]) -> bytes:

@@ -6,6 +6,7 @@ import base64
 import binascii
 from collections import deque
 from dataclasses import dataclass
+from typing import Protocol, runtime_checkable
 
 import msgspec
 
@@ -13,12 +14,22 @@ from comity.formats import resp
 from comity.node.clients.command_info import HERE
 from comity.node.clients.connection import LEVELS, Connection
 from comity.node.dispatch.local import Commands, Handler
+from comity.node.groups.local import LocalReplica
+from comity.replica import KeyedProtocol
 from comity.store.registers import client_data
 
 MOST_REPLICAS = 1000
 TOKEN_BYTES = 64 << 10
 TOKEN_INDEX_BYTES = 8
 UNKNOWN_LEVEL = f"ERR unknown consistency level; use one of {', '.join(LEVELS)}"
+
+
+@runtime_checkable
+class SiblingCore(Protocol):
+    """A core that keeps concurrent values of a key."""
+
+    def siblings(self, key: bytes) -> tuple[tuple[bytes, ...], object]:
+        """Return this replica's concurrent values of a key, newest first, and their causal context."""
 
 
 @dataclass(eq=False)
@@ -81,13 +92,13 @@ class SessionCommands(Commands):
         served = self.directory.of_key(args[1])
         if served.closed:
             return resp.error(served.closed)
-        found = getattr(served.core, "siblings", None)
-        if found is None:
+        core: object = served.core if isinstance(served, LocalReplica) else None
+        if not isinstance(core, SiblingCore):
             return resp.error(
                 f"ERR keyspace '{served.keyspace_name}' ({served.protocol.name}) has no siblings on "
                 "this node; use a replica of a quorum keyspace with OPTION conflicts siblings"
             )
-        values, _ = found(args[1])
+        values, _ = core.siblings(args[1])
         return resp.array([resp.bulk(client_data(value)) for value in values])
 
     def _consistency(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -127,7 +138,11 @@ class SessionCommands(Commands):
                 continue
             if known.logged and len(token) != TOKEN_INDEX_BYTES:
                 return resp.error("ERR the session token belongs to another cluster")
-            joins = known.logged or known.core is not None or known.protocol.join_tokens is not None
+            joins = (
+                isinstance(known, LocalReplica)
+                or not isinstance(known.protocol, KeyedProtocol)
+                or known.protocol.join_tokens is not None
+            )
             if not joins and before not in (b"", token):
                 return resp.error(
                     "ERR this connection already has a session in keyspace "

@@ -9,7 +9,6 @@ then gets a snapshot, and never applies them with the limits of a later format.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import cast
 
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.log.replica import LogReplica
@@ -34,7 +33,7 @@ class Format1Entries:
     """When `compact` looks again."""
 
     def _logs(self) -> list[LogReplica]:
-        return [cast("LogReplica", each) for each in self.directory.replicas.values() if each.logged]
+        return [each for each in self.directory.replicas.values() if isinstance(each, LogReplica)]
 
     def mark(self) -> None:
         """Tell each state machine up to which index its log has format 1."""

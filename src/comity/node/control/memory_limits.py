@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator, Sequence
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
 from comity.keyspaces.migrations import CONTROL, COPYING
-from comity.node.groups.base import GroupHandle
 from comity.node.groups.keyed.eviction import PAUSE_NS, LeaderlessEviction
 from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.groups.local import Replica
 from comity.node.groups.log.eviction import Eviction
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.memory_budget import MemoryBudget, is_enforced
@@ -25,7 +25,7 @@ class MemoryLimits:
         self.directory = directory
         self.due_ns = NEVER
         """When `wake` has to be called."""
-        self._leaderless: dict[GroupHandle, LeaderlessEviction] = {}
+        self._leaderless: dict[Replica, LeaderlessEviction] = {}
         self._log_shards: list[Eviction] = []
         """Logs that share a budget: writes to one of them can require another to evict."""
 

@@ -105,8 +105,7 @@ class ControlGroup:
     @property
     def members(self) -> Members:
         """The members of the cluster."""
-        members: Members = self.directory.default.core.members
-        return members
+        return self.directory.default.core.members
 
     def put(self, after: Catalogue, then: Callable[[list[bytes]], None]) -> None:
         """Have the control group replace the catalogue of now by this one; `then` gets its answer."""

@@ -32,7 +32,7 @@ from comity.node.control.migration.worker import MigrationWorkers
 from comity.node.control.rebalancer import LoadMeter
 from comity.node.control.reconfiguration import follow
 from comity.node.control.static_keyspaces import StaticKeyspaces
-from comity.node.groups.base import GroupHandle, MigratingGroup, UnavailableGroup
+from comity.node.groups.base import ActiveGroup, GroupHandle, MigratingGroup, UnavailableGroup
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.peers import Peers
 from comity.node.groups.sharded import ShardedKeyspace
@@ -230,7 +230,7 @@ class CatalogueReconciler:
 
     def _quiet(self) -> bool:
         """Whether everything is answered that was asked under an older definition of what has changed."""
-        asked = [self.directory.default]
+        asked: list[ActiveGroup] = [self.directory.default]
         for number in self._touched:
             asked += self.directory.known_as(number)
         return all(served.oldest_ns() > self._adopted_ns for served in asked)
@@ -344,12 +344,12 @@ class CatalogueReconciler:
             self.control.unsettled.pop(keyspace.name, None)
         else:
             self.control.unsettled[keyspace.name] = keyspace
-        for served in self.directory.known_as(number):
-            if served.level != keyspace.level:
+        for group in self.directory.known_as(number):
+            if group.level != keyspace.level:
                 self.context.changes.lose()  # What clients keep may be older than the new level allows.
-            served.level = keyspace.level
-            served.floor = keyspace.floor
-            served.configure(keyspace.options, len(keyspace.nodes))
+            group.level = keyspace.level
+            group.floor = keyspace.floor
+            group.configure(keyspace.options, len(keyspace.nodes))
 
     def members_changed(self) -> None:
         """A node that was removed hears no more of the catalogue: it closes the keyspaces."""
@@ -430,8 +430,8 @@ class CatalogueReconciler:
         self.directory.leaving = {number for number, _ in _left(catalogue)}
         self.holdings.changed(places, rest, self.control.ready, self.configured.missing)
         arriving = {target for move in catalogue.moves.values() for target in move.targets}
-        for served in self.directory.replicas.values():
-            served.watch(served.number not in arriving)
+        for log in self.directory.logs():
+            log.watch(log.number not in arriving)
 
     def _place(self, name: str, shards: Shards) -> GroupHandle:
         """Who has the keys of a keyspace, for the directory."""
@@ -441,7 +441,7 @@ class CatalogueReconciler:
         if len(set(groups)) == 1:
             return groups[0]
         known = self.directory.rest if name == DEFAULT else self.directory.places.get(name.encode())
-        if known is not None and known.parts == (shards, groups):
+        if isinstance(known, ShardedKeyspace) and known.parts == (shards, groups):
             return known
         return ShardedKeyspace(self.context, name, shards, groups)
 
@@ -467,7 +467,7 @@ class CatalogueReconciler:
         steady = {node for node in self.peers.up if now - self.peers.since_ns[node] > STEADY_NS}
         for keyspace in (control.catalogue.keyspaces if all_of_them else control.unsettled).values():
             served = self.directory.replicas.get(keyspace.number)
-            if served is not None and not served.viewed:
+            if served is not None and served.logged and not served.viewed:
                 follow(served, keyspace, self.control.members, steady)
 
     # -- reporting
@@ -515,10 +515,13 @@ class CatalogueReconciler:
             served = self.directory.replicas.get(number)
             if served is None:
                 continue
-            core = served.core
             if served.keyed:
-                positions[number] = messages.Position(core.current.epoch, core.settled, (), (0, 0))
-            elif served.view is not None:
+                positions[number] = messages.Position(
+                    served.core.current.epoch, served.core.settled, (), (0, 0)
+                )
+                continue
+            core = served.core
+            if served.view is not None:
                 positions[number] = messages.Position(served.view.epoch, 0, core.caught_up, core.position)
             elif served.leads:
                 followed = core.steady and core.members.voters == tuple(sorted(view.nodes))

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from comity.keyspaces.catalogue import GroupSpec
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import LogReplicaBase
 from comity.replica import (
     AddMember,
     Members,
@@ -24,7 +24,7 @@ from comity.replica import (
 )
 
 
-def follow(served: GroupHandle, keyspace: GroupSpec, cluster: Members, steady: Collection[int]) -> None:
+def follow(served: LogReplicaBase, keyspace: GroupSpec, cluster: Members, steady: Collection[int]) -> None:
     """As the leader of its log, take the next step towards the view in force, if one is left to take; then
     let the first of the keyspace's nodes lead it, where that is steadily there. While others are still being
     brought up to date it need not, and a group without a leader would cost its clients more than ever."""

@@ -61,8 +61,10 @@ class NodeLocator:
 
     def first(self, group: int) -> int:
         """The node that leads a group; of one that nobody leads, the first that has it."""
-        served = self.directory.serving(group)
-        return served.leader or served.first
+        if (remote := self.directory.remotes.get(group)) is not None:
+            return remote.first
+        replica = self.directory.replicas.get(group)
+        return 0 if replica is None else replica.leader
 
     def nodes_of(self, group: int) -> tuple[int, ...]:
         """The nodes that have the keys of a group."""

@@ -23,6 +23,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
@@ -152,9 +153,9 @@ class BlockedClients:
     def _can_take(self, waiter: Waiter) -> bool:
         """Whether there is an element to be moved, so that it is the target that has another type."""
         served, command = waiter.run.served, waiter.run.route.command
-        if command.last_key != 2 or not isinstance(served, GroupHandle) or served.awaited is None:
+        if command.last_key != 2 or not isinstance(served, LogReplicaBase):
             return False
-        return bool(served.machine.read([[b"TYPE", waiter.args[1]]], 2) == [b"+list\r\n"])
+        return served.machine.read([[b"TYPE", waiter.args[1]]], 2) == [b"+list\r\n"]
 
     # -- streams from their end on
 
@@ -190,7 +191,7 @@ class BlockedClients:
             run.connection.partings.add(self.part)
             self.waiters[number] = waiter
             waiter.waits = True
-        if self._place(waiter).awaited is None or patient:
+        if not isinstance(self._place(waiter), LogReplicaBase) or patient:
             self._remind(waiter, now_ns + waiter.pause_ns)
             waiter.pause_ns = min(2 * waiter.pause_ns, MOST_NS)
         return True
@@ -208,8 +209,8 @@ class BlockedClients:
         waiter.places = tuple([(served.number, key) for key in keys])
         for place in waiter.places:
             self._at.setdefault(place, {})[run.connection.number] = waiter
-        if served.awaited is not None:
-            served.awaited.update(keys)
+        if isinstance(served, LogReplicaBase):
+            served.machine.awaited.update(keys)
         return served
 
     def _remind(self, waiter: Waiter, at_ns: int) -> None:
@@ -237,8 +238,8 @@ class BlockedClients:
                 if not held:
                     del self._at[place]
                     served = self.directory.serving(place[0])
-                    if served.awaited is not None:
-                        served.awaited.discard(place[1])
+                    if isinstance(served, LogReplicaBase):
+                        served.machine.awaited.discard(place[1])
 
     def part(self, connection: Connection) -> None:
         """A client is gone: nothing more is done for it."""
@@ -271,7 +272,7 @@ class BlockedClients:
         """Try again for whom something may have come; called in each pass of a turn."""
         for number, served in list(self._served.items()):
             if self.directory.serving(number) is served:
-                for key in served.arrivals():
+                for key in served.machine.arrivals() if isinstance(served, LogReplicaBase) else ():
                     place = (number, key)
                     for wants in {waiter.wants for waiter in self._at.get(place, {}).values()}:
                         self._wake(place, wants, 1)

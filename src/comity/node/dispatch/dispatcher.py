@@ -20,6 +20,7 @@ from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import PAST, GroupHandle
 from comity.node.groups.idempotency import was_sent
+from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INDETERMINATE, LOADING, MALFORMED_RELAY, MOVED, STOPPING
@@ -129,7 +130,7 @@ class Dispatcher:
                     error = MOVED
                 elif error is STOPPING and connection.relayed != NOBODY:
                     error = MOVED  # The client's own node keeps it waiting, and asks again.
-                elif error is None and level not in served.levels:
+                elif error is None and level not in served.guarantees.levels:
                     error = no_such_level(served, level)
                 if error is None and served.locking and level != EVENTUAL and served.blocks(args):
                     error = HELD
@@ -289,7 +290,9 @@ class Dispatcher:
             return
         if not context.serving or context.bootstrapping:
             error = LOADING
-        elif context.refusing and (served.leader != context.node or served.alone or served.viewed):
+        elif context.refusing and not (
+            isinstance(served, LogReplicaBase) and served.leader == context.node and served.can_hand_over
+        ):
             error = STOPPING
         elif served.closed:
             error = resp.error(served.closed)
@@ -357,8 +360,10 @@ def check_once(routes: CommandIndex, args: list[bytes]) -> bytes | None:
 
 def no_such_level(served: GroupHandle, level: str) -> bytes:
     """The error where a keyspace is asked for a consistency that it does not give."""
-    reason = served.refusals.get(level, "its replication mode does not support this level")
-    given = ", ".join(served.levels)
+    reason = served.guarantees.unsupported_levels.get(
+        level, "its replication mode does not support this level"
+    )
+    given = ", ".join(served.guarantees.levels)
     return resp.error(
         f"ERR keyspace '{served.keyspace_name}' ({served.protocol.name}) is not {level}: {reason}; "
         f"supported levels: {given}"

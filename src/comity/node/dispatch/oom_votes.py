@@ -8,19 +8,19 @@ in flight. It logs a vote query instead, which aborts a transaction that has not
 from __future__ import annotations
 
 from comity.node.dispatch.additions import adds_data
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import Replica
 from comity.store.commands import two_phase
 from comity.store.commands.migration import TAKE
 from comity.store.commands.patches import PATCH
 
 
-def reject_growth(served: GroupHandle, commands: list[list[bytes]]) -> dict[int, bytes]:
+def reject_growth(served: Replica, commands: list[list[bytes]]) -> dict[int, bytes]:
     """If the shard is full, replace each prepare request that adds data with a vote query, in place.
 
     Return the OOM vote for each replaced position, to be sent if the query aborts the transaction.
     """
     error = served.overfull()
-    if error is None:
+    if error is None or not served.logged:
         return {}
     votes = {}
     for position, args in enumerate(commands):

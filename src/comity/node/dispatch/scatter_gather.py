@@ -28,7 +28,7 @@ from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.node.dispatch.dispatcher import Dispatcher, count_bytes, no_such_level
 from comity.node.dispatch.proxy_server import TOO_MUCH as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.base import GroupGuarantees, GroupHandle
 from comity.node.groups.keyed.replica import NOT_TOLD
 from comity.node.groups.keyed.requests import error_of
 from comity.node.groups.router import KeyRouter
@@ -86,7 +86,7 @@ class ScatterGather(GroupHandle):
         self, context: NodeContext, clients: ClientManager, directory: KeyRouter, gate: Dispatcher
     ) -> None:
         super().__init__(context, directory.several.number, "?", directory.default.protocol)
-        self.levels = LEVELS
+        self.guarantees = GroupGuarantees(levels=LEVELS)
         self.clients = clients
         self.directory = directory
         self.gate = gate
@@ -130,7 +130,7 @@ class ScatterGather(GroupHandle):
 
     def _refusal(self, connection: Connection, served: GroupHandle, route: CommandInfo) -> bytes | None:
         """Why a group cannot do its part."""
-        if connection.level and connection.level not in served.levels and not served.sealed:
+        if connection.level and connection.level not in served.guarantees.levels and not served.sealed:
             return no_such_level(served, connection.level)
         return self.gate.refusal(served, route.kind != READ, only_removes([route.command.name]))
 

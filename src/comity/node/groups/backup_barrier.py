@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.backup_messages import LogPosition, Position
 from comity.node.runtime.config import MILLISECOND_NS
@@ -32,8 +32,8 @@ class WriteBarrier:
     _before: dict[int, tuple[Position | None, bool]] = field(default_factory=dict)
     """Where each log ended as it began, and whether this node led it."""
 
-    def _logs(self) -> list[GroupHandle]:
-        return [served for served in self.directory.replicas.values() if served.logged]
+    def _logs(self) -> list[LogReplicaBase]:
+        return self.directory.logs()
 
     def hold(self, holder: object) -> bool:
         """Begin; False where the last one is too near."""
@@ -68,7 +68,7 @@ class WriteBarrier:
         self.context.barred, self.due_ns = None, NEVER
 
 
-def _end_of(log: GroupHandle) -> tuple[int, int] | None:
+def _end_of(log: LogReplicaBase) -> tuple[int, int] | None:
     """Return `Core.end`. A core that predates it may use the name for something else, which is ignored."""
     end = log.core.end
     return end if isinstance(end, tuple) else None

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.turn import Job
 from comity.node.storage.health import DiskHealth
@@ -55,7 +55,7 @@ class StorageJobs:
     disk: DiskHealth
     journal: WriteAheadLog
     engine: Engine
-    replicas: Mapping[int, GroupHandle]
+    replicas: Mapping[int, Replica]
     fail: Callable[[str], None]
     """Called with the reason when the engine cannot be trusted any more."""
     lacks_room: bool = False
@@ -331,14 +331,14 @@ class StorageJobs:
 
     # -- snapshots
 
-    def snapshot(self, served: GroupHandle, request: SnapshotRead | SnapshotWrite) -> None:
+    def snapshot(self, served: LogReplicaBase, request: SnapshotRead | SnapshotWrite) -> None:
         """Carry out what a core asks for: read a piece of a snapshot, or keep one."""
         if isinstance(request, SnapshotRead):
             self._read_chunk(served, request)
         else:
             self._stage_chunk(served, request)
 
-    def _read_chunk(self, served: GroupHandle, request: SnapshotRead) -> None:
+    def _read_chunk(self, served: LogReplicaBase, request: SnapshotRead) -> None:
         """Read a piece of this node's state for a replica that is too far behind the log."""
         found: list[SnapshotChunk | None] = [None]
         machine = served.machine
@@ -376,7 +376,7 @@ class StorageJobs:
 
         self.add(work.kind, work.run, then)
 
-    def _stage_chunk(self, served: GroupHandle, request: SnapshotWrite) -> None:
+    def _stage_chunk(self, served: LogReplicaBase, request: SnapshotWrite) -> None:
         """Keep a received piece; the last one replaces this node's state."""
         chunk = request.chunk
         machine = served.machine

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
 from zlib import crc32
 
 import msgspec
 
 from comity.keyspaces.catalogue import DEFAULT, FIRST_NUMBER, GroupSpec
-from comity.keyspaces.options import AnyProtocol, is_foreign, is_log, is_viewed
+from comity.keyspaces.options import AnyProtocol, is_foreign
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.groups.local import Replica
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.peers import Peers
@@ -26,7 +26,9 @@ from comity.node.groups.unsupported import UnsupportedProtocolGroup
 from comity.node.runtime.config import HostConfig, KeyspaceConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.storage.wal import WriteAheadLog
+from comity.protocols.byzantine import ByzantineCore
 from comity.protocols.byzantine.charter import read_charters
+from comity.protocols.engine.core import EngineCore
 from comity.replica import CoreContext, KeyedProtocol, Members, Protocol, Recovered, SeededRng, View
 from comity.store import layout
 from comity.store.byzantine_machine import ByzantineStateMachine
@@ -58,7 +60,7 @@ class ReplicaFactory:
     engine: Engine
     limits: StoreLimits
     seed: int
-    watch: Callable[[GroupHandle], None] | None = None
+    watch: Callable[[Replica], None] | None = None
     """Told of each keyspace of the catalogue before it starts, by a shell that wants to look on."""
 
     # -- from the start
@@ -71,14 +73,14 @@ class ReplicaFactory:
         if taken is not None:
             raise ValueError(f"keyspaces {name} and {taken.name} collide; rename one")
         protocol = self.protocols[keyspace.replication]
-        if is_viewed(protocol):
+        if not isinstance(protocol, Protocol) or protocol.views:
             raise ValueError(
                 f"keyspace {name} cannot be {keyspace.replication} from the start; create it with KEYSPACE"
             )
         known = tuple(sorted(self.config.members))
         voters = () if self.config.joining else tuple(sorted(member.node for member in known))
         surroundings = self._surroundings(name, Members(voters=voters, known=known), View(0, ()))
-        log = self._log(number, keyspace.replication, keyspace.options, surroundings)
+        log = self._log(number, protocol, keyspace.options, surroundings)
         self.directory.hold(log)
         return log
 
@@ -96,8 +98,10 @@ class ReplicaFactory:
         own = context.node, context.incarnation
         machine = ByzantineStateMachine(number, self.engine, self.limits, own, context.changes)
         recovered = Recovered(records=self.journal.recovered(number), applied=machine.applied)
-        protocol = cast("Protocol", self.protocols["byzantine"])
+        protocol = self.protocols["byzantine"]
+        assert isinstance(protocol, Protocol)
         core = protocol.build(surroundings, first.options, recovered)
+        assert isinstance(core, ByzantineCore)
         log = ByzantineReplica(
             context, self.clients, self.peers, self.jobs, number, first.name, protocol, core, machine
         )
@@ -107,18 +111,20 @@ class ReplicaFactory:
 
     # -- from the catalogue
 
-    def hold(self, keyspace: GroupSpec) -> GroupHandle:
+    def hold(self, keyspace: GroupSpec) -> Replica:
         """Begin to hold a keyspace of the catalogue."""
         number, view = keyspace.number, keyspace.view
         # The log tells a node that joins later who votes, and one whose disk has lost it.
         founds = view.epoch == 1 or self.has_stored(number)
         voters = tuple(sorted(keyspace.founders)) if founds else ()
         members = Members(voters=voters, known=self.directory.default.core.members.known)
-        build: Callable[..., GroupHandle] = partial(self._registers, space=keyspace.space)
-        if is_log(self.protocols[keyspace.replication]):
-            build = partial(self._log, ordered=keyspace.ordered)
+        protocol = self.protocols[keyspace.replication]
         surroundings = self._surroundings(keyspace.name, members, view)
-        served = build(number, keyspace.replication, keyspace.options, surroundings)
+        served: Replica
+        if isinstance(protocol, Protocol):
+            served = self._log(number, protocol, keyspace.options, surroundings, keyspace.ordered)
+        else:
+            served = self._registers(number, protocol, keyspace.options, surroundings, keyspace.space)
         self.directory.hold(served)
         if self.watch is not None:
             self.watch(served)
@@ -126,7 +132,7 @@ class ReplicaFactory:
         self.context.stirred[served.key] = None
         return served
 
-    def serve_here(self, served: GroupHandle) -> None:
+    def serve_here(self, served: Replica) -> None:
         """Let the replica here serve this node's clients."""
         remote = self.directory.remotes.pop(served.number, None)
         self.directory.by_name[served.name.encode()] = served
@@ -222,12 +228,12 @@ class ReplicaFactory:
     def _log(
         self,
         number: int,
-        replication: str,
-        options: dict[str, Any],
+        protocol: Protocol,
+        options: Mapping[str, object],
         surroundings: CoreContext,
         ordered: bool = False,
     ) -> LogReplica:
-        context, protocol = self.context, cast("Protocol", self.protocols[replication])
+        context = self.context
         answers_for = (context.node, context.incarnation)
         dormant = self.config.charters_only  # What the disk has of it may be what a node fails on.
         engine = MemoryEngine() if dormant else self.engine
@@ -244,9 +250,13 @@ class ReplicaFactory:
         return LogReplica(context, self.clients, self.peers, self.jobs, number, name, protocol, core, machine)
 
     def _registers(
-        self, number: int, replication: str, options: dict[str, Any], surroundings: CoreContext, space: str
+        self,
+        number: int,
+        protocol: KeyedProtocol,
+        options: Mapping[str, object],
+        surroundings: CoreContext,
+        space: str,
     ) -> KeyedReplica:
-        protocol = cast("KeyedProtocol", self.protocols[replication])
         machine = KeyedStore(number, self.engine, self.limits)
         machine.restore((record.index, record.data) for record in self.journal.recovered(number))
         semantics = Semantics(protocol.semantics)
@@ -254,6 +264,7 @@ class ReplicaFactory:
         core = protocol.build(surroundings, settings, machine, semantics.meaning)
         parts = self.context, self.clients, self.jobs, number, surroundings.group
         if is_foreign(protocol):
+            assert isinstance(core, EngineCore)
             return ExternalGroup(*parts, protocol, core, machine, semantics, space=space)
         return KeyedReplica(*parts, protocol, core, machine, semantics)
 

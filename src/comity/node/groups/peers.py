@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 import msgspec
 
 from comity.formats.versions import UNNUMBERED, UNTOLD, Formats
-from comity.node.groups.base import REMOTE, GroupHandle
+from comity.node.groups.base import REMOTE
 from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.local import Replica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
@@ -37,7 +38,7 @@ class Peers:
     config: HostConfig
     directory: KeyRouter
     jobs: StorageJobs
-    stirred: Callable[[GroupHandle], None] = field(init=False)
+    stirred: Callable[[Replica], None] = field(init=False)
     """Told of each keyspace whose core has heard something."""
     invited: Callable[[int, str, str], str] = field(init=False)
     """Why a node with that data directory and that invitation is not one that was invited, "" where it may
@@ -276,7 +277,7 @@ class Peers:
     def members_changed(self) -> None:
         """Some group's membership may have changed, and with it whom to link with."""
         links: dict[int, str] = dict(self._introduced)
-        for served in (*self.directory.replicas.values(), *self.directory.chartered.values()):
+        for served in (*self.directory.logs(), *self.directory.chartered.values()):
             for member in served.known():  # A charter has the last word.
                 if member.node != self.context.node and member.peer:
                     links[member.node] = member.peer
@@ -296,7 +297,7 @@ class Peers:
 
     def member(self, node: NodeId) -> Member | None:
         """The addresses of a node, None where they are not known."""
-        for served in self.directory.replicas.values():
+        for served in self.directory.logs():
             for found in served.known():
                 if found.node == node:
                     return found

@@ -10,16 +10,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from comity.keyspaces.options import AnyProtocol
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import NOBODY, CommandGroup
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import PAST, REMOTE, RUN_COMMANDS, GroupHandle
+from comity.node.groups.base import PAST, REMOTE, RUN_COMMANDS, RemoteGroup
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import BEHIND, INDETERMINATE, MOVED, NO_QUORUM, OVERLOADED
-from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, SESSION, View
+from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, SESSION, KeyedProtocol, View
 
 NEW_NS = 1_000_000_000
 """Who was started so lately is asked last: it may have to learn what it has missed."""
@@ -29,7 +30,7 @@ GRACE_NS = 200_000_000
 """The holder gives up first, and knows more of what became of it."""
 
 
-class GroupProxy(GroupHandle):
+class GroupProxy(RemoteGroup):
     """The requests of this node's clients to a keyspace held elsewhere."""
 
     choosy = True
@@ -41,7 +42,7 @@ class GroupProxy(GroupHandle):
         peers: Peers,
         number: int,
         name: str,
-        protocol: Any,
+        protocol: AnyProtocol,
     ) -> None:
         super().__init__(context, number, name, protocol)
         self.key = number | REMOTE
@@ -63,7 +64,7 @@ class GroupProxy(GroupHandle):
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
         """Positions in a log are compared; the protocol joins all others, where it can without a core."""
-        join = max if self.logged else self.protocol.join_tokens
+        join = self.protocol.join_tokens if isinstance(self.protocol, KeyedProtocol) else max
         return join(first, second) if join and first and second else second or first
 
     # -- commands
@@ -256,7 +257,8 @@ class GroupProxy(GroupHandle):
     def status(self) -> dict[str, Any]:
         """For /status."""
         return {
-            **super().status(),
+            "protocol": self.protocol.name,
+            "held": False,
             "epoch": self._epoch,
             "nodes": list(self.holders),
             "waiting_commands": len(self.requests),

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from comity.node.clients.command_info import READ, CommandInfo
-from comity.node.groups.base import REMOTE, GroupHandle
+from comity.node.groups.base import REMOTE, ActiveGroup, GroupHandle, RemoteGroup
+from comity.node.groups.local import ByzantineReplicaBase, LogReplicaBase, Replica
 from comity.store.command_table import keys_of
 from comity.store.scan import LISTING, keyspace_of
 
@@ -13,24 +14,24 @@ from comity.store.scan import LISTING, keyspace_of
 class KeyRouter:
     """All groups that one node knows, and who has which keys."""
 
-    default: GroupHandle
+    default: LogReplicaBase
     """The log of the control group. Keys without a keyspace of their own are there, unless they have
     moved."""
 
     def __init__(self) -> None:
-        self.replicas: dict[int, GroupHandle] = {}
+        self.replicas: dict[int, Replica] = {}
         """Groups that this node holds a replica of, by number."""
         self.lacking: dict[int, str] = {}
         """Groups whose protocol this node does not have, each with a sentence that says so."""
-        self.remotes: dict[int, GroupHandle] = {}
+        self.remotes: dict[int, RemoteGroup] = {}
         """Groups that other nodes serve, by number. This node may still hold a replica from before."""
-        self.departing: dict[int, GroupHandle] = {}
+        self.departing: dict[int, RemoteGroup] = {}
         """Groups that are served here again, and whose commands from before other nodes still answer."""
-        self.by_name: dict[bytes, GroupHandle] = {}
+        self.by_name: dict[bytes, Replica | RemoteGroup] = {}
         """The replica, or the other nodes, that serve a group for this node's clients."""
         self.places: dict[bytes, GroupHandle] = {}
         """Who has the keys of each keyspace beside `default`."""
-        self.chartered: dict[bytes, GroupHandle] = {}
+        self.chartered: dict[bytes, ByzantineReplicaBase] = {}
         """Keyspaces in which the control group has no say, by name."""
         self.rest: GroupHandle
         """Who has those of `default`."""
@@ -47,7 +48,7 @@ class KeyRouter:
         self.ready = False
         self._missing: Collection[bytes] = ()
 
-    def hold(self, served: GroupHandle) -> None:
+    def hold(self, served: Replica) -> None:
         """Begin to hold a replica, and let it serve this node's clients."""
         self.replicas[served.number] = served
         self.by_name[served.name.encode()] = served
@@ -71,22 +72,26 @@ class KeyRouter:
 
     def hand_over(self) -> None:
         """Give leadership of every group to whoever can take it."""
-        for served in self.replicas.values():
-            served.hand_over()
+        for log in self.logs():
+            log.hand_over()
 
     # -- who serves what
 
-    def everyone(self) -> tuple[GroupHandle, ...]:
+    def logs(self) -> list[LogReplicaBase]:
+        """Return the local replicas of all log-replicated groups."""
+        return [replica for replica in self.replicas.values() if replica.logged]
+
+    def everyone(self) -> tuple[ActiveGroup, ...]:
         """Everything that this node's clients may wait for."""
         return (*self.replicas.values(), *self.remotes.values(), *self.departing.values())
 
-    def planned(self, key: int) -> GroupHandle | None:
+    def planned(self, key: int) -> ActiveGroup | None:
         """The group that turns and deadlines are planned for under this key; None where it is gone."""
         if key < REMOTE:
             return self.replicas.get(key)
         return self.remotes.get(key - REMOTE) or self.departing.get(key - REMOTE)
 
-    def known_as(self, number: int) -> list[GroupHandle]:
+    def known_as(self, number: int) -> list[Replica | RemoteGroup]:
         """All that may be waited for in a group."""
         found = (self.replicas.get(number), self.remotes.get(number), self.departing.get(number))
         return [served for served in found if served is not None]

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from comity.node.groups.base import GroupHandle
 from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.local import Replica
 from comity.node.runtime.config import SECOND_NS
 from comity.replica import NEVER
 from comity.replica.logged.core import LoggedCore
@@ -140,7 +140,7 @@ class Reclaimer:
         if self._passes and jobs.unsynced_bytes:
             jobs.sync()
 
-    def _truncate(self, served: GroupHandle, most: int) -> None:
+    def _truncate(self, served: Replica, most: int) -> None:
         """Drop the applied entries of a log that is too large to copy, unless a live follower needs them."""
         core, context = served.core, self.jobs.context
         if isinstance(core, LoggedCore) and not served.installing and core.log.size_bytes > most:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Any
+from typing import TypeVar, cast
 
 from comity.node.runtime.backup_buffer import BackupBuffer
 from comity.node.runtime.config import HostConfig
@@ -18,6 +18,8 @@ from comity.node.runtime.turn import EngineCall, Envelope
 from comity.protocols.engine.contract import Engine, EngineError
 from comity.replica import NodeId
 from comity.store.change_feed import ChangeFeed
+
+Result = TypeVar("Result")
 
 
 class NodeContext:
@@ -113,12 +115,13 @@ class NodeContext:
     def errand(
         self,
         url: str,
-        call: Callable[[Engine], Any],
-        done: Callable[[Any], None],
+        call: Callable[[Engine], Result],
+        done: Callable[[Result], None],
         failed: Callable[[EngineError], None],
     ) -> None:
         """Have the shell call another engine."""
-        self.errands.append(EngineCall(url, call, done, failed))
+        # One queue holds calls with different result types. The signature has matched `done` to `call`.
+        self.errands.append(EngineCall(url, call, cast("Callable[[object], None]", done), failed))
 
     def draw(self, size: int) -> bytes:
         """So many bytes that nobody can guess, where this node was given some."""

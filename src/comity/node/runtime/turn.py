@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from comity.protocols.engine.contract import Engine, EngineError
 from comity.security.chain import Line
@@ -43,8 +43,8 @@ class EngineCall(NamedTuple):
     `failed` with its error."""
 
     url: str
-    call: Callable[[Engine], Any]
-    done: Callable[[Any], None]
+    call: Callable[[Engine], object]
+    done: Callable[[object], None]
     failed: Callable[[EngineError], None]
 
 

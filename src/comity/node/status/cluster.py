@@ -19,7 +19,7 @@ from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import Catalogue
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import ControlGroup
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import Replica
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
@@ -274,7 +274,7 @@ def _told(seen: tuple[int, NodeStatus] | None, now_ns: int) -> dict[str, Any]:
     return {"age_ms": (now_ns - at_ns) // MILLISECOND_NS, "sight": told}
 
 
-def _group(served: GroupHandle) -> GroupStatus:
+def _group(served: Replica) -> GroupStatus:
     """A group as it is here."""
     status = served.status()
     last, peers = status.get("last", 0), status.get("peers", {})

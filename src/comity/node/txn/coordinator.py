@@ -99,7 +99,7 @@ class TxnCoordinator(Commands):
     def _ledgers(self) -> list[TxnTable]:
         """Those of the groups of which this node has a replica, where keys are locked."""
         replicas = self.directory.replicas.values()
-        return [served.machine.context.ledger for served in replicas if served.locking]
+        return [served.machine.context.ledger for served in replicas if served.logged and served.locking]
 
     # -- what clients send
 
@@ -119,7 +119,7 @@ class TxnCoordinator(Commands):
                 return NO_LOG % name
             if each in self.directory.chartered.values():
                 return CHARTERED % name
-            if each.loses:
+            if each.guarantees.may_lose_writes:
                 return LOSES % name
         return None
 

@@ -19,6 +19,7 @@ from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.removals import only_remove
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import LocalReplica
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED, TOO_OLD
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.cross_shard import CrossShardExecutor
@@ -183,7 +184,7 @@ class MultiExec(Commands):
             return self._too_large()
         versions = [(key, version, bucket) for (_, key), (version, bucket) in watches.items()]
         if any(route.scripted for route, _ in commands):
-            if served.core is None:
+            if not isinstance(served, LocalReplica):
                 return SCRIPTS_ELSEWHERE
             self.scripts.transaction(connection, served, route, known, versions, back)
             return None

@@ -20,6 +20,7 @@ from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.dispatch.local import Commands, Handler, always
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
@@ -134,7 +135,7 @@ class ScriptExecutor(Commands):
             self.clients.held.put_back(connection, args)
         elif refusal is not None:
             self.clients.answer(connection, refusal)
-        elif served.core is None:  # Others hold it, and run the script there.
+        elif not isinstance(served, LocalReplica):  # Others hold it, and run the script there.
             whole = args if program.is_function else [b"EVAL", program.text, *args[2:]]
             elsewhere = CommandGroup(
                 connection, served, route, LOG, LINEARIZABLE, [whole], self.context.now_ns
@@ -328,7 +329,7 @@ class ScriptExecutor(Commands):
             if line is None:  # All of it was refused meanwhile.
                 continue
             served = self.directory.serving(number)
-            refusal = self.refusal(served) if served.core is not None else MOVED
+            refusal = self.refusal(served) if isinstance(served, LocalReplica) else MOVED
             while items := line.take():
                 if refusal is HELD:
                     self._return(items)
@@ -339,12 +340,13 @@ class ScriptExecutor(Commands):
                 gone = [item for item in items if item.run.connection.closed]
                 self._answer(gone, [resp.OK] * len(gone))  # To nobody.
                 if wanted := [item for item in items if not item.run.connection.closed]:
+                    assert isinstance(served, LogReplicaBase)  # Any other group was rejected above.
                     self._try(served, line, wanted)
                     break
             if not (line.fresh or line.under_way):
                 del self._lines[number]
 
-    def _try(self, served: GroupHandle, line: SpeculationQueue, items: list[SpeculativeRequest]) -> None:
+    def _try(self, served: LogReplicaBase, line: SpeculationQueue, items: list[SpeculativeRequest]) -> None:
         below = served.machine.context
         below.prefetch([mark for item in items for mark in item.marks if isinstance(mark, bytes)])
         trial = Overlay(below)

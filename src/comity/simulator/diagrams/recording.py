@@ -9,7 +9,7 @@ import msgspec
 
 from comity.checkers import History
 from comity.node import Envelope
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import Replica
 from comity.replica.sim_profiles import DiagramStyle
 from comity.simulator.generate import run_case
 from comity.simulator.runtime.cluster import Cluster
@@ -238,7 +238,7 @@ class _Watch:
                 self.drawn.insert(-1, DiagramStyle(name, COLOURS[len(self.drawn) % len(COLOURS)], ()))
         return self._kinds[name]
 
-    def _follow(self, node: int, group: GroupHandle) -> None:
+    def _follow(self, node: int, group: Replica) -> None:
         if group.name.startswith("group") and not self.cluster.trial.prefix:
             return  # A second keyspace beside `default`.
         core: Any = group.core

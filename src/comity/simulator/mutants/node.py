@@ -50,8 +50,8 @@ def start_with_local_clock(self: Host, *arguments: Any, **options: Any) -> None:
         return answers
 
     _start(self, *arguments, **options)
-    for group in self.directory.replicas.values():
-        group.machine.apply = partial(apply, group.machine.apply)
+    for group in self.directory.logs():
+        group.machine.apply = partial(apply, group.machine.apply)  # type: ignore[method-assign]
 
 
 def admit_again(self: BatchDedupTable, batch: Batch, index: int) -> OriginRow | None:

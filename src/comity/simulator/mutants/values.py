@@ -64,8 +64,9 @@ def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) ->
             context.now_ms = stamped
 
     _start(self, *arguments, **options)
-    for group in self.directory.replicas.values():
-        group.machine.read = partial(read, group.machine.read, vars(group.machine)["_context"])
+    for group in self.directory.logs():
+        machine = group.machine
+        machine.read = partial(read, machine.read, vars(machine)["_context"])  # type: ignore[method-assign]
 
 
 def parted(self: BlockedClients, connection: Any) -> None:

@@ -9,7 +9,7 @@ from typing import Protocol as Interface
 from comity.formats.frames import FrameParser, encode_frame
 from comity.formats.versions import Formats
 from comity.node import Envelope, Host
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
 from comity.protocols import load
 from comity.protocols.plugins import read
@@ -81,7 +81,7 @@ class Environment(ABC):
         """At which delicate moments processes crash -> how many faults ask for it."""
         self.codecs: dict[int, Codec] = {}
         """Of the groups under trial, by their numbers."""
-        self.watchers: list[Callable[[int, GroupHandle], None]] = []
+        self.watchers: list[Callable[[int, Replica], None]] = []
         """Are told of each replica of these groups that a node starts."""
         self.move_failure = ""
         """Why the control group last restarted or abandoned a move of keys, such as a keyspace's creation."""
@@ -101,7 +101,7 @@ class Environment(ABC):
         if event in ("move begins anew", "move given up"):
             self.move_failure = str(fields["reason"])
 
-    def watch(self, node: int, group: GroupHandle) -> None:
+    def watch(self, node: int, group: Replica) -> None:
         """A node has started a replica."""
         if isinstance(group, LogReplica) and not (self.trial.loses and group.number != 0):
             self.oracle.watch(node, group)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
@@ -162,7 +163,7 @@ class Elements:
         """All is quiet: what came into a queue is there, or somebody has it. Raises `ViolationFound`."""
         for key, pushed in self._pushed.items():
             having = [directory.of_key(key.encode()) for directory in directories]
-            served = next((each for each in having if each.logged and each.core is not None), None)
+            served = next((each for each in having if isinstance(each, LogReplicaBase)), None)
             if served is None:
                 continue
             (reply,) = served.machine.read([[b"LRANGE", key.encode(), b"0", b"-1"]], 2)

@@ -7,6 +7,7 @@ from typing import Any
 
 import hiredis
 
+from comity.node.groups.local import LogReplicaBase
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.process import Process
@@ -140,9 +141,9 @@ class Listener:
             return
         for key, kept in self.kept.items():
             served = host.directory.of_key(key.encode())
-            found = served.machine.context.get(key.encode()) if served.awaited is not None else None
+            found = served.machine.context.get(key.encode()) if isinstance(served, LogReplicaBase) else None
             now = found.decode("utf-8", "surrogateescape") if found is not None else None
-            if served.awaited is None or kept != now:
+            if not isinstance(served, LogReplicaBase) or kept != now:
                 raise ViolationFound(
                     "cache", f"{key} is cached as {kept!r} but its value is {now!r}", self.node
                 )

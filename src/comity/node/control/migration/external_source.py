@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import TypeVar
 
 import msgspec
 
@@ -36,6 +36,8 @@ from comity.protocols.engine.contract import (
 )
 from comity.replica import NEVER
 from comity.store.commands.migration import GIVE, given
+
+Result = TypeVar("Result")
 
 AGAIN_NS = 100 * MILLISECOND_NS
 ERASE_AGAIN_NS = 60 * SECOND_NS
@@ -88,8 +90,8 @@ class EngineSource(Source):
                 lambda engine: engine.scan(space, start, end_of(area), most), partial(self._page, area)
             )
 
-    def _call(self, call: Callable[[Engine], Any], then: Callable[[Any], None]) -> None:
-        def done(result: Any) -> None:
+    def _call(self, call: Callable[[Engine], Result], then: Callable[[Result], None]) -> None:
+        def done(result: Result) -> None:
             self._free_ns, self.served.core.trouble = 0, ""
             then(result)
             self.stirred(0)
@@ -131,7 +133,7 @@ class EngineSource(Source):
             key = row.place[PLACE_BYTES:]
             self._keys.pop(key, None)
             try:
-                reply = semantics.read(semantics.payload(2, [[GIVE, key]], key), row.value)
+                reply = semantics.read([[GIVE, key]], key, row.value)
                 self._read.append((key, given(reply)))
             except (ValueError, msgspec.MsgspecError):
                 self.impossible = (

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import cast
 
 import msgspec
 
@@ -110,10 +109,9 @@ class DirtyKeyFeeds:
 
     def ask(self, number: int, asked: DirtyKeysRequest, then: Callable[[DirtyKeysResponse], None]) -> None:
         """Tell the next keys of a source."""
-        found = self.directory.replicas.get(number)
-        if found is None or not found.keyed or number not in self._leaving:
+        served = self.directory.replicas.get(number)
+        if not isinstance(served, KeyedReplica) or number not in self._leaving:
             return  # It is asked again, should this node not have heard of the move yet.
-        served = cast("KeyedReplica", found)
         giver = self._givers.get(number)
         if giver is None or giver.served is not served or giver.move != asked.move:
             if asked.number != 1:
@@ -258,9 +256,13 @@ class RegisterSource(Source):
         if self._reading[key]:
             return
         served = self.served
-        level = served.levels[0]
+        level = served.guarantees.levels[0]
         # Where reads and writes need not meet, all that hold a key are asked.
-        quorum = served.most_holders if level == EVENTUAL and served.protocol.semantics != "lattice" else 0
+        quorum = (
+            served.guarantees.replication_factor
+            if level == EVENTUAL and served.protocol.semantics != "lattice"
+            else 0
+        )
         served.give(key, partial(self._answered, key), self.token, quorum)
 
     def _answered(self, key: bytes, outcome: Outcome) -> None:

@@ -8,8 +8,8 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.control.migration.client_export import ClientExport
-from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import bring
+from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.store.commands.migration import SEAL, brought
 from comity.store.commands.patches import PatchSender, is_large
 from comity.store.layout import Cell
@@ -22,7 +22,7 @@ Leaving = list[tuple[bytes, list[list[bytes]]]]
 class Source(abc.ABC):
     """The keys of one group that are on their way out, while they are written."""
 
-    def __init__(self, served: GroupHandle, prefix: bytes) -> None:
+    def __init__(self, served: LocalReplica, prefix: bytes) -> None:
         self.served = served
         self.prefix = prefix
         """Of all keys that leave."""
@@ -93,7 +93,7 @@ class Source(abc.ABC):
 class LogSource(Source):
     """A replica of a log: once it has applied the seal it knows all that will ever be in it."""
 
-    def __init__(self, served: GroupHandle, prefix: bytes) -> None:
+    def __init__(self, served: LogReplicaBase, prefix: bytes) -> None:
         super().__init__(served, prefix)
         self.machine = served.machine
         self.departure = MigrationCursor(self.machine.context, prefix)

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import cast
 
 import msgspec
 
@@ -30,6 +29,7 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.internal_requests import asker, bring
 from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
@@ -370,7 +370,10 @@ class MigrationWorker:
         size = sum([len(word) for args in commands for word in args])
         connection = asker(self.context)
         if commands[0][0] == GIVE:
-            connection.level, connection.tokens[number] = served.levels[0], self.floors.get(number, b"")
+            connection.level, connection.tokens[number] = (
+                served.guarantees.levels[0],
+                self.floors.get(number, b""),
+            )
         self.under_way += len(commands)
         self.bytes += size
         sent = InflightCopy(served, connection, len(commands), size, self.context.now_ns, keys or [], then)
@@ -471,15 +474,16 @@ class MigrationWorkers:
                 begins = move.stage == CLEARING and driver.move.stage != CLEARING
                 driver.at_stage(move, self._source(name, move, served) if begins else None)
 
-    def _source(self, name: str, move: Migration, served: GroupHandle) -> Source:
+    def _source(self, name: str, move: Migration, served: Replica) -> Source:
         """What leaves a group: where it stays, for it has other keys too, those with the keyspace's name."""
         prefix = f"{name}:".encode() if served.number in move.staying and name != DEFAULT else b""
-        if is_foreign(served.protocol):
-            return EngineSource(cast("ExternalGroup", served), move.since)
-        if served.keyed:
-            target, patient = max(move.targets, default=0), not move.wanted.force
-            return RegisterSource(cast("KeyedReplica", served), prefix, target, self.givers, patient=patient)
-        return LogSource(served, prefix)
+        if served.logged:
+            return LogSource(served, prefix)
+        if isinstance(served, ExternalGroup):
+            return EngineSource(served, move.since)
+        assert isinstance(served, KeyedReplica)
+        target, patient = max(move.targets, default=0), not move.wanted.force
+        return RegisterSource(served, prefix, target, self.givers, patient=patient)
 
     def on_told(self, peer: int, number: int, body: bytes | memoryview) -> None:
         """A holder of registers that leave tells which there are."""
@@ -524,7 +528,7 @@ def _blind_delete(key: bytes) -> list[bytes]:
 
 def _keeps_order(target: GroupHandle) -> bool:
     """What a log was given by this node is done in order, if it is done: others may do it too late."""
-    return target.logged and target.core is not None
+    return isinstance(target, LogReplicaBase)
 
 
 def _same(before: Migration, now: Migration) -> bool:

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TypeVar
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NOBODY, CommandGroup
+from comity.node.clients.manager import ClientManager
+from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
 from comity.node.groups.external.scan import ExternalScan
 from comity.node.groups.keyed.replica import KeyedReplica, refusal_of
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
+from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED, OVERLOADED
 from comity.protocols.engine.contract import Engine, EngineError, Space
 from comity.protocols.engine.core import FENCED, LARGE_BYTES, EngineCore
-from comity.replica import Outcome, Refused
+from comity.replica import KeyedProtocol, Outcome, Refused
+from comity.store.keyed_store import KeyedStore
 from comity.store.scan import LOOKING
+from comity.store.semantics import Semantics
+
+Result = TypeVar("Result")
 
 LISTINGS = 8
 LEFT = resp.error("TRYAGAIN this key has just moved: nothing was done; try again")
@@ -27,8 +34,21 @@ class ExternalGroup(KeyedReplica):
 
     core: EngineCore
 
-    def __init__(self, *parts: Any, space: str) -> None:
-        super().__init__(*parts)
+    def __init__(
+        self,
+        context: NodeContext,
+        clients: ClientManager,
+        jobs: StorageJobs,
+        number: int,
+        name: str,
+        protocol: KeyedProtocol,
+        core: EngineCore,
+        machine: KeyedStore,
+        semantics: Semantics,
+        *,
+        space: str,
+    ) -> None:
+        super().__init__(context, clients, jobs, number, name, protocol, core, machine, semantics)
         self.core.ask, self.core.space = self.call, Space(space, 0)
         self.large_bytes = LARGE_BYTES // 4
         self.listings: dict[ExternalScan, None] = {}
@@ -37,20 +57,21 @@ class ExternalGroup(KeyedReplica):
 
     def call(
         self,
-        call: Callable[[Engine], Any],
-        done: Callable[[Any], None],
+        call: Callable[[Engine], Result],
+        done: Callable[[Result], None],
         failed: Callable[[EngineError], None],
     ) -> None:
         """Have the shell call the engine; a turn follows."""
+        self.context.errand(
+            self.core.options.url, call, self._then_schedule(done), self._then_schedule(failed)
+        )
 
-        def stirring(then: Callable[[Any], None]) -> Callable[[Any], None]:
-            def told(result: Any) -> None:
-                then(result)
-                self.context.stirred[self.key] = None
+    def _then_schedule(self, callback: Callable[[Result], None]) -> Callable[[Result], None]:
+        def on_result(result: Result) -> None:
+            callback(result)
+            self.context.stirred[self.key] = None
 
-            return told
-
-        self.context.errand(self.core.options.url, call, stirring(done), stirring(failed))
+        return on_result
 
     def go_by(self, version: int, *, leaving: bool) -> None:
         """The epoch of a call is the last version of the catalogue by which the keys were served here."""

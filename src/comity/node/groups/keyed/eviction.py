@@ -78,14 +78,20 @@ class LeaderlessEviction:
         weights, self._position = self._scan(self._position)
         self._evict(budget, weights)
         if self._position is None:
-            self.weight = self._counted_bytes * self._nodes() // min(replica.most_holders, self._nodes())
+            self.weight = (
+                self._counted_bytes
+                * self._nodes()
+                // min(replica.guarantees.replication_factor, self._nodes())
+            )
             self._resume_ns = now_ns + max(PAUSE_NS, PAUSE_FACTOR * (now_ns - self._began_ns))
         return STEP_NS
 
     def _part_of(self, excess: int, reachable: Collection[int]) -> int:
         """The bytes of the shard's excess that this replica has to evict."""
         nodes, own = self.replica.core.current.nodes, self.replica.context.node
-        if self.replica.most_holders < len(nodes):  # No replica has all keys, so each evicts some of its own.
+        if self.replica.guarantees.replication_factor < len(
+            nodes
+        ):  # No replica has all keys, so each evicts some of its own.
             return -(-excess // len(nodes))
         first = next((node for node in nodes if node == own or node in reachable), None)
         return excess if first == own else 0

@@ -27,6 +27,7 @@ from comity.replica import NEVER, Answered, KeyOperation, Outcome, ReplicaError
 from comity.replica.upkeep import StabilityCore, TrimmingCore
 from comity.store.keyed_store import CLIENT, Put
 from comity.store.reclaim import Marker, Reclaim
+from comity.store.registers import Registers
 
 MARGIN_MS = 2000
 """Data is reclaimed this long after its deadline: the clock difference at which `clocks-differ` fires."""
@@ -146,7 +147,9 @@ class Reclaimer:
         before_ms, busy = self._agreed_ms(), False
         index.scan(before_ms)
         # Where nodes hold only some of the keys, the coordinator of a write may never index it.
-        if index.first_ms != NEVER or 0 < self.served.most_holders < len(self.served.core.current.nodes):
+        if index.first_ms != NEVER or 0 < self.served.guarantees.replication_factor < len(
+            self.served.core.current.nodes
+        ):
             self._watch(announce=index.first_ms != NEVER)
         if index.first_ms <= context.wall_ms - MARGIN_MS and self._may_write():
             busy = self._reclaim(before_ms if self._stability is None else self._stable(before_ms))
@@ -200,7 +203,9 @@ class Reclaimer:
         if deadline_ms > before_ms:
             self.index.add(key, deadline_ms)
         elif self._trimming is not None:
-            remainder = partial(served.semantics.meaning.unexpired, before_ms=before_ms)
+            registers = served.semantics.meaning
+            assert isinstance(registers, Registers)  # No protocol for CRDTs trims its cells.
+            remainder = partial(registers.unexpired, before_ms=before_ms)
             self._trimming.trim(self.context.now_ns, key, remainder)
         else:
             self._running[key] = len(cell)
@@ -229,5 +234,5 @@ class Reclaimer:
             self._marker = (outcome.token, before_ms)
 
     def _write(self, key: bytes, payload: Reclaim | Marker, then: Callable[[Outcome], None]) -> None:
-        level = self.served.levels[0]
+        level = self.served.guarantees.levels[0]
         self.served.ask(KeyOperation(key=key, payload=payload, writes=True, level=level), then)

@@ -7,6 +7,7 @@ from typing import Protocol
 
 from comity.node.clients.connection import CommandGroup
 from comity.node.clients.manager import ClientManager
+from comity.node.groups.base import GroupGuarantees
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.runtime.context import NodeContext
 from comity.replica import KeyedCore, KeyedProtocol, KeyOperation, Outcome
@@ -26,8 +27,7 @@ class KeyedReplica(Protocol):
     machine: KeyedStore
     semantics: Semantics
     protocol: KeyedProtocol
-    levels: tuple[str, ...]
-    most_holders: int
+    guarantees: GroupGuarantees
 
     def ask(self, operation: KeyOperation, then: Callable[[Outcome], None]) -> int: ...
 

@@ -16,12 +16,13 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import CommandGroup
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import PAST, RUN_COMMANDS, GroupHandle
+from comity.node.groups.base import PAST, RUN_COMMANDS
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.idempotency import BY_A_NODE
 from comity.node.groups.keyed.expiry import Reclaimer
 from comity.node.groups.keyed.listings import Listings
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, ReplyMerger
+from comity.node.groups.local import KeyedReplicaBase
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED
@@ -86,13 +87,10 @@ NOT_TOLD = (
 )
 
 
-class KeyedReplica(GroupHandle):
+class KeyedReplica(KeyedReplicaBase):
     """The operations of one keyspace of registers, from this node's connections to its core and back."""
 
-    keyed = True
     choosy = True
-    core: KeyedCore
-    machine: KeyedStore
     uses: AccessTracker | None = None
     """Recent accesses to keys, while an LRU or LFU eviction policy needs them."""
 
@@ -388,7 +386,7 @@ class KeyedReplica(GroupHandle):
             key=key,
             payload=self.semantics.payload(2, [[GIVE, key]], key),
             writes=False,
-            level=self.levels[0],
+            level=self.guarantees.levels[0],
             token=token or self._floor(),
             read_quorum=quorum,
         )

@@ -4,21 +4,25 @@ requests."""
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import READ
 from comity.node.clients.connection import CommandGroup
+from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.local import ByzantineReplicaBase
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.log.signed_requests import SignedRequests, batch_of
+from comity.node.groups.peers import Peers
 from comity.node.runtime.config import SECOND_NS
+from comity.node.runtime.context import NodeContext
 from comity.protocols.byzantine import ByzantineCore
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, ORDER, Block, Request, read_block
 from comity.protocols.byzantine.state_transfer import SELF
-from comity.replica import NEVER, Committed, SnapshotChunk, SnapshotRead, SnapshotWrite
+from comity.replica import NEVER, Committed, Protocol, SnapshotChunk, SnapshotRead, SnapshotWrite
 from comity.store.batch_dedup import SESSIONS
 from comity.store.batches import Batch, decode_batch, decode_proposal
 from comity.store.byzantine_machine import ByzantineStateMachine
@@ -28,14 +32,25 @@ WORD_BYTES, BATCH_BYTES = 5, 1024
 """What a word of a command, and a batch, take at most beside what they hold."""
 
 
-class ByzantineReplica(LogReplica):
+class ByzantineReplica(LogReplica, ByzantineReplicaBase):
     """The requests of one such keyspace: of stock clients as in any log, and signed orders."""
 
     core: ByzantineCore
     machine: ByzantineStateMachine
 
-    def __init__(self, *given: Any) -> None:
-        super().__init__(*given)
+    def __init__(
+        self,
+        context: NodeContext,
+        clients: ClientManager,
+        peers: Peers,
+        jobs: StorageJobs,
+        number: int,
+        name: str,
+        protocol: Protocol,
+        core: ByzantineCore,
+        machine: ByzantineStateMachine,
+    ) -> None:
+        super().__init__(context, clients, peers, jobs, number, name, protocol, core, machine)
         self.orders = SignedRequests(self.context, self.clients, self.core, self.key)
         self.writes.entry_bytes = 1  # A batch is a request of its own.
         self._members = self.core.members

@@ -12,7 +12,7 @@ from xxhash import xxh3_64_intdigest
 from comity.formats import resp
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.memory_budget import EMPTY_BYTES, MemoryBudget
 from comity.replica import LINEARIZABLE
 from comity.store.access_tracker import FEWEST, AccessTracker
@@ -33,7 +33,7 @@ OVERFULL = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 class Eviction:
     """Keeps one log about as small as it is to be."""
 
-    def __init__(self, log: GroupHandle) -> None:
+    def __init__(self, log: LogReplicaBase) -> None:
         self.log = log
         self.context = log.context
         self.machine = log.machine
@@ -57,8 +57,7 @@ class Eviction:
     @property
     def weight(self) -> int:
         """The approximate size of the keys and values, in bytes."""
-        weight: int = self.machine.context.weight
-        return max(0, weight)
+        return max(0, self.machine.context.weight)
 
     @property
     def size(self) -> int:

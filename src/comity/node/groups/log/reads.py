@@ -12,7 +12,8 @@ from comity.formats import resp
 from comity.node.clients.command_info import READ
 from comity.node.clients.connection import APPLIED, CommandGroup
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
-from comity.node.groups.base import PAST, GroupHandle
+from comity.node.groups.base import PAST
+from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import OVERLOADED
@@ -36,7 +37,7 @@ class ReadIndexRound(msgspec.Struct):
 class ReadPipeline:
     """The reads of one log that are not answered yet."""
 
-    def __init__(self, log: GroupHandle, clients: ClientManager, disk: DiskHealth) -> None:
+    def __init__(self, log: LogReplicaBase, clients: ClientManager, disk: DiskHealth) -> None:
         self.log = log
         self.context = log.context
         self.clients = clients

@@ -10,14 +10,14 @@ what it is: refused if it certainly never reached a log, indeterminate otherwise
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import GroupHandle
 from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.eviction import Eviction
 from comity.node.groups.log.reads import ReadPipeline
 from comity.node.groups.log.tracing import EntryTracer
@@ -32,7 +32,6 @@ from comity.replica import (
     Committed,
     Core,
     EntryKind,
-    Member,
     Operation,
     Outcome,
     Protocol,
@@ -56,11 +55,8 @@ PUT_OFF_TURNS = 2
 """How often in a row applying is put off, at most."""
 
 
-class LogReplica(GroupHandle):
+class LogReplica(LogReplicaBase):
     """The requests of one keyspace on this node, from its connections to its core and back."""
-
-    core: Core
-    machine: StateMachine
 
     def __init__(
         self,
@@ -80,7 +76,6 @@ class LogReplica(GroupHandle):
         self.jobs = jobs
         self.core = core
         self.machine = machine
-        self.awaited = machine.awaited
         self.entries = EntryTracer(self)
         self.followed = self.entries.followed
         self.writes = WritePipeline(self, clients, self.entries)
@@ -277,10 +272,6 @@ class LogReplica(GroupHandle):
         """Note when what is followed leaves for the disk."""
         self.entries.written(records)
 
-    def arrivals(self) -> Collection[bytes]:
-        """The awaited keys to which something came since this was last asked."""
-        return self.machine.arrivals()
-
     def installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
         """A snapshot replaced the state machine: what the batches inside it were answered is not known."""
         self.installing = False
@@ -383,7 +374,7 @@ class LogReplica(GroupHandle):
 
     def hand_over(self) -> None:
         """Give leadership to whoever can take it."""
-        if self.leads and not self.alone and not self.viewed:
+        if self.leads and self.can_hand_over:
             self.administer(TransferLeadership(), _ignore)
 
     @property
@@ -421,18 +412,9 @@ class LogReplica(GroupHandle):
         return self.core.leader == self.context.node
 
     @property
-    def alone(self) -> bool:
-        """Whether nobody else votes."""
-        return len(self.core.members.voters) < 2
-
-    @property
     def idle(self) -> bool:
         """Whether no batch of this node's clients is unanswered."""
         return not self.writes.pending
-
-    def known(self) -> Sequence[Member]:
-        """The members and their addresses."""
-        return self.core.members.known
 
     def health(self) -> str:
         """Why this keyspace cannot be served now, "" when it can."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime import messages
 from comity.node.runtime.messages import Traced
 from comity.node.runtime.spans import ActiveSpan, SpanContext, read_mark
@@ -27,7 +27,7 @@ class Entry(msgspec.Struct, eq=False):
 class EntryTracer:
     """Those of one log, as this node has them."""
 
-    def __init__(self, log: GroupHandle) -> None:
+    def __init__(self, log: LogReplicaBase) -> None:
         self.log = log
         self.spans = log.context.spans
         self.followed: dict[int, Entry] = {}

@@ -14,7 +14,8 @@ import msgspec
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import CommandGroup
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import PAST, GroupHandle
+from comity.node.groups.base import PAST
+from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.runtime import messages
@@ -85,7 +86,7 @@ class Forwarded(NamedTuple):
 class WritePipeline:
     """The writes of one log on this node, until they are applied here and answered."""
 
-    def __init__(self, log: GroupHandle, clients: ClientManager, entries: EntryTracer) -> None:
+    def __init__(self, log: LogReplicaBase, clients: ClientManager, entries: EntryTracer) -> None:
         self.log = log
         self.entries = entries
         self.context = log.context

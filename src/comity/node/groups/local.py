@@ -1,0 +1,232 @@
+"""The typed interfaces of the replicas on this node: the seam between the node, the protocols and the store.
+
+The implementations, `LogReplica` and `KeyedReplica`, depend on the router, the peers and the storage jobs.
+Those modules therefore use the base classes defined here.
+"""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Callable, Collection, Sequence
+from typing import Literal
+
+from comity.keyspaces.options import AnyProtocol
+from comity.node.groups.base import ActiveGroup
+from comity.node.runtime.context import NodeContext
+from comity.protocols.byzantine import ByzantineCore
+from comity.replica import (
+    Committed,
+    Core,
+    KeyedCore,
+    KeyedProtocol,
+    Member,
+    Operation,
+    Outcome,
+    Protocol,
+    Record,
+    SnapshotRead,
+    SnapshotWrite,
+    View,
+)
+from comity.store.keyed_store import KeyedStore
+from comity.store.scan import COUNTED_EXACTLY
+from comity.store.state_machine import StateMachine
+
+MAX_SKEW_MS = 5_000
+"""The largest lead of a log's clock over this node's clock that is attributed to ordinary clock skew."""
+
+
+class LocalReplica(ActiveGroup):
+    """A replica on this node: a protocol core, its stored state, and the client requests that wait for it."""
+
+    core: Core | KeyedCore
+    machine: StateMachine | KeyedStore
+    committed: Collection[Committed] = ()
+    """The log entries that are committed but not yet applied."""
+    followed: Collection[int] = ()
+    """The indexes of the log entries that belong to a traced request."""
+    lags = False
+    """Whether so much remains to be applied that clients would wait a long time."""
+
+    def __init__(self, context: NodeContext, number: int, name: str, protocol: AnyProtocol) -> None:
+        super().__init__(context, number, name, protocol)
+        self.asked: dict[int, Callable[[Outcome], None]] = {}
+        """The callback of each request that the core has not answered yet, by request ID."""
+        self.installing = False
+        """Whether a snapshot is about to replace the state."""
+        self.arriving = False
+        """Whether this node still proxies its clients to other replicas, so no client waits for this one."""
+        self.leader = 0
+        """The leader as of the last `push`, or 0 if there is none or the protocol has none."""
+        self.commands = 0
+        """The number of commands submitted to this replica since it started."""
+
+    # -- the event loop
+
+    @abc.abstractmethod
+    def push(self, now_ns: int) -> None:
+        """Pass pending requests to the core. The event loop calls this before it collects the effects."""
+
+    def records(self) -> Sequence[Record]:
+        """Return the WAL records of this turn that do not come from the core."""
+        return ()
+
+    def journaled(self, records: Sequence[Record]) -> None:
+        """Record in the traces of `followed` entries that these records were handed to the WAL."""
+
+    def commit(self, entries: Sequence[Committed]) -> None:
+        """Queue committed entries to be applied in order."""
+        raise AssertionError(f"keyspace {self.name} has no log and was given {len(entries)} entries")
+
+    def put_off(self) -> bool:
+        """Return whether to postpone `apply`, so that this turn's messages and WAL write go out first."""
+        return False
+
+    def apply(self, now_ns: int, most: int) -> bool:
+        """Apply about `most` bytes of committed entries. Return whether more can be applied right away."""
+        return False
+
+    def snapshot(self, request: SnapshotRead | SnapshotWrite) -> None:
+        """Read or stage a chunk of a snapshot on behalf of the core."""
+        raise AssertionError(f"keyspace {self.name} has no snapshots")
+
+    # -- compaction of the WAL
+
+    @abc.abstractmethod
+    def compact(self, now_ns: int) -> None:
+        """Release the WAL records whose effects are durable, after the storage engine has been synced."""
+
+    @abc.abstractmethod
+    def compaction_index(self) -> int:
+        """Return the index up to which this replica no longer needs its WAL records."""
+
+    def checkpoint(self) -> Sequence[Record]:
+        """Return the records with which a new WAL segment must begin."""
+        return ()
+
+    def copied(self, most_bytes: int) -> Sequence[Record]:
+        """Return all retained log entries for copying into a new segment, or none if they are too large."""
+        return ()
+
+    # -- membership and migration
+
+    def adopt(self, view: View) -> None:
+        """Pass a view from the metadata group to the core."""
+        self.core.view(self.context.now_ns, view)
+        self.context.stirred[self.key] = None
+
+    @property
+    @abc.abstractmethod
+    def view(self) -> View | None:
+        """The core's current view, or None if the protocol manages its own membership."""
+
+    @property
+    def leads(self) -> bool:
+        """Whether this replica is the leader of its group."""
+        return False
+
+    @property
+    def drives(self) -> bool:
+        """Whether this replica may start migrating the group's keys to another group."""
+        return self.leads
+
+    @property
+    def follows(self) -> bool:
+        """Whether this replica still receives the group's writes, and so can continue a migration."""
+        return True
+
+    def go_by(self, version: int, *, leaving: bool) -> None:
+        """Record the catalogue version under which commands run, and whether the keys are being migrated."""
+
+    # -- introspection
+
+    def size(self) -> int:
+        """Return the approximate size of all keys in bytes, or 0 if it is not known."""
+        return 0
+
+    def ahead_ms(self) -> int:
+        """Return how far a log's clock is ahead of this node's, or 0 if clock skew can explain it."""
+        return 0
+
+    def health(self) -> str:
+        """Return the reason why this replica cannot serve requests now, or "" if it can."""
+        return ""
+
+    @abc.abstractmethod
+    def count_keys(self, most: int = COUNTED_EXACTLY) -> tuple[int | None, bool]:
+        """Return the number of keys, or None if unknown, and whether it is exact. Scan at most `most`."""
+
+    @abc.abstractmethod
+    def digest(self) -> tuple[int, bytes]:
+        """Return the applied index and a digest of all the data in this replica."""
+
+    @abc.abstractmethod
+    def check(self) -> None:
+        """Check the invariants of the core and of the request bookkeeping."""
+
+
+class LogReplicaBase(LocalReplica):
+    """The interface of a replica whose protocol orders all writes in one log."""
+
+    logged: Literal[True]
+    keyed: Literal[False] = False
+    protocol: Protocol
+    core: Core
+    machine: StateMachine
+    administering = 0
+    """The number of membership changes and leadership transfers in progress."""
+
+    @property
+    def tells(self) -> bool:
+        """Always true, because the replica applies every write."""
+        return True
+
+    @property
+    def can_hand_over(self) -> bool:
+        """Whether leadership can be transferred: the protocol elects its leader and has another voter."""
+        return not self.viewed and len(self.core.members.voters) > 1
+
+    def known(self) -> Sequence[Member]:
+        """Return the members that the core knows, with their addresses."""
+        return self.core.members.known
+
+    def ahead_ms(self) -> int:
+        """Return how far the log's clock is ahead of this node's, or 0 if clock skew can explain it."""
+        ahead_ms = self.machine.stamp_ms - self.context.wall_ms
+        return ahead_ms if ahead_ms > MAX_SKEW_MS else 0
+
+    @abc.abstractmethod
+    def administer(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
+        """Start a membership change or a leadership transfer. `done` is called in a later turn."""
+
+    @abc.abstractmethod
+    def hand_over(self) -> None:
+        """Transfer leadership to another voter, if this replica leads and the protocol elects its leader."""
+
+    @abc.abstractmethod
+    def watch(self, serves: bool) -> None:
+        """Turn notifications about changed keys on or off. They are off while a migration fills the group."""
+
+    @abc.abstractmethod
+    def installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
+        """Resume after a snapshot at `index` was installed. `replaces` discards the old history as well."""
+
+
+class ByzantineReplicaBase(LogReplicaBase):
+    """The interface of a replica of a Byzantine keyspace."""
+
+    core: ByzantineCore
+
+
+class KeyedReplicaBase(LocalReplica):
+    """The interface of a replica whose protocol replicates each key separately, without a log."""
+
+    logged: Literal[False]
+    keyed: Literal[True] = True
+    protocol: KeyedProtocol
+    core: KeyedCore
+    machine: KeyedStore
+
+
+Replica = LogReplicaBase | KeyedReplicaBase
+"""Any local replica. A test of `logged` or `keyed` narrows the types of its core and its state machine."""
