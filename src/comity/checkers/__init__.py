@@ -1,18 +1,19 @@
-"""What does a history really guarantee? From recorded operations to a verdict.
+"""Consistency checkers for recorded histories, in the style of Jepsen, Knossos and Elle.
 
     reading = open_history("history.edn")
     analysis = analyse(reading.history, "register", semantics=reading.semantics)
     print(analysis.strongest, analysis.explanation)
 
-`check_history` asks for linearizability alone. A verdict is valid, violation (with a small witness) or
-unknown (a limit was reached). Input that cannot be understood raises; nothing half-read is ever called
-valid.
+`check_history` checks linearizability only. A verdict is valid, violation (with a small witness) or unknown
+(a limit was reached). Malformed input raises an error; a partly read history is never reported as valid.
 
-`history` has the events and operations, `inputs` a module for each format, `datatypes` what objects do.
-`linearizability`, `registers` and `transactions` decide models; `models` says which implies which, and
-`analysis` asks them all. `report` tells people. Nothing here knows the rest of comity: any store can be
-judged. A new format is a module in `inputs` and its entry there; a new data type an entry in
-`datatypes.DATA_TYPES`. Whatever is clever has a slow twin in the tests that it is compared with.
+`history` defines events and operations, `inputs` parses file formats, and `datatypes` holds the sequential
+specifications. `linearizability`, `registers` and `transactions` check consistency models, `models` says
+which model implies which, and `analysis` runs them all. `report` renders the results. The package does not
+depend on the rest of comity, so it can check any store.
+
+To add a format, add a module to `inputs` and an entry to `inputs.FORMATS`. To add a data type, add an entry
+to `datatypes.DATA_TYPES`. The tests compare every optimized algorithm with a brute-force reference.
 """
 
 from __future__ import annotations
@@ -112,10 +113,10 @@ __all__ = [
 def check_history(
     history: History, model_name: str | DataType = "kv", limits: Limits | None = None
 ) -> Report:
-    """Is `history` linearizable as the named data type, or as one of your own?
+    """Check whether `history` is linearizable with respect to a data type.
 
-    model_name: a name of `DATA_TYPES` ("commands" is "kv"), or a `DataType` with options. Raises
-    `UnsuitableHistory` for a name or a history that cannot be judged.
+    `model_name` is a key of `DATA_TYPES` ("commands" is an alias of "kv") or a `DataType` instance. Raises
+    `UnsuitableHistory` if the name is unknown or the history does not fit the type.
     """
     if model_name in TRANSACTION_TYPES:
         raise UnsuitableHistory(

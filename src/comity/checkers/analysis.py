@@ -1,4 +1,4 @@
-"""Every model that applies, asked of one history: what holds, what does not, and why."""
+"""Checks a history against every applicable consistency model and combines the verdicts."""
 
 from __future__ import annotations
 
@@ -19,43 +19,44 @@ from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Limits, Report, Status, Verdict
 
 MODEST_STATES = 1_000
-"""How many steps back the search for a sequential order takes where no model was asked for by name."""
+"""State limit of the sequential-consistency search when the caller named no models."""
 STALENESS_OPERATIONS = 300_000
-"""Up to so many it is told how stale the reads are: it costs as much as the check itself."""
+"""Longest history for which staleness is measured; measuring costs as much as the check itself."""
 KNOWN = (*MODELS, *ON_REQUEST)
 NOTHING_TESTED = "nothing was tested: no operation in the history received a response"
 PARALLEL_FROM = 50_000
-"""Operations from which on more than one process is worth its start."""
+"""Minimum history length, in operations, at which starting worker processes pays off."""
 
 
 class Analysis(msgspec.Struct, frozen=True, kw_only=True):
-    """What a history guarantees."""
+    """The result of checking one history against several consistency models."""
 
     data_type: str
     models: dict[str, Status]
-    """A status for every model that applies, or that was asked for."""
+    """The status of each requested model, or of each applicable model if none was requested."""
     strongest: list[str]
-    """The valid ones that no other valid one implies."""
+    """The valid models that no other valid model implies."""
     anomalies: list[str]
-    """Names of what was found."""
+    """Names of the anomalies found."""
     verdicts: tuple[Verdict, ...]
-    """Violations first, then what is unknown."""
+    """Verdicts that are not valid: violations first, then undecided checks."""
     operations: int
     keys: int
     seconds: float
-    """Of checking alone, by `Limits.clock_ns`."""
+    """Time spent checking, excluding parsing, as measured by `Limits.clock_ns`."""
     established: str
-    """In words."""
+    """A one-sentence summary of which models hold and which do not."""
     statistics: dict[str, int | str] = {}
     staleness: Staleness | None = None
-    """Of registers, where linearizable, regular or safe is asked for and some order explains every read."""
+    """Bounds on k-atomicity. Set for register histories if linearizable, regular or safe was checked and
+    every read can be explained by some order.
+    """
     tested: bool = True
-    """Whether any operation says something. Where none does, every model holds and no one is the wiser."""
+    """False if no operation received a response, in which case every model holds vacuously."""
 
     @property
     def status(self) -> Status:
-        """Untested if no operation says anything; violation if any model is violated, else unknown if any
-        is, else valid."""
+        """Return the overall status: the first that applies of untested, violation, unknown and valid."""
         if not self.tested:
             return Status.UNTESTED
         for status in (Status.VIOLATION, Status.UNKNOWN):
@@ -65,16 +66,16 @@ class Analysis(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def exit_status(self) -> int:
-        """For a command line: see docs/reference/cli.md. (2 is for input that cannot be used.)"""
+        """Return the CLI exit code (see docs/reference/cli.md). Code 2 is reserved for unusable input."""
         return {Status.VALID: 0, Status.VIOLATION: 1, Status.UNKNOWN: 3, Status.UNTESTED: 4}[self.status]
 
     @property
     def explanation(self) -> str:
-        """The words of the verdict to look at first, or what was established."""
+        """Return the first verdict's explanation, or the summary if there are no verdicts."""
         return self.verdicts[0].explanation if self.verdicts else self.established
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values for `json`."""
+        """Return the analysis as JSON-serializable values."""
         return {
             "status": self.status.value,
             "models": {name: status.value for name, status in self.models.items()},
@@ -92,7 +93,7 @@ class Analysis(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def models_for(history: History, data_type: str | DataType, semantics: Semantics) -> tuple[str, ...]:
-    """The models that apply to a history of that type."""
+    """Return the consistency models that apply to a history of the given data type."""
     if data_type in TRANSACTION_TYPES:
         return TRANSACTIONAL
     if _is_plain(data_type) and registers.applies(history, semantics):
@@ -110,10 +111,10 @@ def analyse(
     jobs: int = 1,
     backend: str = "loky",
 ) -> Analysis:
-    """Which models hold of `history`, read as operations on `data_type`.
+    """Check which consistency models `history` satisfies, treating it as operations on `data_type`.
 
-    models: only these. jobs: processes that check keys side by side, on `backend`. Raises
-    `UnsuitableHistory` for a type or a model that cannot judge it.
+    `models` restricts the check to the named models. `jobs` worker processes of `backend` check keys in
+    parallel. Raises `UnsuitableHistory` if the data type or a model does not apply to the history.
     """
     chosen = _Analysis(history, data_type, semantics or Semantics(), limits or Limits(), jobs, backend)
     return chosen.run(models)
@@ -202,7 +203,7 @@ class _Analysis:
         if plain and {"linearizable", *ON_REQUEST} & set(wanted):
             self._how_stale(models)
         if left and not plain:
-            # Exponential, and mostly a question nobody asked: unless it was, a modest effort.
+            # This search is exponential, so keep it short unless the caller asked for the model.
             limits = self.limits
             if not self.asked:
                 limits = msgspec.structs.replace(limits, states=min(limits.states, MODEST_STATES))
@@ -251,7 +252,7 @@ class _Analysis:
 def analysis_of(
     name: str, models: dict[str, Status], verdicts: Sequence[Verdict], *, tested: bool, **figures: Any
 ) -> Analysis:
-    """What these verdicts on a data type come to. figures: the other fields."""
+    """Combine the verdicts for the data type `name` into an `Analysis`; `figures` holds its other fields."""
     ordered = sorted(
         verdicts, key=lambda verdict: (verdict.status is Status.UNKNOWN, len(verdict.witness) > 50)
     )
@@ -270,7 +271,7 @@ def analysis_of(
 
 
 def says_something(operation: Operation, semantics: Semantics) -> bool:
-    """Whether it was answered, be it by a comparison that failed."""
+    """Return True if the operation succeeded, or is a cas whose failure means that the comparison failed."""
     if operation.outcome is Outcome.FAIL:
         return operation.f == "cas" and semantics.failed_cas == "compare-failed"
     return operation.outcome is Outcome.OK
@@ -297,7 +298,7 @@ def _broken_by(verdict: Verdict) -> Sequence[str]:
 
 
 def _meant(name: str) -> str:
-    """What somebody who asked for a model of that name may have wanted."""
+    """Return a hint for the error message about an unknown model name."""
     if name in DATA_TYPES or name in TRANSACTION_TYPES:
         return f"it is a data type, so pass --type {name}; the models are {', '.join(KNOWN)}"
     near = get_close_matches(name, KNOWN, 1)

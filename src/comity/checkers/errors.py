@@ -1,4 +1,4 @@
-"""What can be wrong with a history before any model is asked."""
+"""Errors for input that cannot be checked."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ class CheckerError(Exception):
 
 
 class HistoryError(CheckerError):
-    """The input is not a history. Nothing of it has been checked.
+    """The input is not a well-formed history, and none of it has been checked.
 
-    reason: what is wrong. source, line: where (line counts from 1; 0 where there are no lines).
+    `source` and `line` locate the problem. Lines count from 1; 0 means no line number.
     """
 
     def __init__(self, reason: str, source: str = "", line: int = 0) -> None:
@@ -21,9 +21,11 @@ class HistoryError(CheckerError):
         self.line = line
 
     def at(self, source: str, line: int) -> HistoryError:
-        """The same error, with the place it was found at."""
+        """Return a copy of this error with the given location."""
         return HistoryError(self.reason, source, line)
 
 
 class UnsuitableHistory(CheckerError):
-    """A sound history that the chosen data type cannot judge, such as an operation it does not have."""
+    """The history is well formed but does not fit the data type, for example because of an unsupported
+    operation.
+    """

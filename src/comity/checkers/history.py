@@ -1,10 +1,9 @@
-"""Histories: what processes asked of a system, and what they were told, in real-time order.
+"""Histories: the invocations and completions of client operations, in real-time order.
 
-The shape is the one Jepsen made common: every operation begins with an `invoke` event and ends with
-`ok` (it happened between the two events), `fail` (it did not happen) or `info` (nobody knows: it
-happens at some time after its invocation, perhaps after everything else, or never). An operation
-without a completion is indeterminate like an `info`. The order of events is the order they are given
-in; their times are for people and are never used to sort.
+The format is Jepsen's. Each operation starts with an `invoke` event and ends with `ok` (it took effect
+between the two events), `fail` (it did not take effect) or `info` (indeterminate: it may take effect at any
+time after its invocation, or never). An operation without a completion is indeterminate too. Events are
+ordered by their position; timestamps are only for display.
 """
 
 from __future__ import annotations
@@ -19,13 +18,13 @@ import msgspec
 from comity.checkers.errors import HistoryError
 
 NEMESIS = "nemesis"
-"""The process under which faults are noted. Its events are kept beside the operations."""
+"""The process name for fault-injection events, which are stored separately from operations."""
 
 Process = int | str
 
 
 class EventType(enum.StrEnum):
-    """The four kinds of event."""
+    """The type of a history event, as in Jepsen."""
 
     INVOKE = "invoke"
     OK = "ok"
@@ -34,7 +33,7 @@ class EventType(enum.StrEnum):
 
 
 class Outcome(enum.StrEnum):
-    """What is known of an operation: it happened, it did not, or neither."""
+    """Whether an operation took effect (ok), did not (fail), or is indeterminate (info)."""
 
     OK = "ok"
     FAIL = "fail"
@@ -45,52 +44,56 @@ _OUTCOMES = {EventType(outcome.value): outcome for outcome in Outcome}
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
-    """One line of a history."""
+    """An invocation or completion in a history."""
 
     process: Process
-    """Who asks. A process has at most one open operation."""
+    """The client process. A process has at most one pending operation."""
     type: EventType
     f: str
     """The operation's name, such as "read"."""
     key: Any = None
-    """The object, None where there is only one."""
+    """The key of the object, or None if the history has only one object."""
     value: Any = None
     """An argument (invoke) or a result (ok); any JSON value, with lists as tuples (see `freeze`)."""
     time: int | None = None
-    """Nanoseconds, or an index; None where unknown."""
+    """A timestamp in nanoseconds or an event index; None if unknown."""
 
 
 class Operation(msgspec.Struct, frozen=True, gc=False):
-    """An invocation and what became of it."""
+    """An invocation paired with its completion."""
 
     index: int
-    """Its place among the operations of the history, by invocation, from 0."""
+    """The operation's 0-based position in the history, in invocation order."""
     process: Process
     f: str
     key: Any
     value: Any
-    """What it was asked with."""
+    """The argument of the invocation."""
     result: Any
-    """What it returned; only an ok operation has one."""
+    """The return value; None unless the outcome is ok."""
     outcome: Outcome
     invoked: int
     completed: int | None
-    """The places of its two events in the history, from 0; completed is None where no completion was ever
-    seen. The completion of an indeterminate operation means nothing."""
+    """`invoked` and `completed` are 0-based event indices. `completed` is None if no completion was recorded,
+    and does not bound when an indeterminate operation takes effect.
+    """
     invoked_ns: int | None = None
     completed_ns: int | None = None
-    """The times of those events, where known."""
+    """Timestamps of the invocation and the completion, if known."""
 
 
 class Table(tuple[tuple[Any, Any], ...]):
-    """A frozen mapping inside a value: its (key, value) pairs in one canonical order."""
+    """An immutable, hashable mapping: (key, value) pairs in canonical order."""
 
     __slots__ = ()
 
 
 def freeze(value: Any) -> Any:
-    """`value` in the hashable form histories keep: lists become tuples, mappings `Table`s, sets
-    frozensets, bytes their UTF-8 text. Raises `HistoryError` for anything JSON has no place for."""
+    """Convert `value` to the hashable form that histories store.
+
+    Lists become tuples, mappings `Table`s, sets frozensets, and bytes UTF-8 text. Raises `HistoryError` for
+    other types that JSON cannot represent.
+    """
     if value is None or isinstance(value, str | int | float):
         return value
     if isinstance(value, Table | frozenset):
@@ -113,7 +116,7 @@ def freeze(value: Any) -> Any:
 
 
 def thaw(value: Any) -> Any:
-    """The JSON form of a frozen value: tuples as lists, sets as sorted lists, `Table`s as objects."""
+    """Convert a frozen value back to JSON form: tuples to lists, sets to sorted lists, `Table`s to dicts."""
     if isinstance(value, Table):
         return {str(key): thaw(item) for key, item in value}
     if isinstance(value, tuple):
@@ -124,15 +127,15 @@ def thaw(value: Any) -> Any:
 
 
 def canonical(value: Any) -> tuple[str, str]:
-    """A key that sorts any frozen values, of whatever types."""
+    """Return a sort key that orders frozen values of mixed types."""
     return type(value).__name__, repr(value)
 
 
 class History:
-    """A complete history. Make one with `HistoryBuilder`, `Recorder` or `read_history`.
+    """A complete history, as built by `HistoryBuilder`, `Recorder` or `read_history`.
 
-    operations: by invocation. faults: the nemesis's events with the place each has among all events.
-    events: how many events there are.
+    `operations` is in invocation order, `faults` holds (event index, event) for each nemesis event, and
+    `event_count` is the total number of events.
     """
 
     def __init__(
@@ -144,20 +147,20 @@ class History:
 
     @classmethod
     def of(cls, events: Iterable[Event]) -> History:
-        """The history of these events. Raises `HistoryError` where they are none."""
+        """Build a history from events. Raises `HistoryError` if they are not well formed."""
         builder = HistoryBuilder()
         for event in events:
             builder.add(event)
         return builder.build()
 
     recording: ClassVar[Callable[..., Any]]
-    """The first release's name for `Recording`. The package sets it, because that class imports this one."""
+    """The first release's alias of `Recording`. The package assigns it, to avoid an import cycle."""
 
     def __len__(self) -> int:
         return len(self.operations)
 
     def events(self) -> Iterator[Event]:
-        """The events again, in order."""
+        """Reconstruct the events, in order."""
         places: list[tuple[int, Event]] = list(self.faults)
         for o in self.operations:
             begun = Event(o.process, EventType.INVOKE, o.f, o.key, o.value, o.invoked_ns)
@@ -170,15 +173,15 @@ class History:
         return (event for _, event in places)
 
     def all_processes(self) -> list[Process]:
-        """Every process that did something, in order of its first invocation."""
+        """Return every process, in order of first invocation."""
         return list(dict.fromkeys(operation.process for operation in self.operations))
 
     def all_keys(self) -> list[Hashable]:
-        """Every key, in order of its first invocation."""
+        """Return every key, in order of first invocation."""
         return list(dict.fromkeys(operation.key for operation in self.operations))
 
     def outcomes(self) -> dict[str, int]:
-        """How many operations came to each outcome."""
+        """Return the number of operations with each outcome."""
         counts = {outcome.value: 0 for outcome in Outcome}
         for operation in self.operations:
             counts[operation.outcome.value] += 1
@@ -187,10 +190,9 @@ class History:
     def with_final_reads(
         self, values: Mapping[Any, Any], f: str = "read", time_ns: int | None = None
     ) -> History:
-        """A new history: these events, then one read of every key of `values` that returned its value.
+        """Return a copy of the history followed by one ok read for each key and value in `values`.
 
-        With the final reads in it, linearizability says that every acknowledged write is explained by
-        what was found at the end: it is there, or was overwritten, or its loss is the violation.
+        With these final reads, a lost acknowledged write becomes a linearizability violation.
         """
         known = {process for process in self.all_processes() if isinstance(process, int)}
         process = max(known, default=-1) + 1
@@ -210,10 +212,10 @@ class _Open(msgspec.Struct, gc=False):
 
 
 class HistoryBuilder:
-    """Events in, a `History` out; refuses what is not one at the event where it shows.
+    """Builds a `History` from events, rejecting the first event that makes it malformed.
 
-    reuse: whether a process may go on after an operation of unknown outcome. It should not: that
-    operation is still open, and the order of the process's operations means nothing afterwards.
+    `reuse` lets a process continue after an indeterminate operation. Avoid it if possible: that operation is
+    still pending, so the process's program order loses its meaning.
     """
 
     def __init__(self, reuse: bool = False) -> None:
@@ -226,7 +228,9 @@ class HistoryBuilder:
         self._count = 0
 
     def add(self, event: Event) -> None:
-        """The next event in real-time order. Raises `HistoryError`; the builder is then as before."""
+        """Append the next event in real-time order. Raises `HistoryError` and leaves the builder unchanged if
+        it is invalid.
+        """
         process = event.process
         if process == NEMESIS:
             self._faults.append((self._count, event))
@@ -280,12 +284,12 @@ class HistoryBuilder:
         self._operations.append(operation)
 
     def take(self) -> list[Operation]:
-        """The operations completed since this was last called; they are forgotten, and so are faults."""
+        """Remove and return the operations completed so far, and discard the recorded faults."""
         taken, self._operations, self._faults = self._operations, [], []
         return taken
 
     def build(self) -> History:
-        """Everything added so far; what is still open is of unknown outcome."""
+        """Return the history so far. Pending operations become indeterminate."""
         operations = list(self._operations)
         for process, begun in self._open.items():
             asked = begun.event

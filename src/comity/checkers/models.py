@@ -1,7 +1,7 @@
-"""The consistency models by name, what each implies, and the strongest ones that hold.
+"""The names of the consistency models and the implications between them.
 
-The names are those of `--model`, of JSON and of the docs. What each means is stated in
-docs/reference/consistency-models.md and implemented literally by the brute-force twins of the tests.
+The same names are used by `--model`, the JSON output and the docs. The models are defined in
+docs/reference/consistency-models.md, which the tests' brute-force checkers implement literally.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SINGLE_OBJECT: Final = (
     "writes-follow-reads",
     "eventual",
 )
-"""Models of histories of single operations, stronger ones before weaker ones."""
+"""Non-transactional models, strongest first."""
 
 TRANSACTIONAL: Final = (
     "strict-serializable",
@@ -40,12 +40,12 @@ TRANSACTIONAL: Final = (
     "read-committed",
     "read-uncommitted",
 )
-"""Models of histories of transactions, stronger ones before weaker ones."""
+"""Transactional isolation levels, strongest first."""
 
 MODELS: Final = (*SINGLE_OBJECT, *TRANSACTIONAL)
 
 ON_REQUEST: Final = ("regular", "safe")
-"""Models of registers that are judged only where they are asked for by name."""
+"""Register models that are checked only when requested by name."""
 
 IMPLIES: Final[Mapping[str, tuple[str, ...]]] = {
     "linearizable": ("sequential", "regular"),
@@ -74,9 +74,9 @@ IMPLIES: Final[Mapping[str, tuple[str, ...]]] = {
     "read-committed": ("read-uncommitted",),
     "read-uncommitted": (),
 }
-"""Model -> the next weaker ones: whatever satisfies the first satisfies the others.
+"""Maps each model to the models that it directly implies.
 
-Of `eventual` only its base is implied: whether final reads agree is a question of its own.
+Only the safety part of `eventual` is implied; agreement of the final reads is checked separately.
 """
 
 
@@ -92,16 +92,16 @@ LEVELS: Final[Mapping[str, tuple[str, ...]]] = {
     "session": ("read-your-writes", "monotonic-reads", "monotonic-writes", "writes-follow-reads"),
     "eventual": ("eventual",),
 }
-"""Read level of the store below linearizable -> the models a history of its clients must have.
+"""Maps each of comity's read levels below linearizable to the models that client histories must satisfy.
 
-The store's `causal` is causal+ (Lloyd et al. 2011): replicas that answer alone have to agree in the end, so
-the writes of a conflict get one order everywhere, and who had read the loser sees the winner. That is causal
-convergence, and not causal memory, which the checkers call `causal`.
+The `causal` level is causal+ (Lloyd et al. 2011): replicas must converge, so conflicting writes get one
+global order, and a client that read the losing write later sees the winner. That is `causal-convergence`, not
+causal memory, which the checkers call `causal`.
 """
 
 
 def weaker_than(model: str) -> frozenset[str]:
-    """Every model that `model` implies, itself included."""
+    """Return every model that `model` implies, including itself."""
     found: set[str] = set()
     waiting = [model]
     while waiting:
@@ -113,13 +113,15 @@ def weaker_than(model: str) -> frozenset[str]:
 
 
 def strongest(models: Mapping[str, Status]) -> list[str]:
-    """The valid models that no other valid model implies, in the order of `MODELS` and `ON_REQUEST`."""
+    """Return the valid models that no other valid model implies, in the order of `MODELS` and
+    `ON_REQUEST`.
+    """
     valid = [name for name in (*MODELS, *ON_REQUEST) if models.get(name) is Status.VALID]
     implied = {weaker for name in valid for weaker in weaker_than(name) - {name}}
     return [name for name in valid if name not in implied]
 
 
 def violated_by(models: Iterable[str]) -> frozenset[str]:
-    """Every model that cannot hold where one of `models` does not: those that imply one of them."""
+    """Return every model that implies one of the violated `models` and so is violated too."""
     broken = set(models)
     return frozenset(name for name in MODELS if weaker_than(name) & broken)

@@ -1,4 +1,4 @@
-"""Keys checked side by side: objects are independent (Herlihy & Wing 1990, locality)."""
+"""Checks keys in parallel, which is sound because linearizability is local (Herlihy & Wing 1990)."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ CHUNKS_PER_JOB = 4
 
 
 class BackendError(CheckerError):
-    """The backend is not installed or not known, or its workers died; the text says what to do."""
+    """The worker backend is unknown or not installed, or its workers died."""
 
 
 def check_in_parallel(
     history: History, data_type: DataType, limits: Limits, jobs: int, backend: str = "loky"
 ) -> Report:
-    """As `linearizability.check`, with the keys over `jobs` processes (0: one a core)."""
+    """Run `linearizability.check` with the keys spread over `jobs` processes (0 means one per core)."""
     jobs = jobs or os.cpu_count() or 1
 
     def decide_side_by_side(
@@ -48,7 +48,7 @@ def check_in_parallel(
 
 @contextmanager
 def checking_on(backend: str, jobs: int, tell: Tell = silent) -> Iterator[Workers]:
-    """Workers for one check; whatever goes wrong with them is a `BackendError`."""
+    """Start the workers for one check, converting their failures to `BackendError`."""
     try:
         workers = workers_of(backend, jobs, tell)
     except (BackendMissing, ValueError) as error:
@@ -62,13 +62,15 @@ def checking_on(backend: str, jobs: int, tell: Tell = silent) -> Iterator[Worker
 
 
 def _decide_each(task: tuple[DataType, Objects, Limits]) -> dict[Hashable, Answer]:
-    """Without the problems, which do not travel."""
+    """Run `decide_each` in a worker, dropping the `Problem` objects, which cannot be serialized."""
     answers = decide_each(*task)
     return {key: answer._replace(problem=None) for key, answer in answers.items()}
 
 
 def _chunks(objects: Objects, count: int) -> list[Objects]:
-    """Objects dealt out so that each chunk has about as many operations, the fewest first."""
+    """Split the keys into at most `count` chunks of similar operation counts, each with its smallest keys
+    first.
+    """
     chunks: list[dict[Hashable, Sequence[Operation]]] = [{} for _ in range(min(count, len(objects)))]
     sizes = [0] * len(chunks)
     for key in sorted(objects, key=lambda key: len(objects[key]), reverse=True):

@@ -24,14 +24,14 @@ _RECORDING: pytest.StashKey[Any] = pytest.StashKey()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """--comity-save."""
+    """Register the --comity-save option."""
     parser.getgroup("comity").addoption(
         "--comity-save", metavar="DIR", help="Save histories that fail their consistency check in DIR."
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """The marker."""
+    """Register the `comity` marker."""
     config.addinivalue_line(
         "markers", "comity(type, model='linearizable'): check the recorded history against a model."
     )
@@ -39,7 +39,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def comity_history(request: pytest.FixtureRequest) -> Recording:
-    """A recording of this test; it is checked when the test has passed, as its marker says."""
+    """Provide a `Recording` that is checked, as the `comity` marker specifies, after the test passes."""
     from comity.checkers.recording import Recording
 
     marker = request.node.get_closest_marker("comity")
@@ -50,7 +50,7 @@ def comity_history(request: pytest.FixtureRequest) -> Recording:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
-    """After a test's own assertions, its history's."""
+    """Check the recorded history after the test's own assertions have passed."""
     result = yield
     recording = item.stash.get(_RECORDING, None)
     if recording is not None:
@@ -78,7 +78,7 @@ def _check(item: pytest.Item, recording: Recording) -> None:
         recording.assert_holds(data_type, model, options.get("semantics"))
     except PromiseBroken as broken:
         failure = f"comity: {broken}{_save(item, recording, broken)}"
-    if failure:  # Not from within `except`, or the report would show the witness of both exceptions.
+    if failure:  # Fail outside `except`, or pytest would print the witness once for each exception.
         pytest.fail(failure, pytrace=False)
 
 

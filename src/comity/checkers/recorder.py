@@ -1,4 +1,4 @@
-"""Recording a history while it happens."""
+"""A low-level, thread-safe history recorder."""
 
 from __future__ import annotations
 
@@ -10,17 +10,14 @@ from comity.checkers.history import NEMESIS, Event, EventType, History, HistoryB
 
 
 class Recorder:
-    """Collects the events of many clients, in the order of the calls. Any thread may call it.
+    """Collects the events of concurrent clients in call order. Thread-safe.
 
-    Call `invoke` before the request leaves and one of `ok`, `fail`, `info` after its answer is known.
-    Times are nanoseconds from the caller's clock.
+    Call `invoke` before sending a request, and `ok`, `fail` or `info` once its outcome is known. Timestamps
+    are nanoseconds on the caller's clock. `sink`, such as `JsonLinesWriter.write`, receives each event
+    immediately and in order, so that the history survives a crash.
 
-    sink: also given every event at once, in order, such as `JsonLinesWriter.write`, so that a history
-        survives its recorder.
-
-    A process whose operation ended in `info` must not be used again, since that operation may still
-    happen. `process_of` takes care: it names the process a client acts as now, and another one after
-    an `info`.
+    A process must not be reused after `info`, because its operation may still take effect. `process_of`
+    handles this by giving the client a new process ID.
     """
 
     def __init__(self, sink: Callable[[Event], None] | None = None) -> None:
@@ -33,7 +30,7 @@ class Recorder:
         self._next_process = 0
 
     def process_of(self, client: Hashable) -> int:
-        """The process number `client` acts as now: its own, and a new one after each `info`."""
+        """Return the current process ID of `client`. A new one is assigned after each `info`."""
         with self._lock:
             process = self._acting.get(client)
             if process is None:
@@ -45,32 +42,32 @@ class Recorder:
     def invoke(
         self, process: Process, f: str, key: Any = None, value: Any = None, *, time_ns: int | None = None
     ) -> None:
-        """`process` begins operation `f`. Raises `HistoryError` if it has one open already."""
+        """Record that `process` invokes `f`. Raises `HistoryError` if it already has a pending operation."""
         event = Event(process, EventType.INVOKE, f, freeze(key), freeze(value), time_ns)
         with self._lock:
             self._add(event)
             self._open[process] = event
 
     def ok(self, process: Process, value: Any = None, *, time_ns: int | None = None) -> None:
-        """The open operation of `process` happened and returned `value`."""
+        """Record that the pending operation of `process` succeeded and returned `value`."""
         self._end(process, EventType.OK, freeze(value), time_ns)
 
     def fail(self, process: Process, *, time_ns: int | None = None) -> None:
-        """The open operation of `process` certainly did not happen and never will."""
+        """Record that the pending operation of `process` did not take effect and never will."""
         self._end(process, EventType.FAIL, None, time_ns)
 
     def info(self, process: Process, *, time_ns: int | None = None) -> None:
-        """Nobody knows whether the open operation of `process` happened or will."""
+        """Record that the outcome of the pending operation of `process` is indeterminate."""
         self._end(process, EventType.INFO, None, time_ns)
 
     def fault(self, f: str, value: Any = None, *, time_ns: int | None = None) -> None:
-        """Something was done to the system, such as f="kill", value="node 2"."""
+        """Record a nemesis event, such as f="kill", value="node 2"."""
         event = Event(NEMESIS, EventType.INFO, f, None, freeze(value), time_ns)
         with self._lock:
             self._add(event)
 
     def history(self) -> History:
-        """What has been recorded so far; operations still open are of unknown outcome."""
+        """Return the history so far. Pending operations are indeterminate in it."""
         with self._lock:
             return self._builder.build()
 

@@ -1,4 +1,4 @@
-"""Record what any client does, and ask afterwards what it was promised.
+"""Records the operations of any client and checks them against a consistency model.
 
     with Recording() as h:
         with h.operation("write", "x", 1):
@@ -6,7 +6,7 @@
         value = h.call("read", "x", None, lambda: client.get("x"))
     h.assert_holds("register", "linearizable")
 
-`h.wrap` records the methods of a client that is there already.
+`h.wrap` records the method calls of an existing client.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 
 class PromiseBroken(CheckerError, AssertionError):
-    """A history does not have a model it should have; analysis: the whole answer."""
+    """A history does not satisfy the asserted model. `analysis` holds the full result."""
 
     def __init__(self, text: str, analysis: Analysis) -> None:
         super().__init__(text)
@@ -41,8 +41,9 @@ class PromiseBroken(CheckerError, AssertionError):
 
 
 class Method(NamedTuple):
-    """How a client's method is an operation: its name in the history, and which arguments, by place, are
-    the key and the value; None where there is none."""
+    """Maps a client method to an operation: its name `f`, and the positions of the key and value arguments
+    (or None).
+    """
 
     f: str
     key: int | None = 0
@@ -50,22 +51,22 @@ class Method(NamedTuple):
 
 
 class Pending:
-    """An operation that is under way. Say `ok(result)` where it returns something."""
+    """An operation in progress. Call `ok(result)` to set its result."""
 
     def __init__(self, value: Any) -> None:
         self.result = value
 
     def ok(self, result: Any) -> None:
-        """What it returned; without this an operation returns what it was asked with."""
+        """Set the operation's result, which defaults to its argument."""
         self.result = result
 
 
 class Recording:
-    """The history of whatever happens between `with` and its end, by any threads and tasks.
+    """Records a history from any number of threads and asyncio tasks, each of which is one process.
 
-    Each thread, and each asyncio task, is a process. An operation that raises is of unknown outcome, and
-    its process goes on under a new number, unless the exception is one of `definite`: those say that it
-    certainly did not happen. limit: most operations that are recorded; more raise `CheckerError`.
+    An operation that raises one of the `definite` exceptions is recorded as failed. Any other exception makes
+    it indeterminate, and its thread or task continues under a new process ID. Recording more than `limit`
+    operations raises `CheckerError`.
     """
 
     def __init__(self, definite: tuple[type[BaseException], ...] = (), limit: int = 10_000_000) -> None:
@@ -81,7 +82,7 @@ class Recording:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Recording never hides an exception."""
+        """Let any exception propagate."""
 
     async def __aenter__(self) -> Recording:
         return self
@@ -89,13 +90,13 @@ class Recording:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """As the end of `with`."""
+        """Let any exception propagate."""
 
     # -- operations
 
     @contextmanager
     def operation(self, f: str, key: Any = None, value: Any = None) -> Iterator[Pending]:
-        """One operation of this thread or task, from the beginning of the block to its end."""
+        """Record the `with` block as one operation of the current thread or task."""
         self._count += 1
         if self._count > self._limit:
             raise CheckerError(f"more than {self._limit} operations: record fewer, or raise the limit")
@@ -114,36 +115,38 @@ class Recording:
         recorder.ok(process, pending.result, time_ns=self._now())
 
     def call(self, f: str, key: Any, value: Any, function: Callable[[], T]) -> T:
-        """One operation that is a call; its result is the operation's."""
+        """Call `function`, record the call as one operation, and return its result."""
         with self.operation(f, key, value) as pending:
             result = function()
             pending.ok(result)
         return result
 
     async def acall(self, f: str, key: Any, value: Any, awaitable: Awaitable[T]) -> T:
-        """One operation that is awaited."""
+        """Await `awaitable`, record it as one operation, and return its result."""
         with self.operation(f, key, value) as pending:
             result = await awaitable
             pending.ok(result)
         return result
 
     def wrap(self, client: Any, methods: Mapping[str, Method]) -> Any:
-        """`client`, with these methods recorded; coroutine functions stay what they are. A method with a
-        value, such as a write, is recorded as returning that value."""
+        """Return a proxy for `client` that records calls to `methods`, both sync and async.
+
+        A method with a value argument, such as a write, is recorded as returning that value.
+        """
         return _Wrapped(self, client, dict(methods))
 
     def fault(self, name: str, value: Any = None) -> None:
-        """Something was done to the system; "quiesce" says that what is read from now on is final."""
+        """Record a nemesis event. The name "quiesce" marks all later reads as final reads."""
         self.recorder.fault(name, value, time_ns=self._now())
 
     def _now(self) -> int:
         return time.monotonic_ns() - self._began_ns
 
-    # -- answers
+    # -- results
 
     @property
     def history(self) -> History:
-        """What was recorded so far."""
+        """Return the history recorded so far."""
         return self.recorder.history()
 
     def save(self, path: str | Path) -> None:
@@ -151,20 +154,22 @@ class Recording:
         write_history(self.history, path)
 
     def analyse(self, data_type: str, **options: Any) -> Analysis:
-        """`comity.checkers.analyse` of what was recorded."""
+        """Run `comity.checkers.analyse` on the recorded history."""
         return analyse(self.history, data_type, **options)
 
     def assert_holds(
         self, data_type: str, model: str = "linearizable", semantics: Semantics | None = None
     ) -> None:
-        """Raise `PromiseBroken`, with the witness in words, unless the model holds; of nothing, it does."""
+        """Raise `PromiseBroken`, with an explanation, unless the history satisfies `model`. An empty history
+        passes.
+        """
         analysis = self.analyse(data_type, models=[model], semantics=semantics)
         if analysis.models[model] is not Status.VALID:
             raise PromiseBroken(f"the history is not {model} ({analysis.explanation})", analysis)
 
 
 class _Wrapped:
-    """A client some of whose methods are recorded."""
+    """A client proxy that records calls to selected methods."""
 
     def __init__(self, recording: Recording, client: Any, methods: dict[str, Method]) -> None:
         self._recording = recording

@@ -1,4 +1,4 @@
-"""Where sources of histories differ in what a line means, and the choice made for each."""
+"""Options for the points on which history formats disagree."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ FailedCas = Literal["compare-failed", "did-not-happen"]
 
 
 class Semantics(msgspec.Struct, frozen=True, kw_only=True):
-    """What a history's operations mean, beside their data type."""
+    """How to interpret initial values, nil reads and failed compare-and-sets in a history."""
 
     initial: Any = None
-    """The value of a register before any write, or of every key that has no entry of its own where it is a
-    `Table` (multi-register)."""
+    """The value of a register before any write. For multi-register, it may be a `Table` of values by key."""
     nil_read: NilRead = "initial"
-    """What an ok read of nil says: the register held its initial value (where that is nil), or nothing at
-    all."""
+    """Whether an ok read of nil observed the value nil ("initial") or matches any value ("wildcard")."""
     failed_cas: FailedCas = "did-not-happen"
-    """A failed compare-and-set found another value than it compared with (so it is a read of "not that"),
-    or did not happen."""
+    """Whether a failed compare-and-set observed a different value ("compare-failed") or is ignored
+    ("did-not-happen").
+    """

@@ -1,4 +1,4 @@
-"""What a check answers: valid, violation or unknown, with what is needed to believe it."""
+"""Check results and resource limits."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ import msgspec
 from comity.checkers.history import Operation, thaw
 
 JSON_WITNESS_LIMIT = 200
-"""How many operations of a witness are written as JSON: the last ones, where it goes wrong."""
+"""Maximum witness operations written to JSON, counted from the end, where the failure is."""
 
 
 class Status(enum.StrEnum):
-    """valid: some order explains the history. violation: none does. unknown: a limit was reached first.
-    untested: of a whole analysis, that there was nothing to explain."""
+    """The outcome of a check.
+
+    UNKNOWN means that a limit was reached first. UNTESTED applies only to a whole analysis, and means that no
+    operation received a response.
+    """
 
     VALID = "valid"
     VIOLATION = "violation"
@@ -26,63 +29,68 @@ class Status(enum.StrEnum):
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """What a check may cost before it answers unknown."""
+    """Resource limits. A check that exceeds one reports unknown."""
 
     time_ns: int | None = 60_000_000_000
-    """For the whole check, None for no limit."""
+    """Time limit for the whole check, or None for no limit."""
     states: int = 5_000_000
-    """Configurations remembered at a time."""
+    """Maximum number of cached search configurations."""
     memory_bytes: int = 1 << 30
-    """What those may take, estimated."""
+    """Maximum estimated memory for cached configurations."""
     clock_ns: Callable[[], int] = time.monotonic_ns
-    """A monotonic clock in nanoseconds; one that stands still makes a check the same in every run, and is
-    then bounded by the other two."""
+    """A monotonic clock in nanoseconds. A constant clock makes the check deterministic, bounded only by
+    states and memory.
+    """
 
 
 class Edge(msgspec.Struct, frozen=True):
-    """Why one operation has to come before another: a step of a cycle that cannot be."""
+    """One edge of a cycle: the reason why `source` must precede `target`."""
 
     source: Operation
     target: Operation
     kind: str
-    """One of ww, wr, rw, process, real-time, session (program order), reads-from, or what a model derives."""
+    """ww, wr, rw, process, real-time, session (program order), reads-from, or a model-specific kind."""
     reason: str = ""
-    """In words, "read 4, which process 2 wrote"."""
+    """A readable explanation, such as "read 4, which process 2 wrote"."""
     key: Any = None
-    """The object it is about, where it is about one."""
+    """The key that the edge concerns, if any."""
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer for one key, or one history that cannot be split."""
+    """The result of checking one key, or a whole history that cannot be split by key."""
 
     status: Status
     model: str
     data_type: str
     key: Any
     operations: int
-    """How many were checked."""
+    """Number of operations checked."""
     explanation: str = ""
-    """In words, for people."""
+    """A readable explanation of the verdict."""
     witness: tuple[Operation, ...] = ()
-    """Of a violation, the operations of the smallest prefix of this key's history that fails already;
-    those still open at its end are of unknown outcome in it, unless they failed later: what did not happen
-    is in no witness. Of a queue, a stack, a set or a lock, only the few that have no order even by
-    themselves, where they can be told."""
+    """The operations that demonstrate a violation.
+
+    For linearizability this is the shortest failing prefix of the key's history. Operations pending at its
+    end are indeterminate, and those that later failed are omitted. For queues, stacks, sets and locks it is
+    reduced, if possible, to a few operations that fail on their own.
+    """
     smallest: bool = True
-    """False where a limit was reached before that was proved; it fails all the same."""
+    """False if a limit was reached before the witness was shown to be minimal. It still is a violation."""
     linearization: tuple[Operation, ...] = ()
-    """The order, of operations of the witness, that gets furthest."""
+    """The longest valid partial order of the witness."""
     stuck: tuple[Operation, ...] = ()
-    """The operations that cannot come next in it and cannot wait either."""
+    """The operations that must come next after `linearization` but are illegal there."""
     statistics: Mapping[str, int | str] = {}
-    """Counts of what was done: states, nodes, probes; and the method."""
+    """The algorithm used, and its counts of states, nodes and probes."""
     anomaly: str = ""
-    """Its name in the literature ("G-single", "thin-air read"), where it has one."""
+    """The anomaly's name in the literature ("G-single", "thin-air read"), if it has one."""
     cycle: tuple[Edge, ...] = ()
-    """Of a violation that is a cycle of precedence, its steps, each ending where the next begins."""
+    """The edges of the cycle, in order, if the violation is a cycle."""
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values for `json`; of a long witness the last `JSON_WITNESS_LIMIT` operations."""
+        """Return the verdict as JSON-serializable values, keeping the last `JSON_WITNESS_LIMIT` operations of
+        each list.
+        """
         fields: dict[str, Any] = {
             "status": self.status.value,
             "model": self.model,
@@ -115,41 +123,42 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer for a whole history."""
+    """The result of checking a whole history against one model."""
 
     status: Status
     model: str
     data_type: str
     operations: int
     keys: int
-    """How many were there."""
+    """Number of keys in the history."""
     verdicts: tuple[Verdict, ...]
-    """Those of the keys that are not valid, violations first, earliest first; the first one is the one to
-    look at."""
+    """The verdicts of the keys that are not valid, violations first. Start with the first one."""
     established: str
-    """In words, what holds however the check ended."""
+    """A one-sentence summary of what was verified, even if the check stopped early."""
     seconds: float
-    """Of checking alone, by `Limits.clock_ns`."""
+    """Time spent checking, excluding parsing, as measured by `Limits.clock_ns`."""
     statistics: Mapping[str, int]
-    """Sums over all keys."""
+    """Search statistics, summed over all keys."""
 
     @property
     def valid(self) -> bool:
-        """True only where the whole history was checked and found valid."""
+        """Return True only if the whole history was checked and found valid."""
         return self.status is Status.VALID
 
     @property
     def exit_status(self) -> int:
-        """For a command line: 0 valid, 1 violation, 3 unknown (2 is for input that cannot be used)."""
+        """Return the CLI exit code: 0 valid, 1 violation, 3 unknown. Code 2 is reserved for
+        unusable input.
+        """
         return {Status.VALID: 0, Status.VIOLATION: 1, Status.UNKNOWN: 3}[self.status]
 
     @property
     def explanation(self) -> str:
-        """The words of the verdict to look at, or what was established."""
+        """Return the first verdict's explanation, or the summary if there are no verdicts."""
         return self.verdicts[0].explanation if self.verdicts else self.established
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values for `json`."""
+        """Return the report as JSON-serializable values."""
         return {
             "status": self.status.value,
             "models": {self.model: self.status.value},

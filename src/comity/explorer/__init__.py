@@ -1,8 +1,9 @@
 """An explicit-state model checker for protocols. See `docs/verifying/model-checker.md`.
 
-`model` is what people write, and `models` has four of them; `cores` makes one of a real core, whose states
-`fingerprint` tells apart. `judge` knows what was promised. `reactions` asks a model each question once,
-`space` puts the answers together to states of the world, `search` walks them, and `story` tells a run.
+`model` is the interface that users implement, and `models` has four examples. `cores` wraps a real
+replication core as a model, and `fingerprint` hashes its states. `checker` checks the safety properties.
+`reactions` memoizes the transitions of single nodes, `space` composes them into global states, `search`
+explores those, and `counterexample` renders a failing trace.
 """
 
 from comity.explorer.checker import Operation, Violation

@@ -1,7 +1,7 @@
-"""What is promised unless a model says otherwise: one linearizable register, and decisions that agree.
+"""The default safety properties: linearizability of one register, and agreement on decisions.
 
-The checkers judge whole histories. The judge here keeps only what can still matter, so that runs with
-different pasts can meet in one state; the tests compare the two.
+Unlike `comity.checkers`, which checks complete histories, this monitor keeps only what can still affect the
+verdict, so traces with different pasts can merge into one state. The tests compare the two.
 """
 
 from __future__ import annotations
@@ -14,11 +14,13 @@ ASKED, ANSWERED, REFUSED, UNKNOWN = "asked", "answered", "refused", "unknown"
 
 
 class Violation(Exception):
-    """A promise is broken; the words say which."""
+    """A safety property is violated; the message says which."""
 
 
 class Operation(NamedTuple):
-    """What a client asks. Operations are numbered from 1 as they are asked, and a write writes its number."""
+    """A client operation. Operations are numbered from 1 in invocation order, and a write writes its own
+    number.
+    """
 
     kind: str
     number: int
@@ -28,7 +30,7 @@ class Operation(NamedTuple):
 
 
 class Call(NamedTuple):
-    """An operation begins or ends."""
+    """The invocation or completion of a client operation."""
 
     operation: Operation
     stage: str
@@ -39,7 +41,7 @@ class Call(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """A node has settled a question for good."""
+    """A node's irrevocable decision of `value` for `question`, such as the entry at a log index."""
 
     question: Hashable
     value: Hashable
@@ -49,25 +51,29 @@ class Decision(NamedTuple):
 
 
 def _kinds(value: Hashable) -> Hashable:
-    """The types of the tuples in a value. To Python `Commit(1)` equals `Abort(1)`."""
+    """Return the types of the nested tuples in `value`, because named tuples `Commit(1)` and `Abort(1)`
+    compare equal.
+    """
     return (type(value).__qualname__, *map(_kinds, value)) if isinstance(value, tuple) else None
 
 
 Way = tuple[int, frozenset[tuple[Operation, int]]]
-"""The register's value, and the open operations that have taken effect, each with the value after it."""
+"""A possible register state: its value, and the pending operations already linearized, each with the
+resulting value.
+"""
 
 
 class Judge(NamedTuple):
-    """What has been observed so far."""
+    """The immutable state of the online linearizability and agreement monitor."""
 
     pending: frozenset[Operation] = frozenset()
     ways: frozenset[Way] = frozenset({(0, frozenset[tuple[Operation, int]]())})
-    """Every way in which one register, 0 at first, could have given the answers."""
+    """Every register state that is consistent with the responses so far. The initial value is 0."""
     decisions: frozenset[tuple[Decision, Hashable]] = frozenset()
-    """Each with the kinds of its question."""
+    """The decisions so far, each with the tuple types of its question."""
 
     def after(self, fact: Call | Decision) -> Judge:
-        """The judge who knows this too. Raises `Violation`."""
+        """Return the monitor's state after observing `fact`. Raises `Violation`."""
         if isinstance(fact, Decision):
             asked = _kinds(fact.question)
             for (question, value), kinds in self.decisions:

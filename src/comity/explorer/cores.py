@@ -1,7 +1,7 @@
-"""A real core of either contract as a model: one register, under the smallest host that keeps its duties.
+"""Wraps a real log or register core as a model of one register, driven by a minimal host.
 
-Cores change in place, and need not bear being copied. So the state of one is the calls that led to it, and a
-step makes a new core and repeats them.
+Cores are mutable and need not be copyable, so a core's state is represented by the calls that produced it.
+Each step builds a new core and replays them.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ WALL_MS = 1_700_000_000_000
 
 @dataclass(frozen=True, repr=False)
 class Frame:
-    """A message as its codec has encoded it."""
+    """An encoded protocol message, with its type name and a readable form."""
 
     data: bytes
     kind: str
@@ -56,30 +56,30 @@ class Frame:
 
 @dataclass(frozen=True)
 class Past:
-    """The state of a host."""
+    """The state of a host: its fingerprint, and the calls that recreate it."""
 
     fingerprint: bytes
     requests: int
-    """How many it has numbered in this life."""
+    """Number of request IDs assigned since the last restart."""
     calls: tuple[tuple[Any, ...], ...] = field(compare=False)
     timers: tuple[str, ...] = field(compare=False)
     writing: bool = field(compare=False)
 
 
 class Numbers:
-    """The `RegisterSemantics` of `Operation`s."""
+    """The `RegisterSemantics` for the model checker's reads and writes."""
 
     def change(self, payload: Any, value: bytes | None, now_ms: int) -> tuple[bytes | None, bytes]:
-        """The payload is what to write, or nothing for a read."""
+        """Return (new value, reply). The payload is the value to write, or empty for a read."""
         return payload or value, payload or value or b"0"
 
     def blind(self, payload: Any) -> bool:
-        """Writes are."""
+        """Return True for writes, which do not depend on the old value."""
         return bool(payload)
 
 
 class Memory:
-    """`Cells` in a dictionary."""
+    """An in-memory implementation of `Cells`."""
 
     full = False
 
@@ -87,17 +87,18 @@ class Memory:
         self.cells, self.changed = cells, False
 
     def get(self, key: bytes) -> bytes | None:
-        """The value at a key."""
         return self.cells.get(key)
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """Keys are kept sorted: the order in which they came is no part of the state."""
+        """Set or delete a key. The dict is kept sorted, so that insertion order does not affect the
+        fingerprint.
+        """
         cells = {**self.cells, key: value}
         self.cells = {name: each for name, each in sorted(cells.items()) if each is not None}
         self.changed = True
 
     def walk(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
-        """Everything from a hash on."""
+        """Return (hash, key, value) for each key whose hash is at least `position`, in hash order."""
         rows = [(xxh3_64_intdigest(key), key) for key in self.cells]
         return ((place, key, self.cells[key]) for place, key in sorted(rows) if place >= position)
 
@@ -106,7 +107,10 @@ class Memory:
 
 
 class Host(abc.ABC):
-    """A core, its clock, its disk and its clients. The clock moves only by a time-out, to the deadline."""
+    """A minimal host for one core, with a simulated clock, disk and clients.
+
+    The clock advances only on a timeout, when it jumps to the core's deadline.
+    """
 
     def __init__(self, model: Cores, turn: Turn) -> None:
         self.model, self.turn = model, turn
@@ -115,10 +119,12 @@ class Host(abc.ABC):
         self.durable: Any = ()
 
     def start(self) -> None:
-        """Begin a life with what is durable."""
+        """Start or restart the core from its durable state."""
         self.life += 1
         self.writes: list[tuple[Any, int, list[tuple[Node, Frame]]]] = []
-        """Under way: what the disk then holds, what `persisted` is told, and the messages that wait."""
+        """In-flight disk writes: (resulting durable state, argument for `persisted`, messages waiting for the
+        write).
+        """
         self.written = self.requests = 0
         self.waiting: dict[int, Operation] = {}
         nodes = tuple(each.number for each in self.turn.nodes)
@@ -138,41 +144,43 @@ class Host(abc.ABC):
         return tuple(value for name, value in vars(self).items() if name not in ("model", "turn", "requests"))
 
     def numbered(self, operation: Operation) -> int:
-        """As a real host does, each life counts its requests from 1: a late answer may name one of these."""
+        """Assign a request ID. As in a real host, IDs restart at 1 after a crash, so a late reply may match a
+        new request.
+        """
         self.requests += 1
         self.waiting[self.requests] = operation
         return self.requests
 
     @abc.abstractmethod
     def build(self, context: CoreContext) -> Any:
-        """The core."""
+        """Construct the core from the durable state."""
 
     @abc.abstractmethod
     def keep(self, effects: Effects) -> None:
-        """Begin this turn's write, and do what only this contract asks for."""
+        """Start the disk write for `effects`, and handle the effects specific to this kind of core."""
 
     def timers(self) -> tuple[str, ...]:
-        """What may be due next."""
+        """Return the names of the timers that can fire now."""
         return () if self.core.deadline_ns == NEVER else (DEADLINE,)
 
     def timeout(self, timer: str) -> None:
-        """The deadline has come."""
+        """Advance the clock to the core's deadline and wake the core."""
         self.now_ns = max(self.now_ns, self.core.deadline_ns)
         self.core.wake(self.now_ns)
 
     def receive(self, sender: Node, frame: Frame) -> None:
-        """A message has come."""
+        """Decode a message and deliver it to the core."""
         self.core.receive(self.now_ns, sender.number, self.model.protocol.codec.decode(frame.data))
 
     def sync(self) -> None:
-        """The oldest write is durable."""
+        """Complete the oldest disk write, and send the messages that waited for it."""
         self.durable, count, gated = self.writes.pop(0)
         for target, frame in gated:
             self.turn.send(target, frame)
         self.core.persisted(self.now_ns, count)
 
     def end_turn(self) -> None:
-        """Carry out the effects."""
+        """Drain the core's effects and execute them."""
         effects = self.core.take(self.now_ns)
         self.keep(effects)
         for send in effects.send if self.writes else effects.send + effects.send_durable:
@@ -186,12 +194,12 @@ class Host(abc.ABC):
             self.end_turn()
 
     def framed(self, send: Send) -> tuple[Node, Frame]:
-        """A message as it travels."""
+        """Encode an outgoing message, and return it with its destination."""
         data = self.model.protocol.codec.encode(send.message)
         return Node(send.peer), Frame(data, type(send.message).__name__, repr(send.message))
 
     def reply(self, request: int, outcome: object) -> None:
-        """Tell a client, if the outcome is final."""
+        """Complete the client's operation if it is still pending and `outcome` is final."""
         match outcome if request in self.waiting else None:
             case Answered(reply):
                 self.turn.answer(self.waiting.pop(request), int(reply))
@@ -202,23 +210,28 @@ class Host(abc.ABC):
 
 
 class LogHost(Host):
-    """The register is the last command applied. Nothing is compacted, so each life applies all again."""
+    """The host for a log-based core. The register's value is the last applied command.
+
+    The log is never compacted, so every restart reapplies it from the beginning.
+    """
 
     def build(self, context: CoreContext) -> Any:
-        """From the durable records."""
+        """Construct the core from the durable log records."""
         self.applied, self.value = 0, b"0"
         self.reads: dict[int, int] = {}
         return self.model.build(context, self.model.options, Recovered(records=self.durable))
 
     def request(self, operation: Operation) -> None:
-        """A client asks."""
+        """Submit a client's read or write to the core."""
         if operation.kind == WRITE:
             self.core.propose(self.now_ns, self.numbered(operation), b"%d" % operation.number)
         else:
             self.core.read(self.now_ns, self.numbered(operation))
 
     def keep(self, effects: Effects) -> None:
-        """Write, apply, and answer from what is applied."""
+        """Start the log write, apply committed entries, and answer the reads whose read index has been
+        applied.
+        """
         if effects.snapshot:
             raise Unexplorable(
                 "the core requested a snapshot, which the model checker does not support: use `comity "
@@ -239,7 +252,7 @@ class LogHost(Host):
                 self.reply(request, Answered(self.value))
 
     def apply(self, entry: Committed) -> None:
-        """All replicas must agree on each entry."""
+        """Apply a committed entry, and report it as a decision on which all replicas must agree."""
         if entry.index != self.applied + 1:
             raise Violation(f"entry {entry.index} is applied after entry {self.applied}")
         self.applied = entry.index
@@ -254,32 +267,32 @@ class LogHost(Host):
 
 
 class RegisterHost(Host):
-    """One key. A client's patience is a time-out too."""
+    """The host for a leaderless register core, with a single key. Each client operation can time out."""
 
     def build(self, context: CoreContext) -> Any:
-        """On the durable cells."""
+        """Construct the core on the durable key-value records."""
         self.memory = Memory(dict(self.durable))
         return self.model.build(context, self.model.options, self.memory, Numbers())
 
     def request(self, operation: Operation) -> None:
-        """A client asks."""
+        """Submit a client's read or write to the core."""
         payload = b"%d" % operation.number if operation.kind == WRITE else b""
         asked = KeyOperation(key=b"x", payload=payload, writes=bool(payload), level=LINEARIZABLE)
         self.core.execute(self.now_ns, self.numbered(operation), asked)
 
     def timers(self) -> tuple[str, ...]:
-        """One more for each operation."""
+        """Return the core's timer plus one client timeout per pending operation."""
         return (*super().timers(), *map(str, self.waiting.values()))
 
     def timeout(self, timer: str) -> None:
-        """Wake the core, or abandon an operation."""
+        """Abandon the operation named by `timer`, or else wake the core."""
         for request, operation in self.waiting.items():
             if timer == str(operation):
                 return self.reply(request, self.core.abandon(self.now_ns, request))
         return super().timeout(timer)
 
     def keep(self, effects: Effects) -> None:
-        """All that a turn has put is one write."""
+        """Start one disk write for all the changes made in this step."""
         if self.memory.changed:
             self.memory.changed = False
             self.written += 1
@@ -287,7 +300,10 @@ class RegisterHost(Host):
 
 
 class Cores(Model[Past]):
-    """The replicas of a protocol. slow_disks: whether a write takes a step of its own, as crashes need it."""
+    """A model whose nodes run the real cores of a protocol.
+
+    With `slow_disks`, each disk write completes in a separate step, so that a crash can lose it.
+    """
 
     def __init__(self, protocol: AnyProtocol, options: Any, slow_disks: bool) -> None:
         if is_lattice(protocol) or is_chartered(protocol):
@@ -296,7 +312,8 @@ class Cores(Model[Past]):
             )
         self.protocol, self.options, self.slow_disks = protocol, options, slow_disks
         self.build: Any = protocol.build
-        self.bounds = Bounds(clients=1, timeouts=0 if is_viewed(protocol) else 1)  # One, to elect a leader.
+        # Unless the view names the leader, electing one takes a timeout.
+        self.bounds = Bounds(clients=1, timeouts=0 if is_viewed(protocol) else 1)
         self.fingerprints = Fingerprints()
 
     def _after(self, turn: Turn, *calls: tuple[Any, ...]) -> Past:
@@ -324,7 +341,7 @@ class Cores(Model[Past]):
         after = self._after(turn, *state.calls, ("request", operation))
         unchanged = after.fingerprint == state.fingerprint and not turn.sent
         if unchanged and turn.facts == [Call(operation, REFUSED)]:
-            turn.facts.clear()  # As if nobody had asked.
+            turn.facts.clear()  # Treat a rejection without effect as if the request had not been made.
             return state
         return after
 

@@ -1,4 +1,4 @@
-"""A counterexample for people: a line for each step, and the same lines beside a space-time diagram."""
+"""Renders a counterexample trace as lines of text and as a space-time diagram."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ LANE, ROW, TOP, COLUMNS, LETTER = 90, 16, 80, 100, 7
 
 @dataclass
 class Line:
-    """One step."""
+    """One step of a counterexample, ready for display."""
 
     node: int
     kind: str
     words: str
     facts: list[str]
-    """What clients or the judge learn by it."""
+    """The client responses and decisions that the step produces."""
     sender: int = 0
     sent_in: int = 0
-    """The step that sent the message, from 1; 0 for the sender's start."""
+    """The 1-based step that sent the received message, or 0 if it was sent at startup."""
 
 
 def tell(steps: Sequence[Step]) -> list[Line]:
-    """The lines of a run."""
+    """Convert the steps of a trace to display lines."""
     lines = []
     sent: dict[Stimulus, list[int]] = defaultdict(list)
     for number, step in enumerate(steps, 1):
@@ -60,7 +60,7 @@ def tell(steps: Sequence[Step]) -> list[Line]:
 
 
 def draw(title: str, nodes: int, lines: Sequence[Line], violation: str) -> str:
-    """The SVG. Time runs down; messages that never arrive are left out."""
+    """Return the space-time diagram as SVG. Time runs downwards, and undelivered messages are omitted."""
     across = [LANE * node - 40 for node in range(nodes + 2)]
     left, y, heights, parts = across[-1], TOP, [TOP], []
     for number, line in enumerate(lines, 1):

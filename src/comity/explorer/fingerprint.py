@@ -1,4 +1,4 @@
-"""Whether two cores are in the same state, without their help: a digest of all that they can reach."""
+"""Fingerprints a core's state by hashing its whole object graph, without cooperation from the core."""
 
 from __future__ import annotations
 
@@ -18,18 +18,21 @@ from comity.replica.registers.report import Report
 
 ATOMS = frozenset({int, bool, float, str, bytes, type(None)})
 IDLE = (DebugTrail, Report, CoreContext, msgspec.msgpack.Encoder, msgspec.msgpack.Decoder)
-"""What is kept for people only, or never changes."""
+"""Types whose contents are left out of fingerprints, because they are diagnostic or constant."""
 
 
 class Fingerprints:
-    """Digests that are comparable with each other."""
+    """Computes state fingerprints. Only fingerprints from the same instance are comparable."""
 
     def __init__(self) -> None:
         self.names: dict[object, int] = {}
-        """Numbers for classes, code and the like."""
+        """IDs assigned to classes, functions, modules and enum members."""
 
     def of(self, root: object) -> bytes:
-        """128 bits. The order in a dictionary or set counts, and which things that can change are one."""
+        """Return a 128-bit digest of everything reachable from `root`.
+
+        The digest depends on dict and set iteration order, and on aliasing between mutable objects.
+        """
         names, met = self.names, dict[int, tuple[int, object]]()
 
         def plain(value: Any) -> object:
@@ -48,7 +51,7 @@ class Fingerprints:
             elif id(value) in met:
                 return [-1, met[id(value)][0]]
             else:
-                met[id(value)] = (len(met), value)  # Kept, so that no other gets its id.
+                met[id(value)] = (len(met), value)  # Keep a reference, so that the object's id is not reused.
                 parts = self._parts(value)
             number = names.setdefault(kind, len(names))
             return [number, *[each if type(each) in ATOMS else plain(each) for each in parts]]

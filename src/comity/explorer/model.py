@@ -1,4 +1,4 @@
-"""What a model is: functions from a node's state and a stimulus to its next state."""
+"""The `Model` interface: pure functions from a node's state and an input event to its next state."""
 
 from __future__ import annotations
 
@@ -13,34 +13,34 @@ State = TypeVar("State")
 
 
 class Unexplorable(Exception):
-    """The model cannot be searched; the words say what to change."""
+    """The model cannot be explored; the message says what to change."""
 
 
 @dataclass(frozen=True, order=True, slots=True)
 class Node:
-    """A node's name. It is no plain number, so that symmetry can find it in states and messages."""
+    """A node ID. It is a distinct type so that symmetry reduction can find it in states and messages."""
 
     number: int
-    """From 1."""
+    """The node's number, starting at 1."""
 
     def __repr__(self) -> str:
         return f"node {self.number}"
 
 
 class Bounds(NamedTuple):
-    """The size of a world: how much of each a run may have at most."""
+    """The bounds of a search: the number of nodes, and the maximum of each kind of event per trace."""
 
     nodes: int = 3
     operations: int = 2
     clients: int = 2
-    """Operations that wait for their answer at one time."""
+    """Maximum number of concurrently pending operations."""
     crashes: int = 0
     timeouts: int = 0
     duplicates: int = 0
 
 
 class Turn:
-    """What a node knows of the world, and does to it, in one step."""
+    """The context of one step: the node's identity and peers, and the messages and facts that it emits."""
 
     def __init__(self, node: Node, nodes: tuple[Node, ...]) -> None:
         self.node, self.nodes = node, nodes
@@ -49,7 +49,7 @@ class Turn:
         self.facts: list[Hashable] = []
 
     def send(self, target: Node, message: Hashable) -> None:
-        """Send a message, which arrives at any later time, or never."""
+        """Send a message, which may arrive at any later time or never."""
         if target not in self.nodes:
             raise ValueError(f"{target!r} is not one of {self.nodes}")
         self.sent.append((target, message))
@@ -59,76 +59,83 @@ class Turn:
         self.sent += [(target, message) for target in self.nodes if target != self.node]
 
     def answer(self, operation: Operation, value: Hashable = None) -> None:
-        """An operation that was asked here took effect; a read gives this value."""
+        """Complete an operation invoked on this node as successful. For a read, `value` is the result."""
         self.tell(Call(operation, ANSWERED, value))
 
     def refuse(self, operation: Operation) -> None:
-        """It took no effect, and never will."""
+        """Complete an operation as failed: it did not take effect and never will."""
         self.tell(Call(operation, REFUSED))
 
     def give_up(self, operation: Operation) -> None:
-        """It may have taken effect, or may yet."""
+        """Complete an operation as indeterminate: it may have taken effect, or may do so later."""
         self.tell(Call(operation, UNKNOWN))
 
     def decide(self, question: Hashable, value: Hashable) -> None:
-        """Settle a question: nobody may ever decide it otherwise."""
+        """Decide `value` for `question`. It is a violation if any node ever decides a different value."""
         self.tell(Decision(question, value))
 
     def tell(self, fact: Hashable) -> None:
-        """Give a fact to `Model.observe`."""
+        """Emit a fact for `Model.observe`."""
         self.facts.append(fact)
 
 
 class Model(abc.ABC, Generic[State]):
-    """A protocol. States and messages are values that can be hashed: tuples, named tuples, frozensets.
+    """A protocol model. States and messages must be immutable and hashable: tuples, named tuples, frozensets.
 
-    A method depends on nothing but its arguments. One that returns the state as it was and does nothing with
-    its turn is no step: the message stays on its way, the client does not ask. What it raises is a violation.
+    Methods must be deterministic functions of their arguments. A call that returns the state unchanged and
+    emits nothing is a disabled step: the message stays in flight, or the request is not made. Any exception
+    is reported as a violation.
     """
 
     bounds = Bounds()
-    """The world that is searched unless another is asked for."""
+    """The default search bounds."""
     requests: tuple[str, ...] = (WRITE, READ)
-    """The kinds of operations; each may be asked of any node at any time."""
+    """The kinds of client operation. Each can be invoked on any node at any time."""
     observed: Any = Judge()
-    """What `observe` begins with."""
+    """The initial monitor state, passed to the first call of `observe`."""
 
     @abc.abstractmethod
     def start(self, turn: Turn) -> State:
-        """The first state of a node."""
+        """Return a node's initial state."""
 
     @abc.abstractmethod
     def receive(self, turn: Turn, state: State, sender: Node, message: Any) -> State:
-        """A message arrives."""
+        """Handle a message and return the next state."""
 
     def request(self, turn: Turn, state: State, operation: Operation) -> State:
-        """A client asks."""
+        """Handle a client request and return the next state."""
         return state
 
     def timers(self, state: State) -> Iterable[str]:
-        """The names of the time-outs that could come now."""
+        """Return the names of the timers that can fire in `state`."""
         return ()
 
     def timeout(self, turn: Turn, state: State, timer: str) -> State:
-        """One of them comes."""
+        """Handle the expiry of `timer` and return the next state."""
         return state
 
     def sync(self, turn: Turn, state: State) -> State:
-        """The disk has finished a write."""
+        """Handle the completion of a disk write and return the next state."""
         return state
 
     def crash(self, turn: Turn, state: State) -> State:
-        """The node crashes and is back, with what was durable. Its clients have gone."""
+        """Return the state after a crash and restart. The node's pending operations become indeterminate."""
         return state
 
     def observe(self, observed: Any, fact: Any) -> Any:
-        """Take note of what any node has told, in the order of the run. Raises `Violation`."""
+        """Return the monitor state after `fact`. Facts from all nodes arrive in trace order. Raises
+        `Violation`.
+        """
         return observed.after(fact)
 
     def check(self, states: Mapping[Node, State]) -> None:
-        """Raise `Violation` where nodes may not be in these states together."""
+        """Check a global invariant: raise `Violation` if the nodes must not be in these states at the same
+        time.
+        """
 
     def kind(self, message: Any) -> str:
-        """What sort of message this is: the word that a plain tuple begins with, or the name of its type."""
+        """Return the message's kind: the message or its first element if that is a string, otherwise its type
+        name.
+        """
         first = message[0] if type(message) is tuple and message else message
         return first if isinstance(first, str) else type(message).__name__

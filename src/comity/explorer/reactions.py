@@ -1,7 +1,7 @@
-"""What one node does. A world has millions of states and a node thousands, so every answer is kept.
+"""Memoized transitions of single nodes. There are millions of global states but only thousands of local ones.
 
-Two guesses make the world smaller, and both are checked here against every answer that the search uses: that
-nodes can swap names, and that a message which a node ignores will always be ignored by it.
+Two optimistic assumptions shrink the state space, and both are verified on every transition that the search
+uses: that node IDs are symmetric, and that a node which ignores a message will always ignore it.
 """
 
 from __future__ import annotations
@@ -18,47 +18,48 @@ from comity.explorer.model import Model, Node, Turn, Unexplorable
 
 RECEIVE, REQUEST, TIMEOUT, SYNC, CRASH = "receive", "request", "timeout", "sync", "crash"
 SWAPPED_NODES = 5
-"""Only so many nodes swap names, the last ones: every state is looked at under each of their orders."""
+"""Symmetry reduction permutes at most this many nodes (the last ones), since it tries every permutation."""
 ASKED_TWICE = 50
-"""How many of the first questions are repeated, to notice a model that is not deterministic."""
+"""Number of initial transitions that are computed twice to detect a nondeterministic model."""
 
 Renaming = Mapping[Node, Node]
 
 
 class Asymmetric(Exception):
-    """Nodes cannot swap names after all."""
+    """The model is not symmetric under permutation of node IDs."""
 
 
 class Heeded(Exception):
-    """A node reacts to a message that it has ignored before. The words are the kind of that message."""
+    """A node reacted to a message that it had ignored earlier. The argument is the message's kind."""
 
 
 @dataclass(eq=False, slots=True)
 class Stimulus:
-    """Something that can happen to a node. Equal ones are one object."""
+    """An input event for one node. Instances are interned."""
 
     number: int
     node: Node
     method: str
-    """Of the model."""
+    """The name of the `Model` method that handles the event."""
     arguments: tuple[Any, ...]
     images: tuple[Stimulus, ...] = ()
 
 
 class Standing(NamedTuple):
-    """A node's state, and that of its clients."""
+    """A node's model state together with its pending client operations."""
 
     node: Node
     state: Any
     waiting: frozenset[Operation] = frozenset()
     latest: int = 0
-    """The last operation asked here. Without it a node that has finished one could look as it did before, and
-    so seem to have a use for the late answers."""
+    """The number of the last operation invoked on this node. Without it, a node could return to an earlier
+    state after an operation, and would then appear to react to that operation's late replies.
+    """
 
 
 @dataclass(eq=False, slots=True)
 class Local:
-    """A standing, and what has been found out about it. Equal ones are one object."""
+    """An interned `NodeState` with its cached transitions and symmetry images."""
 
     number: int
     standing: Standing
@@ -66,13 +67,13 @@ class Local:
     reactions: dict[Stimulus, Reaction | None] = field(default_factory=dict)
     successors: dict[Local, None] = field(default_factory=dict)
     forgotten: dict[Stimulus, None] = field(default_factory=dict)
-    """Messages that were dropped in this state or on a way to it."""
+    """Messages dropped as ignored in this state or in one of its predecessors."""
     bits: dict[tuple[Stimulus, int], int] = field(default_factory=dict)
-    """Numbers for the messages, and their copies, that were ever on their way to it."""
+    """The bit assigned to each (message, copy number) ever in flight to this state."""
 
 
 class Reaction(NamedTuple):
-    """What a node makes of a stimulus."""
+    """The result of one node handling one event: its next state, messages, facts and any violation."""
 
     after: Local
     sent: tuple[Stimulus, ...] = ()
@@ -81,7 +82,7 @@ class Reaction(NamedTuple):
 
 
 def renamed(value: Any, names: Renaming) -> Any:
-    """A value with other names for the nodes in it."""
+    """Return `value` with its node IDs permuted according to `names`."""
     kind = type(value)
     if kind is Node:
         return names.get(value, value)
@@ -91,7 +92,9 @@ def renamed(value: Any, names: Renaming) -> Any:
 
 
 def typed(value: Any) -> Any:
-    """A key for a value. To Python `Prepare(1)` equals `Accepted(1)`, if both are named tuples."""
+    """Return a hash key for `value` that includes tuple types, because `Prepare(1)` and `Accepted(1)` compare
+    equal.
+    """
     if isinstance(value, tuple):
         return (type(value), *map(typed, value))
     if type(value) is frozenset:
@@ -104,7 +107,9 @@ def typed(value: Any) -> Any:
 
 
 def _can_change(value: Any) -> bool:
-    """An object that is hashed by its address stays equal to itself, so a step that changes it looks idle."""
+    """Return True if `value` is unhashable or hashed by identity, in which case a mutation would go
+    unnoticed.
+    """
     try:
         value.__hash__()
     except TypeError:
@@ -115,7 +120,9 @@ def _can_change(value: Any) -> bool:
 
 
 def flaw_of(error: Exception) -> str:
-    """The words for what a model has raised."""
+    """Return the violation message for an exception from the model. Re-raises `Unexplorable` and
+    `MemoryError`.
+    """
     if isinstance(error, Unexplorable | MemoryError):
         raise error
     if isinstance(error, Violation) and str(error):
@@ -126,7 +133,7 @@ def flaw_of(error: Exception) -> str:
 
 
 class Reactions:
-    """A model's answers."""
+    """A cache of a model's per-node transitions."""
 
     def __init__(self, model: Model[Any], nodes: int, symmetry: bool) -> None:
         self.model = model
@@ -139,7 +146,9 @@ class Reactions:
         orders = (dict(zip(swapped, order, strict=True)) for order in permutations(swapped))
         standings = frozenset(each.after.standing for each in self.first)
         self.renamings = [names for names in orders if typed(renamed(standings, names)) == typed(standings)]
-        """Those that leave the first states as they are: a group, which begins with the identity."""
+        """The node permutations that preserve the initial states. They form a group, listed with the identity
+        first.
+        """
 
     def _start(self, turn: Turn) -> Reaction:
         try:
@@ -152,26 +161,26 @@ class Reactions:
         return self.locals.setdefault(typed(standing), Local(len(self.locals), standing))
 
     def stimulus(self, node: Node, method: str, *arguments: Any) -> Stimulus:
-        """The one object for this."""
+        """Return the interned event with these fields."""
         key = (node, method, typed(arguments))
         return self.stimuli.setdefault(key, Stimulus(len(self.stimuli), node, method, arguments))
 
     def local_images(self, local: Local) -> tuple[Local, ...]:
-        """What each renaming makes of it."""
+        """Return the image of a local state under each node permutation."""
         if not local.images:
             others = (self._local(renamed(local.standing, names)) for names in self.renamings[1:])
             local.images = (local, *others)
         return local.images
 
     def images(self, stimulus: Stimulus) -> tuple[Stimulus, ...]:
-        """What each renaming makes of it."""
+        """Return the image of an event under each node permutation."""
         if not stimulus.images:
             parts = (stimulus.node, stimulus.method, *stimulus.arguments)
             stimulus.images = tuple(self.stimulus(*renamed(parts, names)) for names in self.renamings)
         return stimulus.images
 
     def timers(self, local: Local) -> list[str]:
-        """The time-outs that could come. Raises `Asymmetric`."""
+        """Return the timers that can fire in a local state. Raises `Asymmetric`."""
         try:
             own, *others = (
                 sorted(self.model.timers(each.standing.state)) for each in self.local_images(local)
@@ -183,7 +192,7 @@ class Reactions:
         return own
 
     def to(self, local: Local, stimulus: Stimulus) -> Reaction | None:
-        """What the node does; None for nothing. Raises `Asymmetric` where another node would do otherwise."""
+        """Return the node's reaction to an event, or None if it ignores it. Raises `Asymmetric`."""
         if stimulus in local.reactions:
             return local.reactions[stimulus]
         own = local.reactions[stimulus] = self._ask(local, stimulus)
@@ -213,7 +222,8 @@ class Reactions:
         turn = Turn(node, self.nodes)
         try:
             state = getattr(self.model, stimulus.method)(turn, before, *stimulus.arguments)
-        except Exception as error:  # noqa: BLE001 - the run that leads here is what its author needs
+        # Any exception is a violation; its trace is what the author needs.
+        except Exception as error:  # noqa: BLE001
             return Reaction(local, flaw=flaw_of(error))
         if state is None and before is not None:
             raise Unexplorable(
@@ -233,21 +243,23 @@ class Reactions:
         for fact in turn.facts:
             if isinstance(fact, Call):
                 if fact.stage != ASKED and fact.operation not in waiting:
-                    continue  # No client waits for this here.
+                    continue  # No client is waiting for this operation on this node.
                 waiting ^= {fact.operation}
             facts.append(fact)
         sent = tuple(self.stimulus(target, RECEIVE, turn.node, message) for target, message in turn.sent)
         return Reaction(self._local(standing._replace(waiting=waiting)), sent, tuple(facts))
 
     def follow(self, local: Local, after: Local) -> None:
-        """The search takes a node from one state to another. Raises `Heeded`."""
+        """Record that the search moved a node from `local` to `after`. Raises `NotIgnorable`."""
         if after not in local.successors:
             local.successors[after] = None
             for message in list(local.forgotten):
                 self.forget(after, message)
 
     def forget(self, local: Local, message: Stimulus) -> None:
-        """The search drops a message, so every later state must ignore it. Raises `Heeded`."""
+        """Record that `message` was dropped in `local`, and verify that all successors ignore it. Raises
+        `NotIgnorable`.
+        """
         due = [(local, message)]
         while due:
             local, message = due.pop()
@@ -259,6 +271,6 @@ class Reactions:
                 due += zip(self.local_images(local), self.images(message), strict=True)
 
     def begin_again(self) -> None:
-        """No message was dropped, and no step taken; the answers are still good."""
+        """Forget the dropped messages and recorded steps for a new search, keeping the cached transitions."""
         for local in self.locals.values():
             local.successors, local.forgotten = {}, {}

@@ -1,7 +1,7 @@
-"""Breadth first through all states, so the first counterexample is a shortest.
+"""Breadth-first search of the state space, so the first counterexample found is a shortest one.
 
-Runs are met in order: the shorter first, and those of one length as in a dictionary. A run is left out only
-where an earlier one can do all that it can, step for step. So the earliest counterexample is never left out.
+Traces are visited in order of length, then lexicographically. A trace is pruned only if an earlier one can
+simulate it step for step, so the first counterexample in that order is never pruned.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from comity.explorer.space import Ledger, Seat, Space, Step
 
 HELD, BROKEN, UNDECIDED, NOTHING_TESTED = "held", "broken", "undecided", "nothing tested"
 COMPARED = 256
-"""With how many states a new one is compared that differs from them in its messages only."""
+"""Maximum number of visited states, differing only in in-flight messages, that are tested for subsuming a new
+one.
+"""
 WATCHED_EVERY = 64
 
 Trail = tuple["Trail", Step] | None
@@ -26,25 +28,25 @@ Trail = tuple["Trail", Step] | None
 
 @dataclass
 class Result:
-    """What a search has found, or has found so far."""
+    """The final or intermediate result of a search."""
 
     verdict: str = UNDECIDED
     cut_by: str = ""
-    """Of an undecided search: "depth", "states", or what its watcher said."""
+    """Why an undecided search stopped: "depth", "states", or the reason that `watch` returned."""
     depth: int = 0
-    """No run of so many steps or fewer breaks a promise."""
+    """No trace of up to this many steps violates a property."""
     states: int = 0
     steps: int = 0
     commuted: int = 0
-    """Steps that were not taken, since they were taken in another order."""
+    """Number of steps skipped by partial-order reduction."""
     symmetries: int = 1
-    """How many states one stands for, at most."""
+    """Size of the symmetry group: the maximum number of states that one stored state represents."""
     violation: str = ""
     counterexample: list[Line] = field(default_factory=list)
 
 
 class Seen:
-    """The states met so far, by the numbers of their parts: no two are mistaken for each other."""
+    """The set of visited states. Keys are exact encodings and not hashes, so there are no collisions."""
 
     def __init__(self, compared: int) -> None:
         self.compared = compared
@@ -52,7 +54,9 @@ class Seen:
         self.others: set[tuple[int, int]] = set()
 
     def add(self, seats: Sequence[Seat], ledger: Ledger) -> bool:
-        """Whether a state is new: not one that was met, with other names or with fewer messages."""
+        """Add a state. Return False if a visited state equals it up to symmetry, or subsumes it by having
+        more messages.
+        """
         if len(ledger.keys) == 1:
             key, mask = ledger.keys[0], 0
             for seat in seats:
@@ -85,9 +89,9 @@ def explore(
     reduction: bool = True,
     watch: Callable[[Result], str] = lambda _: "",
 ) -> Result:
-    """Search every run of at most `depth` steps, keeping at most `states`. Raises `Unexplorable`.
+    """Explore all traces of up to `depth` steps, storing at most `states` states. Raises `Unexplorable`.
 
-    watch: is shown the counts often, and ends the search by giving a reason.
+    `watch` is called periodically with the progress so far, and can stop the search by returning a reason.
     """
     bounds = bounds or model.bounds
     reactions = Reactions(model, bounds.nodes, symmetry)
@@ -105,7 +109,7 @@ def explore(
             heeded.add(str(kind))
             reactions.begin_again()
         else:
-            # A guess was right up to the depth at which it failed, so that attempt still counts.
+            # An assumption held up to the depth at which it failed, so an aborted attempt still counts.
             deepest = max(attempts, key=lambda each: each.depth)
             return replace(deepest, cut_by=result.cut_by) if result.cut_by else result
 
@@ -126,7 +130,7 @@ def _search(
     seen.add(seats, ledger)
     queue: deque[tuple[int, list[Seat], Ledger, list[Step], Trail]] = deque([(0, seats, ledger, [], None)])
     while queue:
-        # `tried` is Godefroid's sleep set: steps that an earlier run took, and that commute with all since.
+        # `tried` is Godefroid's sleep set: steps explored earlier that commute with every step since.
         result.depth, before, ledger_before, tried, trail = queue.popleft()
         if (result.states - len(queue)) % WATCHED_EVERY == 0 and (reason := watch(result)):
             result.cut_by = reason

@@ -1,7 +1,8 @@
-"""The states of a world, and the steps between them.
+"""Global states and the transitions between them.
 
-A state is a *seat* for each node and one *ledger*. A step changes its node's seat, adds messages to others,
-and may change the ledger: steps of different nodes commute unless both do that.
+A global state is one `Component` per node plus one `SharedState`. A step changes its own node's component,
+adds messages to others, and may change the shared state. Steps of different nodes commute unless both change
+it.
 """
 
 from __future__ import annotations
@@ -32,41 +33,43 @@ NUMBER_BITS = 32
 COSTS = OPERATIONS, CRASHES, TIMEOUTS, DUPLICATES = "operations", "crashes", "timeouts", "duplicates"
 
 Offer = tuple[str, int]
-"""Steps of one cost, "" for those that are free; and of operations, the number of the next."""
+"""A class of enabled steps: the bound that they consume ("" for none), and the next operation's
+number or 0.
+"""
 
 
 @dataclass(eq=False, slots=True)
 class Step:
-    """A stimulus to a node in one of its states, and what comes of it."""
+    """A transition: one event delivered to a node in a given local state, with the node's reaction."""
 
     place: int
-    """The node's number, from 0."""
+    """The node's 0-based index."""
     stimulus: Stimulus
     reaction: Reaction
     cost: str
-    """The bound of which it uses one."""
+    """The name of the bound that the step consumes one unit of, or ""."""
     entry: int
-    """What it does to the ledger, by a number; 0 for nothing."""
+    """The ID of the step's effect on the shared state; 0 for no effect."""
 
 
 @dataclass(eq=False, slots=True)
 class Seat:
-    """A node's state, and the messages on their way to it."""
+    """One node's part of a global state: its local state and the messages in flight to it."""
 
     local: Local
     inbox: tuple[Stimulus, ...]
     keys: tuple[int, ...]
-    """Under each renaming: the state's number, in the bits of its node."""
+    """For each node permutation, the local state's ID shifted into the bit field of its node."""
     masks: tuple[int, ...]
-    """Under each renaming: a bit for each message."""
+    """For each node permutation, the bit set of in-flight messages."""
     steps: dict[Offer, list[Step]] = field(default_factory=dict)
     after: dict[Step | Stimulus, Seat] = field(default_factory=dict)
-    """After a step of its own, or with one more message."""
+    """Cached successors, after one of the node's own steps or after a message is sent to it."""
 
 
 @dataclass(eq=False, slots=True)
 class Ledger:
-    """What belongs to no node: what was observed, and what is left of the bounds."""
+    """The part of a global state that belongs to no node: the monitor state and the remaining bounds."""
 
     observed: Any
     left: Bounds
@@ -77,22 +80,24 @@ class Ledger:
 
 
 class Space:
-    """Makes each seat, ledger and step once. Its methods raise `Asymmetric` and `Heeded`."""
+    """Builds and interns components, shared states and steps. Its methods raise `Asymmetric` and
+    `NotIgnorable`.
+    """
 
     def __init__(self, reactions: Reactions, bounds: Bounds, forgettable: Callable[[str], bool]) -> None:
         self.reactions, self.model, self.bounds = reactions, reactions.model, bounds
         self.forgettable = forgettable
-        """Whether messages of a kind are dropped once they are ignored."""
+        """Returns True for message kinds that may be dropped once their recipient ignores them."""
         self.seats: dict[Hashable, Seat] = {}
         self.ledgers: dict[Hashable, Ledger] = {}
         self.known_steps: dict[Hashable, Step] = {}
         self.numbers: dict[Hashable, int] = {typed(("", ())): 0}
         self.checks = type(self.model).check is not Model.check
         self.judged = self.checks
-        """Whether anything was seen that could have been wrong."""
+        """True once any property has been checked non-vacuously."""
 
     def first(self) -> tuple[list[Seat], Ledger]:
-        """The state after all nodes have started."""
+        """Return the initial global state, after all nodes have started."""
         starts = self.reactions.first
         sent = [message for each in starts for message in each.sent]
         seats = [
@@ -103,7 +108,7 @@ class Space:
         return seats, self._ledger(self.model.observed, facts, self.bounds)
 
     def steps(self, seats: Sequence[Seat], ledger: Ledger) -> list[Step]:
-        """All that can happen next."""
+        """Return the steps enabled in a global state."""
         found: list[Step] = []
         for offer in ledger.offers:
             if offer[1] and sum(len(seat.local.standing.waiting) for seat in seats) >= self.bounds.clients:
@@ -115,7 +120,7 @@ class Space:
         return found
 
     def take(self, before: list[Seat], ledger: Ledger, step: Step) -> tuple[list[Seat], Ledger]:
-        """The state after a step."""
+        """Return the global state after `step`."""
         seats, seat = before[:], before[step.place]
         if step not in seat.after:
             self.reactions.follow(seat.local, step.reaction.after)
@@ -138,7 +143,7 @@ class Space:
         return seats, ledger.after[step.entry]
 
     def flaw(self, seats: Sequence[Seat]) -> str:
-        """What the model's `check` has against a state."""
+        """Run `Model.check` on a global state, and return the violation message or ""."""
         for place in range(len(self.reactions.renamings) if self.checks else 0):
             standings = sorted(seat.local.images[place].standing for seat in seats)
             try:
@@ -195,7 +200,8 @@ class Space:
             for fact in facts:
                 observed = self.model.observe(observed, fact)
                 self.judged |= not isinstance(fact, Call) or fact.stage == ANSWERED
-        except Exception as error:  # noqa: BLE001 - the run that leads here is what its author needs
+        # Any exception is a violation; its trace is what the author needs.
+        except Exception as error:  # noqa: BLE001
             return None, flaw_of(error)
         return observed, ""
 

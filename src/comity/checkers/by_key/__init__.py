@@ -1,8 +1,9 @@
-"""A history larger than memory: read once, sorted by key on disk, and judged some keys at a time.
+"""Linearizability checking of histories larger than memory.
 
-Only linearizability is judged so: a history has it exactly where each of its objects has (Herlihy & Wing
-1990, locality). Operations keep their places in the whole, and the code that decides and explains is that of
-a check in memory. See docs/decisions/030-histories-split-by-key.md.
+The history is read once, partitioned by key on disk, and checked a few keys at a time. This is sound because
+a history is linearizable exactly if each of its objects is (Herlihy & Wing 1990, locality). Operations keep
+their global indices, and the in-memory checker decides and explains each key. See
+docs/decisions/030-histories-split-by-key.md.
 """
 
 from __future__ import annotations
@@ -30,22 +31,23 @@ from comity.checkers.verdict import Limits, Status, Verdict
 from comity.workers import Tell, Workers, silent, spread_over
 
 PART_BYTES = 128 << 20
-"""Piles go to a worker together up to so much memory: some megabytes on the wire."""
+"""Estimated in-memory size up to which buckets are combined into one worker task (a few MB serialized)."""
 WHOLE = "pass --whole to load the entire history into memory"
 
 Progress = Callable[[int], AbstractContextManager[Callable[[int, str], None]]]
-"""Given how much there is to do: what is told how much more is done, and of what."""
+"""A progress bar factory: takes the total work and yields a callback `(work done since last call, label)`."""
 
 
 def unseen(total: int) -> AbstractContextManager[Callable[[int, str], None]]:
-    """Progress that nobody looks at."""
+    """Return a progress bar that displays nothing."""
     return nullcontext(lambda *_: None)
 
 
 class ByKey:
-    """One check. Raises `UnsuitableHistory` for a type or a model that is not local to keys.
+    """One out-of-core linearizability check.
 
-    limits: the memory is shared by the jobs; the time is that of each part.
+    The memory limit is divided among the jobs; the time limit applies to each part. Raises
+    `UnsuitableHistory` for a data type or model that cannot be checked key by key.
     """
 
     def __init__(
@@ -80,7 +82,7 @@ class ByKey:
         tell: Tell = silent,
         progress: Progress = unseen,
     ) -> Analysis:
-        """Judge these operations, which may come in any order. Raises `CheckerError`."""
+        """Check the operations in `batches`, which may arrive in any order. Raises `CheckerError`."""
         # The file has no name, so nothing is left behind however this process ends.
         with tempfile.TemporaryFile(buffering=0) as file:
             shelf = Shelf(file, self.data_type.split)
@@ -117,7 +119,7 @@ class ByKey:
             yield batch
 
     def _divide(self, shelf: Shelf, batches: Iterable[list[Operation]]) -> None:
-        """Into parts, which leave a quarter of the memory to the search at least."""
+        """Partition the operations into parts that leave at least a quarter of the memory to the search."""
         most = self.limits.memory_bytes * 3 // 4
         room = 0
         for pile in shelf.deal(self._counted(batches), most):
@@ -149,7 +151,9 @@ class ByKey:
         return replace(self.limits, memory_bytes=self.limits.memory_bytes - taken)
 
     def _decide(self, shelf: Shelf, workers: Workers | None, tell: Tell, progress: Progress) -> None:
-        """In the rounds of `decide_all`: no hard key delays the violation of an easy one in another part."""
+        """Check all parts in rounds with growing state limits, as `decide_all` does, so that a hard key does
+        not delay finding an easy violation in another part.
+        """
         sizes = [sum(pile.operations for pile in part) for part in self._parts]
         waiting = list(range(len(sizes)))
         hard: dict[int, Tally] = {}
@@ -183,11 +187,13 @@ class ByKey:
             self._tally.add(hard[number])
 
     def _explained(self, shelf: Shelf, finding: Finding) -> Verdict:
-        """Here, for a witness may be as large as its key."""
+        """Recheck a violated key and build its witness locally, since a witness can be as large as the key's
+        history.
+        """
         chunks = shelf.chunks(self._parts[finding.part])
         [(_, key, operations)] = objects_in(chunks, self.data_type, {finding.verdict.key})
         limits = self._limits_of(finding.part)
-        # It has ended once, so it needs no deadline.
+        # This search has already terminated once, so it needs no deadline.
         answer = decide(problem_of(self.data_type, operations), replace(limits, states=finding.states), None)
         deadline_ns = None if limits.time_ns is None else limits.clock_ns() + limits.time_ns
         return explained_violation(self.data_type, key, operations, answer, limits, deadline_ns)

@@ -1,4 +1,4 @@
-"""Some keys of a history, decided wherever they are sent; and the little that comes back."""
+"""The worker task of an out-of-core check: a subset of the keys goes in, a small summary comes out."""
 
 from __future__ import annotations
 
@@ -19,35 +19,35 @@ from comity.checkers.linearizability.problem import problem_of
 from comity.checkers.verdict import Limits, Status, Verdict
 
 NAMED = 1_000
-"""So many violated keys are named, and so many undecided ones; all are counted."""
+"""Maximum number of violated keys, and of undecided keys, that are listed. All are counted."""
 
 
 class Part(NamedTuple):
-    """All that a worker needs: it reads no file."""
+    """A self-contained worker task: the serialized operations of some keys. The worker reads no file."""
 
     number: int
     chunks: list[bytes]
     data_type: DataType
     limits: Limits
     only: Collection[Hashable] | None
-    """The keys to decide; None for all."""
+    """The keys to check, or None for all."""
 
 
 class Finding(NamedTuple):
-    """A key that was not found valid."""
+    """A key that is violated or undecided."""
 
     rank: tuple[int, int]
-    """Its operations and the first of them: the order in which a check in memory comes to keys."""
+    """(operation count, index of the first operation): the order in which the in-memory check visits keys."""
     part: int
     verdict: Verdict
     beside_violation: Verdict
-    """What is said of it where another key has no order."""
+    """The verdict to report instead if another key is not linearizable."""
     states: int = 0
-    """How many it was worth when it was found violated."""
+    """The state limit under which the violation was found."""
 
 
 class Tally(msgspec.Struct):
-    """What some keys came to."""
+    """Aggregated results of checking a set of keys."""
 
     keys: Counter[Status] = msgspec.field(default_factory=Counter)
     statistics: Counter[str] = msgspec.field(default_factory=Counter)
@@ -55,7 +55,7 @@ class Tally(msgspec.Struct):
     unknown: list[Finding] = []
 
     def add(self, other: Tally) -> None:
-        """Those too."""
+        """Merge `other` into this tally."""
         self.keys.update(other.keys)
         self.statistics.update(other.statistics)
         self.violated = sorted(self.violated + other.violated, key=attrgetter("rank"))[:NAMED]
@@ -63,7 +63,7 @@ class Tally(msgspec.Struct):
 
 
 class Decided(NamedTuple):
-    """Of a part. hard: the keys that more states might decide; settled: the others."""
+    """The result of checking one part: `hard` has the keys that hit the state limit, `settled` the rest."""
 
     number: int
     settled: Tally
@@ -74,7 +74,7 @@ class Decided(NamedTuple):
 def objects_in(
     chunks: Iterable[bytes], data_type: DataType, only: Collection[Hashable] | None
 ) -> list[tuple[tuple[int, int], Hashable, list[Operation]]]:
-    """(rank, key, the operations that say something) of each, by rank."""
+    """Return (rank, key, relevant operations) for each key in `chunks`, sorted by rank."""
     split = data_type.split
     operations = [o for chunk in chunks for o in unpacked(chunk) if only is None or split(o) in only]
     operations.sort(key=attrgetter("index"))
@@ -84,7 +84,9 @@ def objects_in(
 
 
 def decide_part(part: Part) -> Decided | UnsuitableHistory:
-    """An operation that the type has not is an answer, and no failure of the worker."""
+    """Check one part. `UnsuitableHistory` is returned, not raised, so that it is not taken for a worker
+    failure.
+    """
     try:
         return _decide(part)
     except UnsuitableHistory as error:

@@ -1,4 +1,4 @@
-"""Operations in a file, sorted into piles so that all those on one object are in the same pile."""
+"""Spills operations to a file, hash-partitioned so that all operations on one key share a bucket."""
 
 from __future__ import annotations
 
@@ -15,15 +15,18 @@ from comity.checkers.history import Operation
 
 PILES = 512
 HASHED_ROUNDS = 3
-"""Keys that are still together after so many dealings have equal hashes, and are told apart by name."""
+"""Rounds of hash partitioning. Keys that still share a bucket have equal hashes and get one bucket each."""
 OPERATION_BYTES = 900
-"""What deciding and explaining take for each operation, beside its values."""
+"""Estimated memory per operation for checking and explaining, excluding its values."""
 SWELLING = 10
-"""How many times as large values may be in memory as in the file."""
+"""Worst-case ratio of a value's size in memory to its serialized size."""
 
 
 class Pile:
-    """Where some objects' operations are. key: one of those objects; mixed: whether there are others."""
+    """The file extents that hold the operations of some keys.
+
+    `key` is one of these keys, and `mixed` is True if there are others.
+    """
 
     def __init__(self, key: Hashable) -> None:
         self.key = key
@@ -32,27 +35,30 @@ class Pile:
         self.lengths = array("q")
         self.operations = 0
         self.memory_bytes = 0
-        """What it takes to judge them, estimated."""
+        """Estimated memory needed to check the bucket."""
 
 
 def unpacked(chunk: bytes) -> list[Operation]:
-    """The operations in one of `Shelf.chunks`."""
+    """Deserialize one chunk from `SpillFile.chunks`."""
     operations: list[Operation] = pickle.loads(chunk)  # noqa: S301 - written by this very check
     return operations
 
 
 class Shelf:
-    """file: an empty temporary one without a buffer. split: which object an operation is about."""
+    """A temporary file of operations, partitioned by key.
+
+    `file` must be empty and unbuffered. `split` maps an operation to its key.
+    """
 
     def __init__(self, file: IO[bytes], split: Callable[[Operation], Hashable]) -> None:
         self.file = file
         self.split = split
 
     def deal(self, batches: Iterable[list[Operation]], memory_bytes: int, depth: int = 0) -> Iterator[Pile]:
-        """Piles each of which fits into that memory, or has one object only.
+        """Partition the operations into buckets that each fit in `memory_bytes` or hold a single key.
 
-        Python's own hash is the one that agrees with a dictionary on which keys are the same (1 and 1.0).
-        It differs from run to run, so nothing that is told may depend on who shares a pile.
+        Python's `hash` is used because it agrees with dict equality (1 and 1.0 are one key). It varies
+        between runs, so no output may depend on which keys share a bucket.
         """
         piles: dict[Hashable, Pile] = {}
         for batch in batches:
@@ -90,7 +96,7 @@ class Shelf:
                 ) from error
 
     def _again(self, pile: Pile) -> Iterator[list[Operation]]:
-        """Its operations, in batches that are worth dealing."""
+        """Read a bucket back in batches that are large enough to repartition efficiently."""
         batch: list[Operation] = []
         size = 0
         for chunk in self.chunks([pile]):
@@ -102,7 +108,7 @@ class Shelf:
         yield batch
 
     def chunks(self, piles: Iterable[Pile]) -> Iterator[bytes]:
-        """Their operations, as they travel."""
+        """Yield the serialized operations of the given buckets."""
         for pile in piles:
             for offset, length in zip(pile.offsets, pile.lengths, strict=True):
                 yield os.pread(self.file.fileno(), length, offset)

@@ -1,6 +1,6 @@
-"""What a history may be about: registers, key-value pairs, collections, or a type of the user's own.
+"""Sequential specifications (Knossos: models) of registers, key-value maps and collections.
 
-`DATA_TYPES` makes one by name; every class takes options where sources differ.
+`DATA_TYPES` constructs one by name. Constructor options cover the points on which history sources differ.
 """
 
 from __future__ import annotations
@@ -58,16 +58,18 @@ DATA_TYPES: dict[str, Callable[[Semantics], DataType]] = {
     "unique-ids": lambda _: UniqueIds(),
     "kafka": lambda _: Kafka(),
 }
-"""Types of single operations, by name."""
+"""Constructors of the non-transactional data types, by name."""
 
 TRANSACTION_TYPES: Final = ("list-append", "rw-register")
-"""Types of transactions: see `comity.checkers.transactions`."""
+"""Transactional data types, which `comity.checkers.transactions` checks."""
 
 _ALIASES = {"commands": "kv"}
 
 
 def data_type_named(name: str, semantics: Semantics | None = None) -> DataType:
-    """The data type of that name, as the source means it. Raises `UnsuitableHistory` where there is none."""
+    """Return the named data type, configured with `semantics`. Raises `UnsuitableHistory` for an unknown
+    name.
+    """
     found = DATA_TYPES.get(_ALIASES.get(name, name))
     if found is None:
         names = ", ".join([*DATA_TYPES, *TRANSACTION_TYPES])

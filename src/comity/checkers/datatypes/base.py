@@ -1,7 +1,6 @@
-"""What a data type is to a checker, and what you write to check a type of your own.
+"""The `DataType` interface, which you implement to check a type of your own.
 
-A data type says how one object behaves when operations come one after the other. The smallest useful
-one gives `name`, `initial` and `step`:
+A data type is the sequential specification of one object. A minimal one defines `name`, `initial` and `step`:
 
     class Counter(DataType):
         name = "counter"
@@ -18,8 +17,8 @@ one gives `name`, `initial` and `step`:
         def observes(self, operation: Operation) -> bool:
             return operation.f == "read"
 
-States and results are compared with == and must be hashable and never change; a type with several
-possible next states keeps a frozenset of them as its state.
+States and results are compared with == and must be hashable and immutable. A nondeterministic type uses a
+frozenset of its possible states as its state.
 """
 
 from __future__ import annotations
@@ -45,14 +44,16 @@ class Refused(enum.Enum):
 
 
 REFUSED: Final = Refused.REFUSED
-"""What `step` gives where an operation cannot have had its result in that state."""
+"""Returned by `step` if the operation cannot produce its recorded result in that state (Knossos:
+inconsistent).
+"""
 
 Step = Callable[[Any], Any]
-"""state -> next state, or `REFUSED`: one operation, prepared."""
+"""The transition function of one operation: maps a state to the next state or `REFUSED`."""
 
 
 Goal = Callable[[Any], bool]
-"""Whether an operation may be helped by a state: see `DataType.goals`."""
+"""A predicate that is False for states from which an operation cannot become legal; see `DataType.goals`."""
 
 
 class Anything(enum.Enum):
@@ -65,104 +66,123 @@ ANYTHING: Final = Anything.ANYTHING
 
 
 class Use(NamedTuple):
-    """What an operation asks of the state and what it makes of it, as far as that can be said."""
+    """An operation's precondition and possible effects, used to prune the search."""
 
     needs: Any
-    """The only state that accepts it; `ANYTHING` where there may be several."""
+    """The only state in which the operation is legal, or `ANYTHING` if there may be several."""
     kind: Literal["value", "ending", "test", "nothing"]
     makes: Any = None
-    """Every state it may leave behind, unless it leaves the one it found: "value", that one; "ending",
-    texts that end like this; "test", states for which this function is true; "nothing"."""
+    """The states the operation can produce if it changes the state. Depending on `kind`, this is the exact
+    state ("value"), a suffix of the string ("ending"), a predicate on states ("test"), or unused ("nothing").
+    """
     grows: Literal["", "text", "number"] = ""
-    """How it can only make a state larger: "text", by appending to it; "number", by adding to it; "" where
-    it may do something else."""
+    """"text" if the operation only appends, "number" if it only increases a number, otherwise ""."""
 
 
 class RegisterView(NamedTuple):
-    """An operation as a plain read or write of one value, for the checks that only registers have."""
+    """An operation viewed as a plain read or write of one value, for the register-specific algorithms."""
 
     writes: bool
     value: Any
 
 
 class Action(msgspec.Struct, frozen=True, gc=False):
-    """One operation as the search uses it."""
+    """An operation precompiled for the linearizability search."""
 
     step: Step
-    """What it does."""
+    """The operation's transition function."""
     observes: bool
-    """See `DataType.observes`."""
+    """True if the operation is read-only; see `DataType.observes`."""
     view: RegisterView | None = None
-    """Where it is a plain read or write."""
+    """Set if the operation is a plain read or write."""
     appends: str | None = None
-    """The text that it appends, where its result tells nothing of what was there."""
+    """The appended string, if the operation is an append whose result reveals nothing about the state."""
 
 
 class DataType(abc.ABC):
-    """One kind of object. Override what is abstract; the rest makes checks faster or words better."""
+    """The sequential specification of an object.
+
+    Only the abstract methods are required. The others speed up the check or improve its explanations.
+    """
 
     name: str
 
     @abc.abstractmethod
     def initial(self) -> Any:
-        """The state before any operation."""
+        """Return the state before any operation."""
 
     @abc.abstractmethod
     def step(self, state: Any, operation: Operation) -> Any:
-        """The state after `operation` in `state`, or `REFUSED`.
+        """Return the state after applying `operation` to `state`, or `REFUSED`.
 
-        An ok operation is refused where it could not have returned its result. One of unknown outcome
-        has no result to compare: give the state it leaves, or `state` itself where it has no effect.
+        Refuse an ok operation if it could not have returned its result. An indeterminate operation has no
+        result to compare: return the state it produces, or `state` itself if it has no effect.
         """
 
     def split(self, operation: Operation) -> Hashable:
-        """The object the operation is about. Objects are checked apart, which is sound for
-        linearizability (Herlihy & Wing 1990, locality) and makes the search feasible."""
+        """Return the key of the object that the operation acts on.
+
+        Objects are checked independently, which is sound for linearizability (Herlihy & Wing 1990, locality)
+        and keeps the search tractable.
+        """
         key: Hashable = operation.key
         return key
 
     def observes(self, operation: Operation) -> bool:
-        """Whether it changes no state that accepts it, its recorded result considered: a read, a
-        failed compare-and-set. Saying False is always right, only slower."""
+        """Return True if the operation, given its recorded result, never changes the state.
+
+        Examples are a read and a failed compare-and-set. Returning False is always correct, only slower.
+        """
         return False
 
     def counts(self, operation: Operation) -> bool:
-        """Whether it says anything at all. A failed operation did not happen, and nothing can be
-        concluded from a read of unknown outcome."""
+        """Return True if the operation is relevant to the check. Failed operations and indeterminate reads
+        are not.
+        """
         if operation.outcome is Outcome.FAIL:
             return False
         return operation.outcome is Outcome.OK or not self.observes(operation)
 
     def effect(self, operation: Operation) -> Hashable:
-        """What the operation does, whoever does it: of the operations of unknown outcome with equal
-        effects only the one invoked first needs trying. By default each stands alone."""
+        """Return a key that is equal for operations with the same effect. By default each operation is
+        distinct.
+
+        Of several indeterminate operations with the same effect, the search need only try the earliest.
+        """
         return operation.index
 
     def action(self, operation: Operation) -> Action:
-        """The operation prepared for the search. Raises `UnsuitableHistory` for one the type has not."""
+        """Precompile the operation for the search. Raises `UnsuitableHistory` if the type does not support
+        it.
+        """
         return Action(lambda state: self.step(state, operation), self.observes(operation))
 
     def needless(self, operations: Sequence[Operation]) -> set[int]:
-        """Of these operations on one object, the places of those of unknown outcome whose effect
-        nothing later can have seen: every valid order stays valid without them."""
+        """Return the positions in `operations` of indeterminate operations whose effect cannot have been
+        observed.
+
+        All the operations act on one object. Every valid order must stay valid without the returned ones.
+        """
         return set()
 
     def goals(self, required: Sequence[Operation], optional: Sequence[Operation]) -> list[Goal | None] | None:
-        """What operations of unknown outcome, `optional`, can do for the `required` ones.
+        """Return pruning predicates that say when an indeterminate (`optional`) operation is worth trying.
 
-        For each required operation: a test of a state that may only say no where the operation is
-        refused in that state and in every other that `optional` ones, none of which overwrites it as a
-        whole, can make of it; None where every state accepts the operation and it leaves the same state
-        behind. None in place of the list where nothing is known.
+        The list has one entry per `required` operation. Its predicate may return False for a state only if
+        the operation is illegal in that state and in every state reachable from it through optional
+        operations that do not overwrite the whole state. The entry is None if the operation is legal in every
+        state and always produces the same one. Return None instead of a list to disable this pruning.
         """
         return None
 
     def use(self, operation: Operation) -> Use | None:
-        """What it needs and makes; None where nothing is known, and the search does without."""
+        """Return the operation's precondition and possible effects, or None to search without that
+        pruning.
+        """
         return None
 
     def describe(self, operation: Operation) -> str:
-        """The operation in a few words, without its process: `write 4`, `read → 4`."""
+        """Return a short description of the operation, without its process: `write 4`, `read → 4`."""
         words = [operation.f]
         if operation.value is not None:
             words.append(show(operation.value))
@@ -173,11 +193,11 @@ class DataType(abc.ABC):
         return " ".join(words)
 
     def describe_state(self, state: Any) -> str:
-        """A state in a few words."""
+        """Return a short description of a state."""
         return show(state)
 
     def unsuitable(self, operation: Operation, reason: str) -> UnsuitableHistory:
-        """The error that says why this type cannot judge `operation`."""
+        """Return the error that explains why this type cannot check `operation`."""
         return UnsuitableHistory(
             f"{self.name}: operation {operation.f!r} of process {operation.process} "
             f"(event {operation.invoked}): {reason}"
@@ -188,7 +208,7 @@ SHOWN_CHARACTERS = 60
 
 
 def show(value: Any) -> str:
-    """A value in the words of explanations: short, JSON-like, nothing for no value."""
+    """Format a value for explanations: abbreviated, JSON-like, and "nothing" for None."""
     if value is None:
         return "nothing"
     text = repr(thaw(value))

@@ -1,4 +1,4 @@
-"""Sets, queues, stacks and lists: what is put in, and what comes out, in which order."""
+"""Sequential specifications of sets, queues, stacks and lists."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from comity.checkers.history import Operation, Outcome
 
 
 class Set(DataType):
-    """add and remove an element; contains asks for one; read returns all of them, as a list in any order.
+    """A set with add, remove, contains, and read (which returns all elements in any order).
 
-    Where nothing reads the whole set, each element is an object of its own, which is as good (the
-    elements do not influence one another) and far cheaper: tell `elements=True`.
+    If the history never reads the whole set, pass `elements=True` to check each element as a separate object.
+    That is equivalent, because elements are independent, and far cheaper.
     """
 
     name = "set"
@@ -67,7 +67,7 @@ class Set(DataType):
 
 
 class Queue(DataType):
-    """First in, first out: enqueue a value, dequeue one; null, where it was empty."""
+    """A FIFO queue with enqueue and dequeue. Dequeuing from an empty queue returns null."""
 
     name = "queue"
     puts = "enqueue"
@@ -97,12 +97,12 @@ class Queue(DataType):
         return left if not known or operation.result == taken else REFUSED
 
     def take(self, state: tuple[Any, ...]) -> tuple[Any, tuple[Any, ...]]:
-        """What comes out next, and what is left."""
+        """Return the next element to be removed and the remaining state."""
         return state[0], state[1:]
 
 
 class Stack(Queue):
-    """Last in, first out: push a value, pop one; null, where it was empty."""
+    """A LIFO stack with push and pop. Popping an empty stack returns null."""
 
     name = "stack"
     puts = "push"
@@ -113,7 +113,7 @@ class Stack(Queue):
 
 
 class List(DataType):
-    """A list: append and push add at the end, prepend at the beginning; pop takes the last; read, len."""
+    """A list with append and push (at the end), prepend, pop (from the end), read and len."""
 
     name = "list"
 
@@ -144,5 +144,5 @@ class List(DataType):
 
 
 def read_elements(result: Any) -> tuple[Any, ...] | frozenset[Any]:
-    """What a read of a set found: a list in any order, or nothing."""
+    """Return the elements in the result of a set read; empty if the result is not a collection."""
     return result if isinstance(result, tuple | frozenset) else ()

@@ -1,7 +1,7 @@
-"""The string commands of the Redis protocol on one key, as functions from a state.
+"""Redis string commands on a single key, modelled as pure functions of the state.
 
-A state is the text under the key, or None where there is no key. Redis keeps bytes; a history keeps
-their text, and lengths count the bytes of its UTF-8 form.
+The state is the key's string value, or None if the key is absent. Redis stores bytes while a history stores
+text, so lengths are measured in UTF-8 bytes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 from comity.checkers.history import Table
 
 Apply = Callable[[Any], tuple[Any, Any]]
-"""state -> (next state, reply). Raises `ErrorReply` where the server answers with an error."""
+"""Maps a state to (next state, reply). Raises `ErrorReply` if the server would return an error."""
 
 READ_COMMANDS = frozenset({"GET", "STRLEN", "EXISTS"})
 
@@ -22,15 +22,17 @@ _LOWEST, _HIGHEST = -(1 << 63), (1 << 63) - 1
 
 
 class ErrorReply(Exception):
-    """The server would have answered with an error, and changed nothing."""
+    """The server would return an error and leave the state unchanged."""
 
 
 class BadArguments(Exception):
-    """Not a command of this table, or not one that can be judged; says why."""
+    """The command is unsupported, or its arguments cannot be checked."""
 
 
 def text_of(value: Any) -> Any:
-    """A scalar as Redis stores it; None stays None. Raises `BadArguments` for anything else."""
+    """Convert a scalar to the string Redis would store, keeping None. Raises `BadArguments` for
+    other values.
+    """
     if value is None or isinstance(value, str):
         return value
     if isinstance(value, int | float) and not isinstance(value, bool):
@@ -39,7 +41,7 @@ def text_of(value: Any) -> Any:
 
 
 def as_integer(text: Any) -> int | None:
-    """The 64-bit integer that `text` is in Redis's eyes, or None."""
+    """Parse `text` as a 64-bit integer by Redis's rules, or return None."""
     if isinstance(text, str) and _INTEGER.fullmatch(text):
         number = int(text)
         if _LOWEST <= number <= _HIGHEST:
@@ -48,7 +50,7 @@ def as_integer(text: Any) -> int | None:
 
 
 def command(name: str, arguments: Sequence[Any]) -> Apply:
-    """The command `name`, upper case, with its arguments after the key. Raises `BadArguments`."""
+    """Compile the upper-case command `name` with the arguments that follow its key. Raises `BadArguments`."""
     make = _COMMANDS.get(name)
     if make is None:
         raise BadArguments(f"kv supports get, put, append, delete, cas, txn, EXEC and {', '.join(_COMMANDS)}")
@@ -62,9 +64,10 @@ def command(name: str, arguments: Sequence[Any]) -> Apply:
 
 
 def transaction(commands: Sequence[Any]) -> Apply:
-    """EXEC of [[name, argument, ...], ...], all on one key: the replies as a tuple.
+    """Compile an EXEC of [[name, argument, ...], ...] on one key. Its reply is the tuple of the commands'
+    replies.
 
-    A command that is answered with an error does not stop the others.
+    As in Redis, a command that returns an error does not abort the others.
     """
     steps = []
     for item in commands:
@@ -86,12 +89,12 @@ def transaction(commands: Sequence[Any]) -> Apply:
 
 
 def is_error(reply: Any) -> bool:
-    """Whether a recorded reply is an error of the server: {"error": text}."""
+    """Return True if a recorded reply is a server error, written as {"error": text}."""
     return isinstance(reply, Table) and len(reply) == 1 and reply[0][0] == "error"
 
 
 class _AnError:
-    """Equal to every error reply, whatever its text."""
+    """A sentinel that compares equal to every error reply."""
 
     def __eq__(self, other: object) -> bool:
         return is_error(other)

@@ -1,14 +1,14 @@
-"""A key-value map: get, put, append, delete and cas on a key, and the store's string commands.
+"""The sequential specification of a key-value map, including Redis string commands.
 
-Two spellings of operations, told apart by case:
+Operation names come in two styles, distinguished by case:
 
-- lower case, as other tools record them: `get`/`read` (ok value: what was read), `put`/`write`,
-  `append` (concatenates; its ok value says nothing), `delete`, `cas` with [from, to], and `txn` with
-  [[f, key, value], ...] (f: r, w, append) on a single key;
-- upper case, Redis commands with Redis replies: value is the list of arguments after the key (or the
-  only one), the ok value is the reply: text, an integer, null for nil, or {"error": text}. `EXEC` takes
-  [[name, argument, ...], ...], all on the event's key, and its ok value is the list of replies, or null
-  where a watched key had changed.
+- Lower case, as other tools record them: `get`/`read` (the ok value is the value read), `put`/`write`,
+  `append` (concatenates; the ok value is ignored), `delete`, `cas` with [from, to], and `txn` with [[f, key,
+  value], ...] (f is r, w or append) on a single key.
+- Upper case, Redis commands with Redis replies. The value is the list of arguments after the key (or the only
+  argument). The ok value is the reply: a string, an integer, null for nil, or {"error": text}. `EXEC` takes
+  [[name, argument, ...], ...], all on the event's key; its ok value is the list of replies, or null if a
+  watched key changed.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ COUNTING = ADDS | {"APPEND", "STRLEN", "SETNX", "DEL", "UNLINK", "EXISTS"}
 class KeyValue(DataType):
     """A map of keys to values, checked key by key.
 
-    initial: what a key holds before anything is written: None for no key, "" where the source reads a
-    missing key as empty. nil_read, failed_cas: as for `CasRegister`.
+    `initial` is the value of an unwritten key: None for absent, or "" if the source reads a missing key as
+    empty. See `Semantics` for `nil_read` and `failed_cas`.
     """
 
     name = "kv"
@@ -82,7 +82,7 @@ class KeyValue(DataType):
         if operation.f != "txn":
             key: Hashable = operation.key
             return key
-        # A key of null means the operation's own.
+        # A null key in a micro-operation stands for the operation's own key.
         named = [operation.key, *(micro[1] for micro in self._micro_operations(operation))]
         keys = list(dict.fromkeys(key for key in named if key is not None))
         if len(keys) > 1:
@@ -118,7 +118,7 @@ class KeyValue(DataType):
         if operation.f in READS and operation.result is None and self._nil_read == "wildcard":
             return False
         if operation.f == "EXEC" and operation.result is None and operation.outcome is Outcome.OK:
-            # Aborted, because a watched key was touched: no effect, and nothing to be learned.
+            # Aborted by WATCH: the transaction had no effect and observed nothing.
             return False
         return super().counts(operation)
 
@@ -224,7 +224,7 @@ class KeyValue(DataType):
         if any(
             operation.f in {"cas", "txn", "EXEC"} or "XX" in set_options(operation) for operation in optional
         ):
-            # These turn one value into another that has nothing in common with it.
+            # These operations can map a value to an unrelated one, so the goals would be unsound.
             return None
         return [goal_of(operation) for operation in required]
 

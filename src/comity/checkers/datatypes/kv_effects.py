@@ -1,7 +1,6 @@
-"""What operations of a key-value map need, leave behind and give away, without running them.
+"""Static analysis of key-value operations: their preconditions, effects and observations.
 
-Everything here only spares the search work: it says what cannot help or cannot have been seen, and is
-checked against trying every order.
+The results only prune the search. The tests compare the pruned search with one that tries every order.
 """
 
 from __future__ import annotations
@@ -24,21 +23,21 @@ SEARCH_BUDGET = 2_000_000
 
 
 def arguments_of(operation: Operation) -> tuple[Any, ...]:
-    """The arguments of an upper-case command: a list, or a single one."""
+    """Return the arguments of a Redis command as a tuple, whether recorded as a list or as a single value."""
     if operation.value is None:
         return ()
     return operation.value if isinstance(operation.value, tuple) else (operation.value,)
 
 
 def set_options(operation: Operation) -> set[str]:
-    """The options of a SET, in upper case; none of any other operation."""
+    """Return the options of a SET in upper case; empty for any other operation."""
     if operation.f != "SET":
         return set()
     return {option.upper() for option in arguments_of(operation)[1:] if isinstance(option, str)}
 
 
 def use_of(operation: Operation) -> Use:
-    """See `DataType.use`."""
+    """Return the precondition and effects of a key-value operation; see `DataType.use`."""
     f, result, known = operation.f, operation.result, operation.outcome is Outcome.OK
     if f in READS or f == "GET":
         return Use(text_of(result) if f == "GET" else result, "nothing")
@@ -61,7 +60,7 @@ def use_of(operation: Operation) -> Use:
         return _adding(operation)
     if f == "APPEND":
         return _appending(text_of(arguments[0]))
-    # What is left writes its argument or deletes, and may return what it found.
+    # The remaining commands write their argument or delete the key, and may return the old value.
     returns_old = f in RETURNS_OLD or "GET" in set_options(operation)
     makes = text_of(arguments[0]) if f in {"SET", "SETNX", "GETSET"} else None
     return Use(text_of(result) if known and returns_old else ANYTHING, "value", makes)
@@ -81,7 +80,7 @@ def _adding(operation: Operation) -> Use:
     if operation.outcome is not Outcome.OK:
         return Use(ANYTHING, "test", _is_number, grows)
     before = operation.result - amount
-    # No value counts as 0, so that 1 may come from either.
+    # An absent key counts as 0, so a previous value of 0 does not identify a single state.
     return Use(str(before) if before else ANYTHING, "value", str(operation.result), grows)
 
 
@@ -90,7 +89,10 @@ def _is_number(state: Any) -> bool:
 
 
 def goal_of(operation: Operation) -> Goal | None:
-    """See `DataType.goals`; not where an optional operation turns one value into an unrelated one."""
+    """Return the pruning predicate of a required operation; see `DataType.goals`.
+
+    Valid only if no optional operation maps a value to an unrelated one.
+    """
     f, result = operation.f, operation.result
     if f in WRITES or f in DELETES:
         return None
@@ -126,7 +128,7 @@ def _always(_: Any) -> bool:
 
 
 def _grows_into(value: Any) -> Goal:
-    """Whether a state is `value`, or what may become it by appending and counting."""
+    """Return a predicate for states that equal `value` or could become it through appends and increments."""
     if not isinstance(value, str):
         return lambda state: state is None or state == value
 
@@ -148,20 +150,20 @@ def _counts(state: str) -> bool:
 
 
 class Seen(msgspec.Struct):
-    """What operations on one key show of the values it has held."""
+    """Everything that the operations on one key may have observed about its values."""
 
     values: dict[Any, int | float]
-    """A value something may have found -> the last event at which it can have."""
+    """Maps each value that may have been observed to the last event index at which that can have happened."""
     presence: int | float
-    """The last event at which something may have found only that there was a value, or its length."""
+    """The last event index at which the mere existence or the length of a value may have been observed."""
     numbers: bool
     chains: bool
-    """Whether anything adds to, or appends to, what it finds."""
+    """True if any operation appends to the value. (`numbers` is the same for increments.)"""
     affordable: bool
 
     @classmethod
     def among(cls, operations: Sequence[Operation]) -> Seen:
-        """What these operations on one key show."""
+        """Collect the observations of the given operations on one key."""
         seen = cls({}, -1, False, False, True)
         indeterminate = 0
         for operation in operations:
@@ -178,7 +180,7 @@ class Seen(msgspec.Struct):
                 if operation.outcome is Outcome.FAIL:
                     seen.presence = max(seen.presence, until)
             elif f in {"EXEC", "txn"} or (not known and "XX" in set_options(operation)):
-                # What these do depends on what they find, of whatever outcome they are.
+                # The effect of these depends on the current value, whatever their outcome.
                 seen.presence = float("inf")
             elif known:
                 if f in READS or f in RETURNS_OLD or "GET" in set_options(operation):
@@ -191,12 +193,12 @@ class Seen(msgspec.Struct):
         return seen
 
     def add(self, value: Any, until: int | float) -> None:
-        """The value may have been found up to the event `until`."""
+        """Record that `value` may have been observed up to event index `until`."""
         text = str(value) if isinstance(value, int) else value
         self.values[text] = max(self.values.get(text, -1), until)
 
     def never_of(self, operation: Operation) -> bool:
-        """Whether nothing after its invocation can have seen what this operation leaves behind."""
+        """Return True if the value that `operation` writes cannot have been observed after its invocation."""
         left = _left_behind(operation)
         if left is None or self.presence > operation.invoked or not self.affordable:
             return False
@@ -230,18 +232,18 @@ _BLIND: dict[str, Callable[[Operation], bool]] = {
 
 
 def _blind(operation: Operation) -> bool:
-    """Whether it shows nothing but values it has found as a whole, or that there was none."""
+    """Return True if the operation observes at most a whole value or the key's absence."""
     if not operation.f.isupper():
         return True
     if is_error(operation.result):
         return False
     test = _BLIND.get(operation.f)
-    # Additions find a number, and `numbers` stands for them.
+    # Increments observe a number, which `Observations.numbers` accounts for.
     return operation.f in ADDS or (test is not None and test(operation))
 
 
 def _left_behind(operation: Operation) -> Any:
-    """The value an operation writes, or appends; None where it does something else."""
+    """Return the value that the operation writes or appends, or None if it does neither."""
     if operation.f in WRITES or operation.f == "append":
         return operation.value
     if operation.f == "cas":

@@ -1,4 +1,4 @@
-"""Registers: read and write, and compare-and-set."""
+"""Sequential specifications of read/write and compare-and-set registers."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ FailedCas = Literal["did-not-happen", "compare-failed"]
 
 
 class Register(DataType):
-    """A value that is written and read as a whole; one register per key.
+    """A read/write register; each key is a separate register.
 
-    initial: the value before any write. nil_read: what an ok read of null says: that the register has
-    its initial value where that is null ("initial"), or nothing at all ("wildcard").
+    `initial` is the value before any write. `nil_read` says whether an ok read of null observed the value
+    null ("initial") or matches any value ("wildcard").
     """
 
     name = "register"
@@ -67,7 +67,7 @@ class Register(DataType):
         raise self.unsuitable(operation, f"a {self.name} supports read and write")
 
     def needless(self, operations: Sequence[Operation]) -> set[int]:
-        # Nothing reads it, so whatever follows it in an order is another write, or nothing.
+        # An unread write can only be followed by another write or by nothing, so dropping it is safe.
         seen_until = last_seen(operations)
         return {
             place
@@ -99,10 +99,10 @@ class Register(DataType):
 
 
 class CasRegister(Register):
-    """A register that also has cas [from, to], which writes `to` where it holds `from`.
+    """A register that also supports cas [from, to], which writes `to` if the value is `from`.
 
-    failed_cas: what a failed cas says: nothing ("did-not-happen"), or that at some time between its two
-    events the register did not hold `from` ("compare-failed").
+    `failed_cas` says whether a failed cas is ignored ("did-not-happen") or shows that the value differed from
+    `from` at some point during the operation ("compare-failed").
     """
 
     name = "cas-register"
@@ -139,7 +139,7 @@ class CasRegister(Register):
 
     def needless(self, operations: Sequence[Operation]) -> set[int]:
         if any(operation.f == "cas" and operation.outcome is Outcome.FAIL for operation in operations):
-            # A failed compare is explained by any other value, also by one that nobody reads.
+            # Any other value explains a failed comparison, even one that is never read.
             return set()
         seen_until = last_seen(operations)
         return {
@@ -151,7 +151,9 @@ class CasRegister(Register):
 
 
 def compare_and_set(operation: Operation) -> Action:
-    """Compare-and-set of [from, to] as an action, by its outcome; failed means that the compare failed."""
+    """Return the action for a cas [from, to]. A failed outcome is taken to mean that the comparison
+    failed.
+    """
     expected, replacement = operation.value
 
     def succeeded(state: Any) -> Any:
@@ -169,8 +171,7 @@ def compare_and_set(operation: Operation) -> Action:
 
 
 def last_seen(operations: Sequence[Operation]) -> dict[Hashable, int | float]:
-    """By value, the last event up to which something may have seen it in the register: an ok read of
-    it, or a cas from it that may have happened."""
+    """Map each value to the last event index at which an ok read or a cas may have observed it."""
     seen: dict[Hashable, int | float] = {}
     for operation in operations:
         until: int | float = float("inf")
@@ -188,7 +189,9 @@ def last_seen(operations: Sequence[Operation]) -> dict[Hashable, int | float]:
 
 
 def _origins(optional: Sequence[Operation]) -> Callable[[Any], frozenset[Any]]:
-    """For a value, the values that compare-and-sets among `optional` may turn into it, itself included."""
+    """Return a function that maps a value to itself plus all values that the optional cas operations can turn
+    into it.
+    """
     sources: dict[Any, set[Any]] = {}
     for operation in optional:
         if operation.f == "cas":

@@ -1,4 +1,4 @@
-"""Things that are shared: counters, locks, accounts, identifiers, logs, and several registers at once."""
+"""Sequential specifications of counters, locks, bank accounts, unique IDs, logs and multi-registers."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ _DOWN = frozenset({"dec", "decr", "decrement", "sub"})
 
 
 class Counter(DataType):
-    """add and inc a number (1 where none is given), dec it; read. An ok change may say the new value,
-    where its result is a number other than what was asked for with it."""
+    """A counter with add, inc, dec (each by 1 if no amount is given) and read.
+
+    The result of an ok update may be null, its own argument, or the new value.
+    """
 
     name = "counter"
 
@@ -51,8 +53,11 @@ class Counter(DataType):
 
 
 class Mutex(DataType):
-    """acquire and release; the ok value of acquire may be a fencing token, which must grow from holder to
-    holder (Kleppmann 2016; Chubby's sequencers, Burrows 2006). A release is by the process that holds it."""
+    """A lock with acquire and release. Only the holder may release it.
+
+    An ok acquire may return a fencing token, which must increase from holder to holder (Kleppmann 2016;
+    Chubby's sequencers, Burrows 2006).
+    """
 
     name = "mutex"
 
@@ -84,9 +89,10 @@ class Mutex(DataType):
 
 
 class Bank(DataType):
-    """transfer {from, to, amount} between accounts, read all balances. No balance may be below zero.
+    """Jepsen's bank workload: transfer {from, to, amount}, and read of all balances.
 
-    initial: the balances at the beginning, a mapping; without it the first read tells them all.
+    Balances must not be negative unless `negative` is set. `initial` maps accounts to opening balances;
+    without it, the first read defines the balances.
     """
 
     name = "bank"
@@ -139,7 +145,9 @@ class Bank(DataType):
 
 
 def _settled(state: Any, told: tuple[tuple[Any, Any], ...]) -> Any:
-    """After a read: what was moved before the first read needs no explanation but the read itself."""
+    """Return the state after a read of `balances`. If the balances were still unknown, the read
+    defines them.
+    """
     if state is None or (state and state[0] == "moved"):
         return told
     return state if state == told else REFUSED
@@ -158,7 +166,7 @@ def _canonical(balances: dict[Any, Any]) -> tuple[tuple[Any, Any], ...]:
 
 
 class UniqueIds(DataType):
-    """generate: an identifier that nobody else ever gets. The order of operations plays no part."""
+    """An ID generator whose `generate` never returns the same ID twice. Operation order is irrelevant."""
 
     name = "unique-ids"
 
@@ -178,11 +186,11 @@ class UniqueIds(DataType):
 
 
 class Kafka(DataType):
-    """A log a key, like Kafka's: send [key, value] returns its offset, poll returns values from a key's log.
+    """A Kafka-style append-only log per key, with send [key, value] and poll.
 
-    What is sent is told by its result, [key, [offset, value]] or the offset; a poll's result maps keys to
-    lists of [offset, value]. An offset holds one value, values come in the order of their offsets, and
-    what was sent before is there when something after it was polled from the beginning of the poll on.
+    A send returns its offset or [key, [offset, value]]. A poll returns a map from keys to lists of [offset,
+    value]. Each offset holds one value, offsets increase, and a poll must not skip a known offset between the
+    first and last ones it returns.
     """
 
     name = "kafka"
@@ -249,9 +257,9 @@ class Kafka(DataType):
 
 
 class MultiRegister(DataType):
-    """Several registers that one operation reads and writes together: txn [[read|write, key, value], ...].
+    """Several registers accessed atomically by txn [[read|write, key, value], ...].
 
-    initial: the value of every register, or a `Table` of them by key. nil_read: as for `Register`.
+    `initial` is the value of every register, or a `Table` of values by key. See `Register` for `nil_read`.
     """
 
     name = "multi-register"

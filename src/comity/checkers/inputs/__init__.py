@@ -1,6 +1,6 @@
-"""Files into histories: one module a family of formats, one entry a format in `FORMATS`.
+"""Parsers for history files. The format is detected from the file's content.
 
-A format is recognised by its content. Adding one is adding a `Format` and naming it here.
+To add a format, define a `Format` and list it in `FORMATS`.
 """
 
 from __future__ import annotations
@@ -41,32 +41,32 @@ __all__ = [
 FORMATS: dict[str, Format] = {
     each.name: each for each in (JSON_LINES, JEPSEN_LOG, PORCUPINE_KV, ELLE_EDN, JEPSEN_EDN, KNOSSOS_EDN)
 }
-"""By name, in the order in which they are tried."""
+"""The supported formats by name, in detection order."""
 ALIASES = {"maelstrom": "jepsen-edn", "json": "json-lines", "porcupine": "porcupine-kv", "elle": "elle-edn"}
 ALIASES |= {"knossos": "knossos-edn", "jepsen": "jepsen-edn"}
 
 SNIFF_BYTES = 16384
 BATCH_BYTES = 8 << 20
-"""So much of a file is in memory at a time where it is streamed."""
+"""Input bytes per batch when a history is streamed."""
 PROGRESS_EVERY = 10_000
 STANDARD_INPUT = "-"
 UNSOUND_GZIP = (EOFError, gzip.BadGzipFile, zlib.error)
 
 
 class Reading(NamedTuple):
-    """A history as it was read."""
+    """A parsed history, with its format and inferred data type."""
 
     history: History
     format: str
     """The name of the format."""
     data_type: str | None
-    """What its operations are about, None where they do not tell."""
+    """The data type inferred from the operations, or None if it cannot be inferred."""
     semantics: Semantics
-    """What is meant where sources differ, as this format has it."""
+    """The format's conventions for initial values, nil reads and failed cas operations."""
 
 
 def detect(head: bytes, source: str = "") -> Format:
-    """The format of a file that begins with `head`. Raises `HistoryError` where none fits."""
+    """Return the format of a file that starts with `head`. Raises `HistoryError` if none matches."""
     for candidate in FORMATS.values():
         if candidate.recognises(head):
             return candidate
@@ -74,7 +74,7 @@ def detect(head: bytes, source: str = "") -> Format:
 
 
 def format_named(name: str) -> Format:
-    """The format of that name or alias. Raises `HistoryError`."""
+    """Return the format with the given name or alias. Raises `HistoryError` if there is none."""
     chosen = FORMATS.get(ALIASES.get(name, name))
     if chosen is None:
         raise HistoryError(f"unknown history format {name!r}: choose from {', '.join([*FORMATS, *ALIASES])}")
@@ -90,17 +90,17 @@ def _open(source: str) -> BinaryIO:
 
 
 class _Peeked:
-    """A stream whose beginning has been looked at already."""
+    """A stream whose first bytes were read for format detection and are replayed by `readline`."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
         self.head = stream.read(SNIFF_BYTES)
         self._left = self.head
         self.passed = 0
-        """Bytes of the whole lines that were read behind the head."""
+        """Bytes of whole lines read after `head`."""
 
     def readline(self, limit: int = -1) -> bytes:
-        """As of a binary stream."""
+        """Read one line, like `BinaryIO.readline`."""
         if not self._left:
             line = self._stream.readline(limit)
             self.passed += len(line)
@@ -127,10 +127,10 @@ def read_events(
     format_name: str | None = None,
     progress: Callable[[int], None] | None = None,
 ) -> Iterator[tuple[int, Event]]:
-    """The events of a file with their line numbers, one after the other, in bounded memory.
+    """Yield (line number, event) for each event of a file, in bounded memory.
 
-    progress: called now and then with the number of bytes read so far. Raises `HistoryError` with file,
-    line and reason for anything that is not an event, and OSError where the file cannot be read.
+    `progress` is called periodically with the number of bytes read so far. Raises `HistoryError` with file,
+    line and reason for a malformed event, and `OSError` if the file cannot be read.
     """
     source = os.fspath(path)
     with _open(source) as stream:
@@ -172,8 +172,11 @@ def open_history(
     format_name: str | None = None,
     progress: Callable[[int], None] | None = None,
 ) -> Reading:
-    """The whole history of a file ("-" for standard input, gzip where the name ends with .gz), with what
-    the file tells about it. Errors as `read_events`, and where the events make no history."""
+    """Read a whole history file and infer its format and data type.
+
+    The path "-" is standard input, and a name ending in .gz is decompressed. Raises the errors of
+    `read_events`, and `HistoryError` if the events do not form a valid history.
+    """
     source = os.fspath(path)
     with _open(source) as stream:
         chosen, peeked = _chosen(stream, source, format_name)
@@ -194,8 +197,11 @@ def stream_history(
     format_name: str | None = None,
     progress: Callable[[int], None] | None = None,
 ) -> Iterator[tuple[Reading, Iterator[list[Operation]]]]:
-    """`open_history` in bounded memory: the beginning of a file with what that tells, and all its operations,
-    in batches as they complete."""
+    """Open a history file for reading in bounded memory.
+
+    Yields a `Reading` of the first batch, and an iterator over all operations in batches, in completion
+    order.
+    """
     source = os.fspath(path)
     with _open(source) as stream:
         chosen, peeked = _chosen(stream, source, format_name)
@@ -225,5 +231,5 @@ def read_history(
     format_name: str | None = None,
     progress: Callable[[int], None] | None = None,
 ) -> History:
-    """Only the history of `open_history`."""
+    """Read a history file like `open_history`, but return only the history."""
     return open_history(path, format_name, progress).history

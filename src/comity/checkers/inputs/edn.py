@@ -17,7 +17,7 @@ from comity.checkers.history import Table, canonical
 
 DEPTH_LIMIT = 200
 FORM_LIMIT_BYTES = 64 << 20
-"""Of one form: a text or a map that is never closed must not eat the machine."""
+"""Maximum size of one form, so that an unterminated string or map cannot exhaust memory."""
 
 _TOKEN = re.compile(
     r"""[\s,]+                            # white space
@@ -50,7 +50,7 @@ _CLOSES = {"[": "]", "(": ")", "{": "}", "#{": "}"}
 
 
 class Form(NamedTuple):
-    """One value and the number, from 1, of the line it begins at."""
+    """A parsed EDN value and the 1-based line on which it starts."""
 
     line: int
     value: Any
@@ -66,14 +66,14 @@ class _Open:
         self.line = line
         self.items: list[Any] = []
         self.pending: list[str] = []
-        """Tags and discards that wait for the next value."""
+        """Tags and discard markers (`#_`) that apply to the next value."""
 
 
 class EdnReader:
-    """Lines in, values out, without recursion and with bounded memory.
+    """A non-recursive EDN parser that runs in bounded memory.
 
-    The maps of one outermost vector or list are handed out one by one, as if they stood alone: that is
-    how long histories are written.
+    Maps directly inside a top-level vector or list are yielded one by one, because long histories are written
+    as one such collection.
     """
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class EdnReader:
         self._size = 0
 
     def forms(self, lines: Iterable[tuple[int, str]]) -> Iterator[Form]:
-        """The values of these numbered lines. Raises `HistoryError` with a line for what is no EDN."""
+        """Yield the forms in the numbered lines. Raises `HistoryError` with a line number for invalid EDN."""
         held, held_line = "", 0
         number = 0
         for number, line in lines:
@@ -102,7 +102,7 @@ class EdnReader:
             raise HistoryError(f"{open_one.pending[-1]} is not followed by a value", "", number)
 
     def _line(self, text: str, number: int) -> Generator[Form, None, str]:
-        """The values completed by one line; returns an unfinished text at its end."""
+        """Yield the forms that one line completes, and return any unterminated string at its end."""
         match = _TOKEN.match
         position, end = 0, len(text)
         atoms = self._atoms
@@ -180,7 +180,9 @@ class EdnReader:
         return begun.kind == "{" and len(self._stack) == 2 and self._stack[1].kind in "[("
 
     def _drop_pending(self) -> bool:
-        """A value has come: whether it is discarded. Its tags say nothing that matters here."""
+        """Consume the pending tags, which are ignored, and return True if the current value is discarded by
+        `#_`.
+        """
         pending = self._stack[-1].pending
         while pending and pending[-1] != "#_":
             pending.pop()
@@ -253,7 +255,7 @@ def _unescape(text: str, number: int) -> str:
 
 
 def read_value(text: str) -> Any:
-    """The one value of a text. Raises `HistoryError` where there is none or more than one."""
+    """Parse `text` as exactly one EDN value, or raise `HistoryError`."""
     reader = EdnReader()
     forms = list(reader.forms([(1, f"[[{text}\n]]")]))
     if len(forms) != 1 or len(forms[0].value) != 1 or len(forms[0].value[0]) != 1:

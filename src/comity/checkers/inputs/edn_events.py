@@ -1,4 +1,4 @@
-"""Histories in EDN: Jepsen's, Maelstrom's, Knossos's, Elle's and Porcupine's, each a map an event."""
+"""The EDN history formats of Jepsen, Maelstrom, Knossos, Elle and Porcupine: one map per event."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _MICRO_OPERATIONS = frozenset({"r", "w", "append", "read", "write"})
 
 
 class _Events:
-    """Turns the maps of one file into events; names what has no process of its own."""
+    """Converts the EDN maps of one file to events, inventing process names where they are missing."""
 
     def __init__(self, strict: bool) -> None:
         self._strict = strict
@@ -25,7 +25,7 @@ class _Events:
         self._unnamed = 0
 
     def of(self, fields: Any) -> Iterator[Event]:
-        """The events of one map: one, or two where only a completion was written down."""
+        """Yield the event for one map, preceded by an invocation if only the completion was recorded."""
         if not isinstance(fields, Mapping):
             raise HistoryError(f"an event must be a map, not {str(fields)[:60]!r}")
         if any("/" in str(name) for name in fields):
@@ -62,7 +62,9 @@ class _Events:
     def _unnamed_events(
         self, kind: EventType, f: str, key: Any, value: Any, time: int | None
     ) -> Iterator[Event]:
-        """Every operation without a process is a process of its own: nothing is known of its session."""
+        """Yield events for a map without :process. Its session is unknown, so each operation gets its own
+        process.
+        """
         if kind is EventType.INVOKE:
             self._unnamed += 1
             self._open.append(f"unnamed {self._unnamed}")
@@ -96,7 +98,7 @@ def _events(strict: bool) -> Any:
 
 
 def first_map(head: bytes) -> str:
-    """The text of the first event in the beginning of a file; "" where it does not begin with a map."""
+    """Return the text of the first event in `head`, or "" if the file does not start with a map."""
     text = re.sub(r"^\s*;.*$", "", head.decode("utf-8", "replace"), flags=re.MULTILINE)
     text = text.lstrip("\ufeff \t\r\n,[(")
     text = re.sub(r"^#[\w.-]+\s*(?=\{)", "", text)

@@ -32,7 +32,7 @@ def _events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
         if process.endswith("nemesis"):
             yield number, Event(NEMESIS, EventType(kind), f)
             continue
-        # What stands in the place of a value after :info (and mostly :fail) is the reason, not a value.
+        # After :info, and usually after :fail, the last field is an error reason and not a value.
         if kind in {"info", "fail"}:
             yield number, Event(int(process), EventType(kind), f)
             continue

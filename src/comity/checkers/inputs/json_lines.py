@@ -1,4 +1,4 @@
-"""JSON lines: one event a line, an object with process, type, f, key, value and time."""
+"""The JSON Lines format: one object per event, with process, type, f, key, value and time."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ _encoder = msgspec.json.Encoder()
 
 
 def parse_event(text: bytes) -> Event | None:
-    """The event of one line; None for a blank line. Raises `HistoryError` without a place.
+    """Parse one line, ignoring unknown fields. Return None for a blank line.
 
-    Fields that are not named above are ignored.
+    Raises `HistoryError` without a location.
     """
     try:
         event = _decoder.decode(text)
@@ -45,7 +45,9 @@ def parse_event(text: bytes) -> Event | None:
 
 
 def _too_deep(level: list[Any]) -> bool:
-    """Whether what freezes, sorts or shows these values could run out of stack."""
+    """Return True if the values are nested deeply enough that freezing, sorting or printing could overflow
+    the stack.
+    """
     for _ in range(DEPTH_LIMIT):
         collections = (each for each in level if isinstance(each, list | dict))
         level = [item for each in collections for item in (each.values() if isinstance(each, dict) else each)]
@@ -55,7 +57,7 @@ def _too_deep(level: list[Any]) -> bool:
 
 
 def encode_event(event: Event) -> bytes:
-    """One line, with its end."""
+    """Encode an event as one line, including the newline."""
     fields: dict[str, Any] = {
         "process": event.process,
         "type": event.type.value,
@@ -76,18 +78,17 @@ def _recognises(head: bytes) -> bool:
 
 
 class JsonLinesWriter:
-    """Writes events to a binary stream as they come. The stream is the caller's to flush and close."""
+    """Writes events to a binary stream as JSON Lines. The caller flushes and closes the stream."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
 
     def write(self, event: Event) -> None:
-        """Append one event."""
         self._stream.write(encode_event(event))
 
 
 def write_history(history: History, path: str | os.PathLike[str]) -> None:
-    """Write a whole history to a new file, or over an old one."""
+    """Write a history as JSON Lines, replacing any existing file."""
     with open(path, "wb") as stream:
         writer = JsonLinesWriter(stream)
         for event in history.events():

@@ -1,4 +1,4 @@
-"""What a history format is, and reading long files by lines without trusting their length."""
+"""The `Format` descriptor, and line readers that limit the length of a line."""
 
 from __future__ import annotations
 
@@ -15,23 +15,24 @@ LINE_LIMIT_BYTES = 16 * 1024 * 1024
 
 
 class Format(msgspec.Struct, frozen=True, kw_only=True):
-    """A way to write histories."""
+    """A history file format."""
 
     name: str
     summary: str
     recognises: Callable[[bytes], bool]
-    """Whether a file may be of this format, by its first bytes."""
+    """Returns True if a file that starts with the given bytes may be in this format."""
     events: Callable[[BinaryIO], Iterator[tuple[int, Event]]]
-    """The events of a stream with the number, from 1, of the line each begins at, in bounded memory;
-    raises `HistoryError` (without a source) for anything else."""
+    """Yields (1-based line number, event) from a stream in bounded memory. Raises `HistoryError`, without a
+    source, for malformed input.
+    """
     semantics: Semantics = Semantics()
-    """What its lines mean where sources differ."""
+    """The format's conventions for initial values, nil reads and failed cas operations."""
     reuse: bool = False
-    """Whether its processes may go on after an operation of unknown outcome."""
+    """True if a process may continue after an indeterminate operation."""
 
 
 def split_lines(stream: BinaryIO) -> Iterator[tuple[int, bytes]]:
-    """The numbered lines of a stream. Raises `HistoryError` for one that is too long."""
+    """Yield (line number, line) from a stream. Raises `HistoryError` if a line is too long."""
     number = 0
     while text := stream.readline(LINE_LIMIT_BYTES + 1):
         number += 1
@@ -41,7 +42,7 @@ def split_lines(stream: BinaryIO) -> Iterator[tuple[int, bytes]]:
 
 
 def text_lines(stream: BinaryIO) -> Iterator[tuple[int, str]]:
-    """The same as text. Raises `HistoryError` where it is not UTF-8."""
+    """Yield (line number, decoded line) from a stream. Raises `HistoryError` for invalid UTF-8."""
     for number, line in split_lines(stream):
         try:
             yield number, line.decode()

@@ -1,4 +1,4 @@
-"""What the operations of a history tell about themselves: their data type, and keys inside values."""
+"""Infers a history's data type, and extracts keys that are embedded in values."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from comity.checkers.errors import UnsuitableHistory
 from comity.checkers.history import History, Operation, Outcome
 
 SAMPLE = 20_000
-"""How many operations are looked at to tell the data type."""
+"""Number of operations sampled to infer the data type."""
 
 _TRANSACTIONS = frozenset({"txn", "transaction"})
 
 
 def guess_type(history: History) -> str | None:
-    """The data type whose operations these are; None where they do not tell, or there are none."""
+    """Infer the data type from the operations, or return None if there are none or they fit no type."""
     names = {o.f for o in history.operations[:SAMPLE]}
     if not names:
         return None
@@ -69,16 +69,21 @@ _KEYED = frozenset({"read", "write", "cas"})
 
 
 def split_independent(history: History) -> History:
-    """Jepsen's independent keys: where every value is a [key value] pair, reads as asked too, the key is
-    taken out of it. A history with keys of its own, or with other operations, stays as it is."""
+    """Unpack Jepsen's independent keys: if every value, including those of reads, is a [key value] pair, move
+    the key into `Operation.key`.
+
+    A history with explicit keys, or with operations other than read, write and cas, is returned unchanged.
+    """
     if not (all(map(_paired, history.operations)) and any(o.f == "read" for o in history.operations)):
         return history
     return History([_split(o) for o in history.operations], history.faults, history.event_count)
 
 
 def split_as_begun(batches: Iterable[list[Operation]], independent: bool) -> Iterator[list[Operation]]:
-    """`split_independent` of a history that is never whole, by what its beginning is. Raises
-    `UnsuitableHistory` where the whole turns out to be otherwise."""
+    """Apply `split_independent` to a stream of batches, as decided from the first batch (`independent`).
+
+    Raises `UnsuitableHistory` if the rest of the history contradicts that decision.
+    """
     paired, read = True, False
     for batch in batches:
         paired = paired and all(map(_paired, batch))

@@ -1,7 +1,7 @@
-"""Linearizability: one order of all operations, keeping real-time order, that the data type accepts.
+"""Linearizability: a total order of the operations that respects real time and is legal for the data type.
 
-Maurice Herlihy and Jeannette Wing, "Linearizability: A Correctness Condition for Concurrent Objects",
-TOPLAS 1990. Objects are checked apart (locality, section 3.1 there).
+Maurice Herlihy and Jeannette Wing, "Linearizability: A Correctness Condition for Concurrent Objects", TOPLAS
+1990. Objects are checked independently (locality, section 3.1).
 """
 
 from __future__ import annotations
@@ -25,18 +25,17 @@ from comity.checkers.verdict import Limits, Report, Status, Verdict
 
 MODEL = "linearizable"
 DETAILED_VIOLATIONS = 3
-"""How many violating keys get a smallest prefix and an explanation; the others are named."""
+"""Number of violated keys that get a minimal failing prefix and an explanation. The rest are only listed."""
 PREFIX_STATES = 100_000
-"""How many states a smallest prefix is worth, beside as many as it took to know that there is no order."""
+"""State budget for finding the shortest failing prefix, on top of the states that the original check used."""
 EXPLANATION_STATES = 100_000
-"""How many states the words of a violation are worth."""
+"""State budget for the search that explains a violation."""
 PLAIN_STATES = 2_000
-"""How many it is worth to say which answer cannot come next, and not only that a later one never will."""
+"""State budget for the explanation without lookahead, which finds the very response that cannot come next."""
 LARGE_WITNESS = 2_000
-"""From so many operations on, plain registers are explained with the order of their zones."""
+"""Witness size above which a register violation is explained with the zone algorithm instead of a search."""
 PROBE_STATES = 10_000
-"""How many states it is worth to know whether a prefix fails already, or a few operations out of many,
-where the whole was decided by rules."""
+"""State budget per prefix or subset probe when the full history was decided by type-specific rules."""
 _NOTHING: Mapping[int, Any] = {}
 
 __all__ = [
@@ -52,7 +51,7 @@ __all__ = [
 
 
 def split_by_object(data_type: DataType, history: History) -> dict[Hashable, list[Operation]]:
-    """The operations that say something, by the object they are about, each by invocation."""
+    """Group the relevant operations by object, in invocation order."""
     objects: dict[Hashable, list[Operation]] = {}
     for operation in history.operations:
         key = data_type.split(operation)
@@ -62,7 +61,7 @@ def split_by_object(data_type: DataType, history: History) -> dict[Hashable, lis
         if data_type.counts(operation):
             held.append(operation)
         else:
-            # Also what says nothing must be an operation of the type.
+            # Validate irrelevant operations too: this raises if the type does not support them.
             data_type.action(operation)
     return objects
 
@@ -70,7 +69,7 @@ def split_by_object(data_type: DataType, history: History) -> dict[Hashable, lis
 def check(
     history: History, data_type: DataType, limits: Limits, decide_some: DecideEach = decide_each
 ) -> Report:
-    """Check a whole history. Raises `UnsuitableHistory` where the data type cannot judge it."""
+    """Check a history for linearizability. Raises `UnsuitableHistory` if it does not fit the data type."""
     began_ns = limits.clock_ns()
     deadline_ns = None if limits.time_ns is None else began_ns + limits.time_ns
     objects = split_by_object(data_type, history)
@@ -101,7 +100,7 @@ def check(
 
 
 def statistics_of(answers: Iterable[Answer]) -> dict[str, int]:
-    """What it took to decide these keys."""
+    """Sum the search statistics of the given per-key results."""
     statistics = {"nodes": 0, "states": 0, "by_zones": 0, "by_rules": 0, "by_search": 0}
     for answer in answers:
         statistics[f"by_{answer.method}"] += 1
@@ -119,15 +118,12 @@ def explained_violation(
     limits: Limits,
     deadline_ns: int | None,
 ) -> Verdict:
-    """Everything before the event that the search reached has an order, the whole has none: find where
-    it breaks.
+    """Build the verdict for a non-linearizable key: find its shortest failing prefix and explain it.
 
-    A prefix of a linearizable history is linearizable, so the boundary can be found by bisection; a
-    history can only break at the return of an operation. After a search steps double first, since the
-    break is mostly at or just after the event it could not get past. Of a history that falls apart into
-    values, the few operations that have no order even by themselves are what is explained.
-
-    Where that takes too long, a larger prefix has to do.
+    Linearizability is prefix-closed and can only break at a completion, so the boundary is found by bisection
+    over completions. After a search, galloping comes first, because the boundary is usually at or just after
+    the event where the search got stuck. For types that decompose by value, the witness is then reduced to a
+    few operations that fail on their own. If the budget runs out, a longer prefix is reported.
     """
     count = len(operations)
     reached = 0 if answer.found is None else answer.found.reached
@@ -174,7 +170,7 @@ def explained_violation(
 
     low, high, step = 0, len(ends) - 1, 1
     if whole_problem is not None:
-        # Mostly it breaks just where the conflict that was found is complete.
+        # The boundary is usually right where the zone conflict becomes complete.
         high = bisect_left(ends, broken_by(whole_problem))
         while low < high and fails(max(low, high - step)):
             high = max(low, high - step)
@@ -212,7 +208,7 @@ def explained_violation(
     elif reason is Reason.LIMIT:
         stuck = []
     words = explanation(data_type, key, witness, core, found.order, stuck, smallest, reason)
-    if core is witness:  # Only what was still open at its end is another operation there.
+    if core is witness:  # Only operations still pending at the end of the prefix differ from the originals.
         whole = {operation.index: operation for operation in witness if operation.outcome is Outcome.INFO}
     else:
         whole = {operation.index: operation for operation in operations}
@@ -232,8 +228,9 @@ def explained_violation(
 
 
 def _all_but_the_last(problem: Problem, event: int) -> tuple[Found, Reason, list[Operation]]:
-    """Of plain registers: an order of everything known before the event at which there is none any more,
-    and the operation that returned there."""
+    """Explain a register violation at `event`: return a linearization of the earlier events, the reason, and
+    the operation that completed at `event`.
+    """
     last = next(o for o in problem.required if o.completed == event)
     written = {
         action.view.value
@@ -245,12 +242,12 @@ def _all_but_the_last(problem: Problem, event: int) -> tuple[Found, Reason, list
     view = problem.data_type.action(last).view
     if view is not None and not view.writes and view.value not in written and view.value != problem.initial:
         return Found(Ending.NONE, event, 0, 0, (), last), Reason.UNHEARD_OF, [last]
-    del written  # as large as the history
+    del written  # Free it now: it is as large as the history.
     return Found(Ending.NONE, event, 0, 0, tuple(order_of(problem, event))), Reason.STUCK, [last]
 
 
 def _furthest(problem: Problem, limits: Limits, deadline_ns: int | None) -> tuple[Found, Reason]:
-    """The order that gets furthest in a problem that has none, where a modest effort finds it."""
+    """Search a non-linearizable problem, within a small budget, for its longest valid partial order."""
     for ahead, reason, states in (
         (False, Reason.STUCK, min(EXPLANATION_STATES, PLAIN_STATES)),
         (True, Reason.LOST, EXPLANATION_STATES),
@@ -260,13 +257,13 @@ def _furthest(problem: Problem, limits: Limits, deadline_ns: int | None) -> tupl
         if found.unheard_of is not None:
             return found, Reason.UNHEARD_OF
         if found.ending is Ending.NONE:
-            # Once more, now that it is known which orders are worth keeping.
+            # Search again, now recording the orders that get this far.
             return search(problem, modest, deadline_ns, furthest_from=found.reached, ahead=ahead), reason
     return found, Reason.LIMIT
 
 
 def _stuck(witness: Sequence[Operation], order: Sequence[Operation]) -> list[Operation]:
-    """The operations that may come next after `order`, by return: the first of them cannot wait."""
+    """Return the operations that may come next after `order`, by completion. The first is the most urgent."""
     placed = {operation.index for operation in order}
     open_ones = [o for o in witness if o.index not in placed and o.outcome is not Outcome.INFO]
     open_ones.sort(key=lambda o: -1 if o.completed is None else o.completed)
@@ -279,7 +276,9 @@ def _stuck(witness: Sequence[Operation], order: Sequence[Operation]) -> list[Ope
 def unknown_verdict(
     data_type: DataType, key: Any, operations: Sequence[Operation], found: Found, violated: bool
 ) -> Verdict:
-    """violated: whether another key has no order, which ended the search."""
+    """Build the verdict for an undecided key. `violated` means that another key's violation cut the search
+    short.
+    """
     completed = [o.completed for o in operations if o.outcome is not Outcome.INFO and o.completed is not None]
     reached = sum(end < found.reached for end in completed)
     where = "the history" if key is None else f"key {key!r}"

@@ -1,8 +1,8 @@
-"""A few operations that have no order even by themselves, out of many that have none.
+"""Witness minimization: reduces a non-linearizable history to a few operations that fail on their own.
 
-Whatever order a history has, it still has without some things: without all that was done with one value
-of a queue or a stack, or with one element of a set (reads then find it not), without one hold of a
-lock, without an operation that only observes. So if what is left has no order, neither has the whole.
+A linearizable history stays linearizable after removing all operations on one queue or stack value, one set
+element (also from read results), one acquire/release pair, or one read-only operation. So if the remainder is
+not linearizable, neither is the original.
 """
 
 from __future__ import annotations
@@ -18,18 +18,17 @@ from comity.checkers.history import Operation, Outcome, Process, canonical
 from comity.checkers.linearizability.locks import ACQUIRES
 
 Fails = Callable[[Sequence[Operation]], bool]
-"""Whether operations surely have no order."""
+"""Returns True only if the given operations are certainly not linearizable."""
 
 
 def core_of(
     data_type: DataType, operations: Sequence[Operation], known: Sequence[Operation], fails: Fails
 ) -> list[Operation]:
-    """As few of `operations` as by themselves have no order either. Reads of a set are shown with what
-    they found of the elements that are left.
+    """Return a small subset of `operations` that is not linearizable on its own.
 
-    known: those of a prefix that has none, while a shorter one has. Only what they are about is looked
-    at, but that to its end: what came of it later leaves less open. The last of them that returned is
-    kept, with what it is about.
+    `known` is the shortest failing prefix. Only items that occur in it are considered, but with all their
+    later operations too, which reduces ambiguity. The last operation to complete in `known` is always kept,
+    along with its item. Set reads are filtered to the remaining elements.
     """
     last = max(known, key=lambda o: -1 if o.outcome is Outcome.INFO or o.completed is None else o.completed)
     prefix = {operation.index for operation in known}
@@ -75,8 +74,10 @@ def core_of(
 def _needed(
     pool: list[Hashable], always: set[Hashable], fails: Callable[[set[Hashable]], bool]
 ) -> set[Hashable]:
-    """As few of `pool` as fail together with `always`; all that may matter, where it is not known that
-    they do."""
+    """Return a small subset of `pool` that fails together with `always`, found by repeated bisection.
+
+    If failure cannot be confirmed, all remaining candidates are returned.
+    """
     found: set[Hashable] = set()
     while pool and not fails(always | found):
         low, high = 1, len(pool)
@@ -94,7 +95,7 @@ def _needed(
 
 
 def _things(data_type: DataType, operations: Sequence[Operation]) -> list[Hashable]:
-    """What each operation is about; None for what has to stay in any case, or is about everything."""
+    """Return the item (value, element or lock hold) of each operation; None if it has no single item."""
     if isinstance(data_type, Mutex):
         return _holds(operations)
     if isinstance(data_type, Queue):

@@ -1,4 +1,4 @@
-"""Whether there is an order: of one key by the cheapest means there are, of many keys in shared time."""
+"""Decides each key with the cheapest applicable algorithm, and shares the budget among keys in rounds."""
 
 from __future__ import annotations
 
@@ -16,43 +16,46 @@ from comity.checkers.linearizability.zones import has_order
 from comity.checkers.verdict import Limits
 
 FIRST_STATES = 2_000
-"""How many states each key is worth before every other one has been looked at."""
+"""State budget per key in the first round."""
 MORE_STATES = 8
-"""How many times as many it is worth in every further round."""
+"""Factor by which the state budget grows in each round."""
 LAST_STATES = 100
-"""How many it is worth once another one has no order: many a key needs no more."""
+"""State budget per key once another key is known to be violated. Many keys need no more."""
 _NOTHING: Mapping[int, Any] = {}
 
 
 class Answer(NamedTuple):
-    """Whether there is an order (None: a limit was reached), and how that was found out."""
+    """Whether one key is linearizable (None if a limit was reached), and which algorithm decided it."""
 
     fits: bool | None
     method: str
     found: Found | None = None
-    """What the search said, if it was asked."""
+    """The search result, if the search ran."""
     part: Sequence[Operation] | None = None
-    """Where only a part of the operations was looked at, those, which have no order by themselves."""
+    """The failing subset of the operations, if the key was decomposed into independent parts."""
     problem: Problem | None = None
-    """Of the first key without an order, to explain it."""
+    """The problem of the first violated key, kept for its explanation."""
 
     @property
     def wants_more(self) -> bool:
-        """Whether more states might decide it."""
+        """Return True if the search hit the state limit, so that a larger budget might decide the key."""
         return self.fits is None and self.found is not None and self.found.ending is Ending.STATES
 
 
 Objects = Mapping[Hashable, Sequence[Operation]]
-"""The operations on each key, by invocation."""
+"""The operations on each key, in invocation order."""
 
 DecideEach = Callable[[DataType, Objects, Limits], Mapping[Hashable, Answer]]
-"""An answer for every key, within these limits: `decide_each`, or the same by several processes."""
+"""Decides every key within the limits: `decide_each` or a parallel equivalent."""
 
 
 def decide(
     problem: Problem, limits: Limits, deadline_ns: int | None, told: Mapping[int, Any] = _NOTHING
 ) -> Answer:
-    """Decide one key. told: what operations of unknown outcome are known to return in the end, by index."""
+    """Decide whether one key is linearizable.
+
+    `hints` maps the indices of indeterminate operations to the results that they return later in the history.
+    """
     fits = has_order(problem)
     if fits is not None:
         return Answer(fits, "zones")
@@ -89,7 +92,7 @@ def _decide_parts(
 
 
 def decide_each(data_type: DataType, objects: Objects, limits: Limits) -> dict[Hashable, Answer]:
-    """Decide one key after the other. Once one has no order, the others are worth next to nothing."""
+    """Decide the keys one by one. After the first violation, the remaining keys get a minimal budget."""
     deadline_ns = None if limits.time_ns is None else limits.clock_ns() + limits.time_ns
     answers: dict[Hashable, Answer] = {}
     violated = False
@@ -100,15 +103,17 @@ def decide_each(data_type: DataType, objects: Objects, limits: Limits) -> dict[H
             violated = True
             limits = msgspec.structs.replace(limits, states=min(limits.states, LAST_STATES))
             answers[key] = answers[key]._replace(problem=problem)
-        del problem  # as large as the history it is about
+        del problem  # Free it now: it is as large as the key's history.
     return answers
 
 
 def decide_all(
     data_type: DataType, objects: Objects, limits: Limits, each: DecideEach = decide_each
 ) -> dict[Hashable, Answer]:
-    """Decide keys that share the time: those with the fewest operations first, and one that is hard only
-    when all others have had their turn. The first round in which one has no order is the last."""
+    """Decide all keys under one time limit, smallest first, in rounds with growing state budgets.
+
+    A hard key therefore cannot starve the others. Stops after the first round that finds a violation.
+    """
     began_ns = limits.clock_ns()
     answers: dict[Hashable, Answer] = {}
     waiting = sorted(objects, key=lambda key: len(objects[key]))
@@ -125,7 +130,7 @@ def decide_all(
 
 
 def rounds(states: int) -> Iterator[int]:
-    """How many states a key is worth in each round, up to all it may have."""
+    """Yield the per-key state budget of each round, ending with `states`."""
     share = FIRST_STATES
     while share < states:
         yield share

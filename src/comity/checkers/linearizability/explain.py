@@ -1,4 +1,4 @@
-"""A violation in words: what was tried, where it ends, and why nothing can follow."""
+"""Formats a linearizability violation as text."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ CORE_SHOWN = 20
 
 
 class Reason(enum.Enum):
-    """Why the order goes no further: what must come next is refused; or is accepted, but then a later
-    one never will be; or a result comes from nowhere; or it is not known, for a limit was reached."""
+    """Why a partial linearization cannot be extended.
+
+    STUCK: the operation that must come next is illegal. LOST: it is legal, but makes a later response
+    impossible. IMPOSSIBLE_RESULT: no operation could have produced a result. LIMIT: the search hit a limit.
+    """
 
     STUCK = "stuck"
     LOST = "lost"
@@ -24,14 +27,14 @@ class Reason(enum.Enum):
 
 
 def describe(data_type: DataType, operation: Operation) -> str:
-    """An operation with its process and the events it lies between."""
+    """Describe an operation with its process and the indices of its two events."""
     completed = operation.completed if operation.outcome is not Outcome.INFO else None
     until = f"{completed}" if completed is not None else "?"
     return f"process {operation.process}: {data_type.describe(operation)} [{operation.invoked}..{until}]"
 
 
 def state_after(data_type: DataType, order: Sequence[Operation]) -> Any:
-    """The state that the operations leave, in that order."""
+    """Return the state after applying the operations in `order`."""
     state = data_type.initial()
     for operation in order:
         state = data_type.action(operation).step(state)
@@ -49,8 +52,11 @@ def explanation(
     smallest: bool,
     reason: Reason,
 ) -> str:
-    """The words of a violation, from what a search of `core` has to say: the few operations that have
-    no order even by themselves, or the witness."""
+    """Return the text that explains a violation.
+
+    `core` is the minimized subset of `witness`, or the witness itself. `order`, `stuck` and `reason` come
+    from searching `core`.
+    """
     where = "the history" if key is None else f"key {key!r}"
     size = "its smallest failing prefix" if smallest else "a failing prefix"
     lines = [

@@ -1,13 +1,13 @@
-"""What queues and stacks have in common: each value goes in once, and comes out once, later, or never.
+"""Shared by the queue and stack algorithms: each value is inserted once and removed at most once.
 
-A value that is never taken is as good as one that is taken after everything else. One whose put is of
-unknown outcome was put if it was taken, and otherwise need not be looked at: every order stays valid
-without it, and without the take of unknown outcome that may have got it. So what is left open is only
-which of the values that nobody was told of were taken by takes of unknown outcome (`Passages.late`).
+A value that is never removed is treated as removed after everything else. An indeterminate put took effect if
+its value was returned. Otherwise it can be dropped, along with any indeterminate take that might have removed
+it. The only remaining choice is which never-returned values were removed by indeterminate takes
+(`Lifetimes.indeterminate_takes`).
 
-Empty answers need no more than a moment at which nothing has to be inside. Where there is one, the
-values can be told apart in those that came and went before it and those that come after it, and an
-order of the one kind followed by an order of the other keeps real time.
+A take that found the collection empty needs only an instant at which no value must be present. Such an
+instant splits the values into those before and those after it, and concatenating their orders respects real
+time.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from comity.checkers.history import Outcome
 from comity.checkers.linearizability.problem import NEVER, Problem
 
 Span = tuple[int, int]
-"""Events from the first, which is within, to the last, which is not: the moments after each of them."""
+"""A half-open range of event indices, standing for the instants just after each of those events."""
 
 
 class ItemLifetime(msgspec.Struct, gc=False):
-    """A value's put and its take: the events at which they were invoked and returned.
+    """The invocation and completion event indices of one value's put and take.
 
-    The put cannot be later than the return of the take, nor the take earlier than the invocation of the
-    put; that is already worked in. A value nobody was told of is taken at `NEVER`.
+    The intervals are already tightened: the put completes no later than the take, and the take starts no
+    earlier than the put. A value that no take returned has its take at `NEVER`.
     """
 
     put_invoked: int
@@ -38,31 +38,36 @@ class ItemLifetime(msgspec.Struct, gc=False):
     take_returned: int
 
     def inside(self) -> Span:
-        """While it must be inside, whatever the order; empty where it may come and go at once."""
+        """Return the span in which the value is present in every linearization; empty if put and take
+        overlap.
+        """
         return self.put_returned, self.take_invoked
 
 
 class Passages(msgspec.Struct, frozen=True):
-    """The history of a queue or a stack whose values are all different."""
+    """A queue or stack history with distinct values, grouped by value."""
 
     taken: list[ItemLifetime]
     untaken: list[ItemLifetime]
-    """By invocation of the put."""
+    """Values that no take returned, in order of put invocation."""
     empty: list[Span]
-    """The takes that found nothing."""
+    """The spans of the takes that found the collection empty."""
     late: list[int]
-    """The invocations of the takes of unknown outcome, in order."""
+    """The invocation indices of the indeterminate takes, sorted."""
     hinted: list[tuple[int, int]]
-    """Pairs of one of them and the place in `untaken` of the value it is known to get in the end."""
+    """Pairs (position in `indeterminate_takes`, position in `untaken`) for takes whose eventual result is
+    known.
+    """
 
 
 def passages_of(
     problem: Problem, puts: str, takes: str, told: Mapping[int, Any] | None = None
 ) -> Passages | Literal[False] | None:
-    """The passages of a problem; False where it has no order whatever takes place when; None where a
-    value was put twice, or is null, which is also what a take of nothing returns.
+    """Group the operations of a queue or stack problem by value.
 
-    told: what takes of unknown outcome return later, by the index of the operation.
+    Return False if the history is already known not to be linearizable. Return None if a value is put twice
+    or is null (the result of an empty take), so that the fast algorithms do not apply. `hints` maps the
+    indices of indeterminate takes to their eventual results.
     """
     put: dict[Any, Span] = {}
     took: dict[Any, Span] = {}
@@ -75,7 +80,7 @@ def passages_of(
         elif operation.result is None:
             empty.append((invoked, returned))
         elif operation.result in took:
-            # Perhaps it was put twice; if not, nobody else can have got it.
+            # Taking a value twice is a violation unless it was also put twice.
             return None if _put_twice(problem, puts) else False
         else:
             took[operation.result] = (invoked, returned)
@@ -111,7 +116,7 @@ def _put_twice(problem: Problem, puts: str) -> bool:
 
 
 def each_has_room(empty: Iterable[Span], occupied: Iterable[Span]) -> bool:
-    """Whether in each of `empty` there is a moment outside of all that is `occupied`."""
+    """Return True if each span in `empty` contains an instant that no span in `occupied` covers."""
     merged: list[list[int]] = []
     for start, end in sorted(span for span in occupied if span[0] < span[1]):
         if merged and start <= merged[-1][1]:
@@ -127,6 +132,8 @@ def each_has_room(empty: Iterable[Span], occupied: Iterable[Span]) -> bool:
 
 
 def in_time(invoked: list[int], deadlines: Iterable[int]) -> bool:
-    """Whether each deadline can be met by a take of its own that was invoked before it; both in order."""
+    """Return True if each deadline can be matched to a distinct take invoked before it. Both inputs are
+    sorted.
+    """
     available = iter(invoked)
     return all(next(available, NEVER) < deadline for deadline in deadlines)

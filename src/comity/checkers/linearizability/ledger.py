@@ -1,13 +1,11 @@
-"""Which values are still wanted, and which can still come back.
+"""Lookahead pruning: tracks which states the remaining operations need and which they can produce.
 
-Where an operation that is not placed yet is accepted by one state only, and nothing that is not placed
-yet can bring that state about, then the search must not leave that state before the operation is
-placed: what it would try after leaving it is lost already. With written values that are all different
-this leaves next to nothing to try; with few values it costs little and says little.
+If a remaining operation is legal in only one state, and no remaining operation can produce that state again,
+the search must linearize the operation before leaving the state. With distinct written values this prunes
+almost everything; with few values it costs little and prunes little.
 
-The same holds for what can only grow, such as a text that is appended to or a number that is added to:
-while nothing is left that does anything else, it never becomes what it was, nor anything that does not
-begin with it, or is less.
+The same applies to monotonic states, such as a string that is only appended to or a number that is only
+increased: once no resetting operation remains, the state must not grow past a value that is still needed.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ LOOKED_AT = 32
 
 
 class Ledger:
-    """Counts of the operations not placed yet, by what they need and by what they make."""
+    """Counts of the operations not yet linearized, by the state they need and the states they produce."""
 
     def __init__(self, required: Sequence[Use], optional: Sequence[Use]) -> None:
         self._need_of = [use.needs for use in required]
@@ -61,7 +59,7 @@ class Ledger:
         return {}, None
 
     def place(self, place: int) -> None:
-        """A required operation has been placed."""
+        """Record that the required operation at `place` has been linearized."""
         needed = self._need_of[place]
         if needed is not ANYTHING:
             self._needed[needed] -= 1
@@ -72,7 +70,7 @@ class Ledger:
             self._longest_placed = True
 
     def take_back(self, place: int) -> None:
-        """A required operation is not placed any more."""
+        """Undo `place_required`."""
         needed = self._need_of[place]
         if needed is not ANYTHING:
             self._needed[needed] += 1
@@ -83,34 +81,37 @@ class Ledger:
             self._longest_placed = False
 
     def use(self, place: int) -> None:
-        """An optional operation has been placed."""
+        """Record that the optional operation at `place` has been linearized."""
         counts, key = self._counts[self._optional_from + place]
         counts[key] -= 1
         self._resetting -= self._resets[self._optional_from + place]
 
     def give_back(self, place: int) -> None:
-        """An optional operation is not placed any more."""
+        """Undo `place_optional`."""
         counts, key = self._counts[self._optional_from + place]
         counts[key] += 1
         self._resetting += self._resets[self._optional_from + place]
 
     def is_needed(self, state: Any) -> bool:
-        """Whether an operation that is not placed yet is accepted by `state` only."""
+        """Return True if a remaining operation is legal only in `state`."""
         return self._needed.get(state, 0) > 0
 
     def is_made(self, state: Any) -> bool:
-        """Whether something that is not placed yet leaves `state` behind, whatever it finds."""
+        """Return True if a remaining operation writes exactly `state`."""
         return self._exact.get(state, 0) > 0
 
     def held(self, state: Any) -> int:
-        """How many operations need `state` and could not be placed once it is left; 0 where it may
-        come back, or nobody needs it."""
+        """Return how many remaining operations must be linearized before `state` is left; 0 if it
+        can recur.
+        """
         wanted = self._needed.get(state, 0)
         return 0 if wanted and self._resetting and self.may_come(state) else wanted
 
     def lost(self, state: Any, window: Iterable[int]) -> bool:
-        """Whether something of `window`, or what needs the longest text of all, is not placed yet and
-        needs a state that `state` cannot grow into, while nothing is left that does not make it grow."""
+        """Return True if the state can only grow from here and has already outgrown a needed value.
+
+        Checks the operations in `window` and the one that needs the longest string.
+        """
         if self._resetting or state is None:
             return False
         if not self._longest_placed and self._longest >= 0 and self._outgrown(state, self._longest):
@@ -128,8 +129,10 @@ class Ledger:
         return not (needed.lstrip("-").isdigit() and state.lstrip("-").isdigit() and int(state) < int(needed))
 
     def wanted(self, state: Any) -> bool:
-        """Whether an operation that is not placed yet needs `state`, or a text that begins with it.
-        Only an opinion on what to try first: it looks at no more than `LOOKED_AT` such texts."""
+        """Return True if a remaining operation needs `state` or a string that starts with it.
+
+        This only orders the search, so it examines at most `MAX_PREFIX_SCAN` strings.
+        """
         if self._needed.get(state, 0):
             return True
         if not isinstance(state, str):
@@ -143,12 +146,12 @@ class Ledger:
         return False
 
     def needs(self, place: int, state: Any) -> bool:
-        """Whether a required operation is accepted by `state` only."""
+        """Return True if the required operation at `place` is legal only in `state`."""
         needed = self._need_of[place]
         return needed is not ANYTHING and bool(needed == state)
 
     def may_come(self, state: Any) -> bool:
-        """Whether something that is not placed yet may make `state`."""
+        """Return True if some remaining operation could produce `state`."""
         if self._exact.get(state, 0):
             return True
         if isinstance(state, str):
@@ -160,7 +163,7 @@ class Ledger:
         return any(left and test(state) for test, left in self._kinds.items())
 
     def unheard_of(self, initial: Any) -> Iterable[int]:
-        """The required operations that need a state nothing makes: no order has them."""
+        """Return the positions of required operations that need a state which nothing produces."""
         hopeless = {needed for needed in self._needed if needed != initial and not self.may_come(needed)}
         if not hopeless:
             return ()

@@ -1,11 +1,10 @@
-"""Locks: decided in O(n log n).
+"""Linearizability of mutex histories in O(n log n).
 
-From the return of its acquire to the invocation of its release a process surely holds the lock. Such
-times must not overlap, and their order is that of the holders, which is then all that is open: each
-acquire and each release is placed as early as it can be. That intervals which must not overlap decide
-such histories is from Phillip Gibbons and Ephraim Korach, "Testing Shared Memories", SIAM J. Computing
-1997. A lock that is never given back may be given back after everything else; an acquire of unknown
-outcome, after which its process does nothing, only gets in the way, and is left out.
+A process certainly holds the lock from the completion of its acquire to the invocation of its release. These
+intervals must not overlap, and they fix the order of the holders; each acquire and release is then linearized
+as early as possible. The idea is from Phillip Gibbons and Ephraim Korach, "Testing Shared Memories", SIAM J.
+Computing 1997. A lock that is never released is treated as released after everything else. An indeterminate
+acquire that ends its process can only cause conflicts, so it is dropped.
 """
 
 from __future__ import annotations
@@ -20,7 +19,9 @@ RELEASES = frozenset({"release", "unlock"})
 
 
 class Hold(msgspec.Struct, gc=False):
-    """A process's acquire and the invocation of its release, as events; `NEVER` where there is none."""
+    """The event indices of one acquire and of the matching release's invocation (`NEVER` if there
+    is none).
+    """
 
     acquire_invoked: int
     acquire_returned: int
@@ -29,7 +30,9 @@ class Hold(msgspec.Struct, gc=False):
 
 
 def has_lock_order(problem: Problem) -> bool | None:
-    """Whether there is an order; None where a process goes on after an operation of unknown outcome."""
+    """Return whether the history is linearizable, or None if a process continues after an indeterminate
+    operation.
+    """
     holds: list[Hold] = []
     held: dict[Process, Hold] = {}
     gone: set[Process] = set()
@@ -74,6 +77,6 @@ def _follow_each_other(holds: list[Hold]) -> bool:
             if token is not None and hold.token <= token:
                 return False
             token = hold.token
-        # It is released after the acquire has returned, so there is always room for that.
+        # The release is invoked after the acquire completes, so it can take effect immediately.
         moment = hold.release_invoked
     return True

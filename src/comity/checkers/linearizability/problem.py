@@ -1,4 +1,4 @@
-"""One object's history in the form the algorithms work on."""
+"""The history of one object, preprocessed for the linearizability algorithms."""
 
 from __future__ import annotations
 
@@ -11,35 +11,37 @@ from comity.checkers.datatypes import Action, DataType
 from comity.checkers.history import Operation, Outcome
 
 NEVER = 1 << 62
-"""The event at which an operation of unknown outcome returns."""
+"""The completion index of an indeterminate operation: later than every event."""
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """Operations on one object that an order has to be found for."""
+    """The operations on one object for which a linearization is sought."""
 
     data_type: DataType
     initial: Any
-    """The state before any of them."""
+    """The initial state."""
     required: list[Operation]
-    """Those that happened, by invocation."""
+    """Operations that must be linearized, in invocation order. `actions`, `invoked` and `returned` are
+    parallel to it.
+    """
     actions: list[Action]
     invoked: list[int]
     returned: list[int]
     optional: list[Operation]
-    """Those of unknown outcome whose effect may have been seen, by invocation. The lists beside them go by
-    place: actions; the events of invocation and return; and for optional ones, groups of places with equal
-    effects."""
+    """Indeterminate operations whose effect may have been observed, in invocation order. `optional_actions`
+    is parallel to it, and `groups` lists the positions of those with equal effects.
+    """
     optional_actions: list[Action]
     groups: list[list[int]]
     dropped: int
-    """How many optional ones nothing can have seen."""
+    """Number of indeterminate operations dropped because their effect cannot have been observed."""
 
 
 def problem_of(data_type: DataType, operations: Sequence[Operation], bare: bool = False) -> Problem:
-    """The problem of the operations, by invocation, that count on one object.
+    """Build a `Problem` from the relevant operations on one object, given in invocation order.
 
-    bare: without the actions, for the rules that do not ask for them. Raises `UnsuitableHistory` for an
-    operation the data type has not.
+    `bare` omits the actions, which the type-specific rules do not need. Raises `UnsuitableHistory` for an
+    unsupported operation.
     """
     actions = [] if bare else [data_type.action(operation) for operation in operations]
     needless: set[int] = set()
@@ -70,8 +72,9 @@ def problem_of(data_type: DataType, operations: Sequence[Operation], bare: bool 
 
 
 def prefix_of(data_type: DataType, operations: Sequence[Operation], events: int) -> list[Operation]:
-    """What was known after the first `events` events of the history: operations invoked later are
-    gone, and those that had not returned are of unknown outcome."""
+    """Return the history as of its first `events` events. Operations still pending then become
+    indeterminate.
+    """
     known: list[Operation] = []
     for operation in operations:
         if operation.invoked >= events:

@@ -1,20 +1,18 @@
-"""Queues whose values are all different: decided in O(n log n).
+"""Linearizability of queue histories with distinct values in O(n log n).
 
-Thomas Henzinger, Ali Sezgin, Viktor Vafeiadis, "Aspect-Oriented Linearizability Proofs", CONCUR 2013;
-Michael Emmi and Constantin Enea, "Sound, Complete, and Tractable Linearizability Monitoring for
-Concurrent Collections", POPL 2018; the bound is that of Parosh Aziz Abdulla et al., "Efficient
-Linearizability Monitoring", PLDI 2025, and Zheng Han Lee and Umang Mathur, "Efficient
-Decrease-and-Conquer Linearizability Monitoring", OOPSLA 2025. An order exists exactly where
+Thomas Henzinger, Ali Sezgin, Viktor Vafeiadis, "Aspect-Oriented Linearizability Proofs", CONCUR 2013; Michael
+Emmi and Constantin Enea, "Sound, Complete, and Tractable Linearizability Monitoring for Concurrent
+Collections", POPL 2018. The bound is that of Parosh Aziz Abdulla et al., "Efficient Linearizability
+Monitoring", PLDI 2025, and Zheng Han Lee and Umang Mathur, "Efficient Decrease-and-Conquer Linearizability
+Monitoring", OOPSLA 2025. A history is linearizable exactly if:
 
-1. every value taken was put, by a put that was not invoked after the take had returned, and no value was
-   taken twice;
-2. no value was taken before, in real time, a value that was put before it, in real time;
-3. every take that found nothing has a moment at which no value must be inside.
+1. every dequeued value is dequeued once, and its enqueue was invoked before the dequeue completed;
+2. no two values are enqueued in one real-time order and dequeued in the opposite one;
+3. every empty dequeue contains an instant at which no value must be in the queue.
 
-(Two such precedences that contradict one another are enough: real-time precedence is an interval
-order, and a longer cycle of interval orders has a shorter one in it.) A take of unknown outcome may get
-a value that nobody was told of. By 2 and 3 such a value has a last moment at which it must be gone,
-which depends on no other value; so takes are given out by these moments.
+Checking pairs suffices in 2, because real-time precedence is an interval order, so any longer cycle contains
+a shorter one. An indeterminate dequeue may remove a value that was never returned. By 2 and 3 each such value
+has a removal deadline that is independent of the others, so dequeues are assigned earliest deadline first.
 """
 
 from __future__ import annotations
@@ -30,11 +28,11 @@ from comity.checkers.linearizability.item_lifetimes import (
 from comity.checkers.linearizability.problem import NEVER, Problem
 
 LATE_TAKES = 1000
-"""Where some were told that the queue is empty, more takes of unknown outcome are left to the search."""
+"""With more indeterminate dequeues than this, a history with empty dequeues falls back to the search."""
 
 
 def has_queue_order(problem: Problem) -> bool | None:
-    """Whether there is an order; None where values are not all different."""
+    """Return whether the queue history is linearizable, or None if this algorithm does not apply."""
     passages = passages_of(problem, Queue.puts, Queue.takes)
     if passages is None or passages is False:
         return passages
@@ -58,7 +56,11 @@ def has_queue_order(problem: Problem) -> bool | None:
 
 
 def _deadlines(passages: list[ItemLifetime]) -> list[int]:
-    """For each passage, by return of the put, the first return of the take of one that was put later."""
+    """Return each value's dequeue deadline: the earliest dequeue completion of any value enqueued strictly
+    later.
+
+    `lifetimes` must be sorted by enqueue completion.
+    """
     later = sorted(passages, key=lambda passage: passage.put_invoked)
     deadlines = [NEVER] * len(passages)
     soonest, following = NEVER, len(later) - 1
@@ -71,10 +73,11 @@ def _deadlines(passages: list[ItemLifetime]) -> list[int]:
 
 
 def _never_empty(waiting: list[tuple[int, int]], late: list[int]) -> list[Span]:
-    """When values that nobody was told of are inside, whichever of them the late takes get.
+    """Return the spans in which a never-returned value is in the queue however the indeterminate dequeues are
+    assigned.
 
-    waiting: the return of its put and the deadline of each, by return. For the queue to be empty at a
-    moment, all that were put before it must have been taken before it, and the others in time.
+    `waiting` holds (enqueue completion, deadline) for each such value, sorted. The queue can be empty at an
+    instant only if all earlier values are removed by then and the later ones can still meet their deadlines.
     """
     spans: list[Span] = []
     low = 0
@@ -88,8 +91,8 @@ def _never_empty(waiting: list[tuple[int, int]], late: list[int]) -> list[Span]:
         def possible(moment: int, first: list[tuple[int, int]] = first, others: list[int] = others) -> bool:
             return in_time(late, sorted([*(min(d, moment + 1) for _, d in first), *others]))
 
-        # The earliest moment that will do is that of an invocation of a take; the more values have to be
-        # gone, the later it is.
+        # The earliest feasible instant is a dequeue's invocation, and it only moves later as more values must
+        # go.
         while low < len(late) and not possible(late[low]):
             low += 1
         spans.append((returned, min(end, late[low] if low < len(late) else NEVER)))

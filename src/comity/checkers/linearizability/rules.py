@@ -1,5 +1,7 @@
-"""Which problems are decided without a search, by the rules of their data type; and into which parts
-others fall apart. A type derived from one of these may behave otherwise: it is left to the search."""
+"""Dispatches to the type-specific algorithms that avoid a search, and splits sets by element.
+
+Only the exact built-in types qualify: a subclass may behave differently, so it uses the general search.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +25,10 @@ _KNOWN = {
 
 
 def rules_say(problem: Problem, told: Mapping[int, Any]) -> bool | None:
-    """Whether there is an order; None where no rules apply.
+    """Return whether the problem is linearizable, or None if no type-specific algorithm decides it.
 
-    told: of operations of unknown outcome, by index, what they are known to return in the end. It only
-    helps to find an order: there may be one in which they do not.
+    `hints` maps the indices of indeterminate operations to their eventual results. Hints only guide the
+    algorithm; a linearization need not agree with them.
     """
     data_type = problem.data_type
     known = _KNOWN.get(type(data_type))
@@ -40,8 +42,10 @@ def rules_say(problem: Problem, told: Mapping[int, Any]) -> bool | None:
 
 
 def parts_of(problem: Problem) -> list[list[Operation]]:
-    """The operations of a problem by what they are about, where these are objects of their own: the
-    elements of a set that nothing reads as a whole. Nothing where it is all one."""
+    """Split a set history into one sub-history per element, if it never reads the whole set.
+
+    Return an empty list if the problem cannot be split.
+    """
     if type(problem.data_type) is not Set:
         return []
     parts: dict[Any, list[Operation]] = {}

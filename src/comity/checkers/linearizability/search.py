@@ -1,27 +1,26 @@
-"""The search for an order: any data type, exponential at worst.
+"""The general linearizability search: works for any data type, exponential in the worst case.
 
-Jeannette Wing and Chun Gong, "Testing and Verifying Concurrent Objects", JPDC 1993: try every operation
-that may come next, undo, try another. Gavin Lowe, "Testing for Linearizability", CCPE 2017: remember
-each configuration (operations placed, state) that led nowhere. The operations not yet placed are a
-doubly linked list, so that placing one and taking it back are two assignments.
+It is the backtracking algorithm of Jeannette Wing and Chun Gong, "Testing and Verifying Concurrent Objects",
+JPDC 1993, with the memoization of failed configurations (linearized set, state) from Gavin Lowe, "Testing for
+Linearizability", CCPE 2017. The remaining operations form a doubly linked list, so placing an operation in
+the order and undoing that take two assignments each.
 
-What is added here, and why no valid order is missed by it:
+Further pruning rules, none of which loses a valid order:
 
-- An operation that only observes is placed as soon as the state accepts it, without an alternative:
-  in any order that places it later it can be moved here, since it changes nothing.
-- Operations of unknown outcome are optional. They are tried only where nothing else leads on, and
-  of those with equal effects only the one invoked first: it may come at any time another may.
-- After an optional operation, one that would have been accepted before it too need not be tried where
-  that leads to the same state, without the optional operation or with it afterwards: what it allows
-  has more operations placed, or fewer optional ones used, and is looked at as well. (Two optional ones
-  that can change places are tried in one order only.)
-- An optional operation is tried only where it may help, it or others after it, some operation that can
-  come next (`DataType.goals`).
-- A configuration that failed also fails with more of the optional operations already used up.
-- A state that an operation still needs, and that nothing left can bring about again, is not left
-  before that operation is placed; and what only grows must not outgrow what is needed (`ledger`).
-- Of a text that is appended to, what was read tells the steps that led there (`texts`).
-- Where only one operation can come next it is placed at once, and needs no configuration of its own.
+- A read-only operation is placed as soon as it is legal, without branching: it changes nothing, so any order
+  that places it later can place it here.
+- Indeterminate operations are optional and tried last. Of those with equal effects, only the earliest invoked
+  is tried, because it can go wherever the others can.
+- After an optional operation, an operation that was legal before it too is skipped if it reaches the same
+  state without the optional one, or with the two swapped. That alternative is also explored, and dominates.
+  Two optional operations that commute are tried in one order only.
+- An optional operation is tried only if it, or others after it, may enable a candidate operation
+  (`DataType.goals`).
+- A failed configuration also fails with more optional operations used up.
+- A state that is still needed and cannot recur is not left early, and a monotonic state must not outgrow a
+  needed value (`lookahead`).
+- A read of an appended-to string reveals the order of the appends (`appends`).
+- If only one operation can come next, it is placed without creating a configuration.
 """
 
 from __future__ import annotations
@@ -44,11 +43,11 @@ CLOCK_EVERY = 1024
 FORCED_RUN = 64
 DIGEST_FROM = 200
 CONFIGURATION_BYTES = 250
-"""Roughly what one remembered configuration takes, its state and bit set aside."""
+"""Approximate memory per cached configuration, excluding its state and bit set."""
 
 
 class Ending(enum.Enum):
-    """How a search ended: an order was found, there is none, or which limit was reached."""
+    """Why a search ended: a linearization was found, none exists, or a limit was reached."""
 
     FOUND = "found"
     NONE = "none"
@@ -58,23 +57,22 @@ class Ending(enum.Enum):
 
 
 class Found(msgspec.Struct, frozen=True):
-    """What a search has to say."""
+    """The result of a linearizability search."""
 
     ending: Ending
     reached: int
-    """The event before which everything could be placed: the history up to it (exclusive) has an order,
-    however the search ended."""
+    """The history before this event index is linearizable, however the search ended."""
     nodes: int
     states: int
-    """Configurations looked at, and remembered."""
+    """Number of configurations cached as failed. `nodes` is the number visited."""
     order: tuple[Operation, ...] = ()
-    """Where it was asked for and there is none of all, the one that got furthest."""
+    """The longest valid partial order, if it was requested and no full order was found."""
     unheard_of: Operation | None = None
-    """An operation that needs a state nothing in the history makes, where that was the reason."""
+    """An operation that needs a state which nothing in the history produces, if that caused the failure."""
 
 
 class _Frame(msgspec.Struct, gc=False):
-    """A configuration with alternatives: what undoing needs, and what is still to be tried."""
+    """A search stack frame: a configuration, its undo information and its untried choices."""
 
     state: Any
     low: int
@@ -96,10 +94,10 @@ def search(
     furthest_from: int = NEVER,
     ahead: bool = True,
 ) -> Found:
-    """Look for an order of every required operation of `problem`, with optional ones where they help.
+    """Search for a linearization of all required operations of `problem`, using optional ones as needed.
 
-    furthest_from: keep the best of the orders that place everything before this event.
-    ahead: stop as soon as all is lost; otherwise where it shows, which is later and easier to see.
+    The best partial order that reaches event `furthest_from` is recorded. `ahead` enables lookahead pruning;
+    without it the search fails at the offending operation itself, which is slower but easier to explain.
     """
     return _Search(problem, limits, deadline_ns, furthest_from, ahead).run()
 
@@ -122,11 +120,12 @@ class _Search:
         self.goals = problem.data_type.goals(problem.required, problem.optional) if problem.optional else None
         self.ledger = _ledger_of(problem)
         self.texts = None if self.ledger is None else texts_of(problem, self.ledger)
-        # The list of operations not placed yet, by invocation; place `count` is its head and its end.
+        # Circular doubly linked list of the remaining operations, in invocation order. `count` is the
+        # sentinel.
         self.following = [*range(1, count + 1), 0]
         self.preceding = [count, *range(count)]
         self.taken = [0] * len(problem.groups)
-        # Operations in the order they were placed: a place, or -1 - group for an optional one.
+        # The partial linearization: a required operation's position, or -1 - group for an optional one.
         self.order: list[int] = []
         self.placed = 0
         self.failed: dict[tuple[int, int, Any], list[int]] = {}
@@ -137,7 +136,7 @@ class _Search:
         self.best: tuple[int, ...] = ()
         self.best_merit = (-1, -1, 0)
 
-    # -- placing and taking back
+    # -- placing and undoing
 
     def lift(self, place: int) -> None:
         left, after = self.preceding[place], self.following[place]
@@ -170,12 +169,12 @@ class _Search:
     def enter(
         self, state: Any, low: int, mask: int, used: int, before: Any = REFUSED, last: int = 0
     ) -> _Frame:
-        """Place what can be placed without a choice, from this configuration on, and say what the
-        choices are then.
+        """Place all forced operations from this configuration on, and return a frame with the remaining
+        choices.
 
-        mask: which places from `low` on are placed, with `low`, which is not, as bit 0; every place
-        below `low` is. before, last: the state before the optional operation that led here, and its
-        place; `REFUSED` where it was no optional one.
+        Every position below `low` is placed and `low` is not; bit i of `mask` is set if position `low + i`
+        is. If an optional operation led here, `last` is its position and `before` the preceding state;
+        otherwise `before` is `REFUSED`.
         """
         following, order, ledger, texts = self.following, self.order, self.ledger, self.texts
         invoked, returned, steps, observes = self.invoked, self.returned, self.steps, self.observes
@@ -241,19 +240,22 @@ class _Search:
         return _Frame(state, low, mask, used, horizon, depth, options, held > 0, before, last, window)
 
     def releases(self, held: int, place: int, state: Any) -> bool:
-        """Whether a state that `held` operations need may be left by placing this one: the last of them."""
+        """Return True if the operation at `place` is the last one that needs `state`, and so may leave it."""
         return held == 1 and self.ledger is not None and self.ledger.needs(place, state)
 
     def reaches(self, step: Step, target: Any, before: Any, last: int) -> bool:
-        """Whether `step` leads from `before` to `target` without the optional operation `last`, or with
-        it afterwards."""
+        """Return True if `step` gets from `before` to `target` without the optional operation `last`, or
+        followed by it.
+        """
         without = step(before)
         if without is REFUSED or without == target:
             return without is not REFUSED
         return bool(self.problem.optional_actions[last].step(without) == target)
 
     def rank(self, options: list[tuple[int, Any]], first: int, state: Any) -> None:
-        """Best last: what lets the operation that must return first be placed, then by return."""
+        """Sort `options` with the most promising last: those that enable operation `first`, then by earliest
+        completion.
+        """
         returned = self.returned
         options.sort(key=lambda option: -returned[option[0]])
         step = self.steps[first]
@@ -261,7 +263,7 @@ class _Search:
             options.sort(key=lambda option: step(option[1]) is not REFUSED)
 
     def has_optional(self, horizon: int) -> bool:
-        """Whether an operation of unknown outcome may come next."""
+        """Return True if an unused indeterminate operation was invoked before `horizon`."""
         optional, taken = self.problem.optional, self.taken
         for group, members in enumerate(self.problem.groups):
             if taken[group] == len(members):
@@ -269,12 +271,12 @@ class _Search:
             if optional[members[taken[group]]].invoked < horizon:
                 return True
             if not taken[group]:
-                # Groups are listed by their first invocation: the others come later still.
+                # Groups are sorted by first invocation, so the remaining ones start even later.
                 return False
         return False
 
     def optional_options(self, frame: _Frame) -> list[tuple[int, Any]]:
-        """The optional operations worth trying from a configuration, as options below 0: -1 - group."""
+        """Return the optional operations worth trying from `frame`, as (-1 - group, next state)."""
         problem, taken, state = self.problem, self.taken, frame.state
         options: list[tuple[int, Any]] = []
         helps: list[Goal] | None = None
@@ -313,9 +315,9 @@ class _Search:
         return options
 
     def helped(self, frame: _Frame) -> list[Goal]:
-        """What would make an optional operation worth trying: the goals of those that can come next.
+        """Return the goals of the candidate operations that an optional operation could enable.
 
-        One that is accepted already, and leaves the same state whatever it finds, needs no help.
+        A candidate is skipped if it is already legal and its effect does not depend on the state.
         """
         assert self.goals is not None
         found: list[Goal] = []
@@ -328,10 +330,10 @@ class _Search:
                 found.append(goal)
         return found
 
-    # -- the whole
+    # -- main loop
 
     def run(self) -> Found:
-        """Depth first, with an explicit stack."""
+        """Run the depth-first search with an explicit stack."""
         if self.ledger is not None:
             for place in self.ledger.unheard_of(self.problem.initial):
                 return Found(Ending.NONE, -1, 0, 0, (), self.problem.required[place])
@@ -365,7 +367,9 @@ class _Search:
             frame = entered
 
     def next_of(self, frame: _Frame) -> _Frame | None:
-        """The next configuration to look at from `frame`, entered; None where there is none left."""
+        """Apply the next untried choice of `frame` and return the resulting frame, or None if none
+        is left.
+        """
         if not frame.options:
             if frame.optional_tried:
                 return None
@@ -393,9 +397,9 @@ class _Search:
         return earlier is not None and any(used & ~frame.used == 0 for used in earlier)
 
     def dead_end(self, frame: _Frame) -> None:
-        """Nothing is left to try from `frame`: remember that, and how far it had come."""
+        """Cache the exhausted configuration `frame` as failed, and record how far it got."""
         if frame.horizon >= self.furthest_from:
-            # As much as possible of what happened, with as little as possible of what may have.
+            # Prefer orders with the most required operations and the fewest optional ones.
             merit = (frame.horizon, self.placed, -frame.depth)
             if merit > self.best_merit:
                 self.best_merit = merit
@@ -409,7 +413,9 @@ class _Search:
         self.bytes += CONFIGURATION_BYTES + frame.mask.bit_length() // 8 + sys.getsizeof(key[2])
 
     def members(self, depth: int) -> tuple[int, ...]:
-        """The order up to `depth` with the members of groups named, as -1 - place."""
+        """Return the first `depth` entries of the order, with each optional entry resolved to -1 -
+        position.
+        """
         counts = [0] * len(self.taken)
         named: list[int] = []
         for item in self.order[:depth]:
@@ -437,7 +443,7 @@ class _Search:
 
 
 def _ledger_of(problem: Problem) -> Ledger | None:
-    """The ledger of a problem; None where its data type does not say what operations need and make."""
+    """Build the lookahead tables, or return None if the data type does not implement `use`."""
     uses: list[Use] = []
     for operation in (*problem.required, *problem.optional):
         use = problem.data_type.use(operation)
@@ -449,14 +455,14 @@ def _ledger_of(problem: Problem) -> Ledger | None:
 
 
 def _remembered(state: Any) -> Any:
-    """What stands for a state in memory: of a long text, its digest of 128 bits."""
+    """Return the cache key of a state: the state itself, or a 128-bit digest of a long string."""
     if isinstance(state, str) and len(state) > DIGEST_FROM:
         return hashlib.blake2b(state.encode("utf-8", "surrogatepass"), digest_size=16).digest()
     return state
 
 
 def _normal(low: int, mask: int) -> tuple[int, int]:
-    """The same set of placed operations with the lowest one that is not placed as bit 0."""
+    """Normalize (low, mask) so that `low` is the lowest position not yet placed."""
     if mask & 1:
         run = (~mask & (mask + 1)).bit_length() - 1
         return low + run, mask >> run

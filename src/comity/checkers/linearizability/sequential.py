@@ -1,8 +1,8 @@
-"""Sequential consistency of any data type: one order of everything that keeps each process's own.
+"""Sequential consistency for any data type: one legal total order that respects each process's program order.
 
-Leslie Lamport, "How to Make a Multiprocessor Computer That Correctly Executes Multiprocess Programs",
-1979. It is not a property of single objects: all keys are in one order. NP-complete, so a search with
-limits, which remembers what led nowhere: how far each process is, and what the objects hold.
+Leslie Lamport, "How to Make a Multiprocessor Computer That Correctly Executes Multiprocess Programs", 1979.
+The property is not local, so all keys are checked together. The problem is NP-complete; this is a bounded
+search that caches failed configurations (progress per process, state per object).
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ CLOCK_EVERY = 512
 STATE_BYTES = 400
 LEAST_EFFORT = 16
 SMALL_EFFORT = 2_000
-"""Configurations looked at in one attempt of the portfolio."""
+"""Maximum configurations visited in each short attempt of the portfolio."""
 
 
 def check(history: History, data_type: DataType, limits: Limits, deadline_ns: int | None = None) -> Verdict:
-    """Whether there is such an order. Raises `UnsuitableHistory` for operations the type has not."""
+    """Check a history for sequential consistency. Raises `UnsuitableHistory` for unsupported operations."""
     return _Search(history, data_type, limits, deadline_ns).run()
 
 
@@ -47,13 +47,15 @@ class _Search:
         self.objects: list[Hashable] = []
         self.chains: list[list[int]] = []
         self.optional: list[tuple[int, int, int]] = []
-        """(place, process, how many of the process's operations come before)."""
+        """For each indeterminate operation: (position, process number, count of the process's earlier
+        operations).
+        """
         self.failed: set[Any] = set()
-        """Configurations that lead nowhere, whatever is tried first."""
+        """Configurations known to fail, shared by all attempts."""
         self.bytes = 0
         self.steps = 0
         self.best = 0
-        """How many operations of those that are known to have happened an order was found of."""
+        """The largest number of required operations ordered so far."""
         self._survey(history, data_type)
 
     def _survey(self, history: History, data_type: DataType) -> None:
@@ -82,7 +84,9 @@ class _Search:
                 self.chains[number].append(place)
 
     def _unseen(self, operations: list[Operation]) -> set[int]:
-        """Operations of unknown outcome that nothing can have seen, whenever they happened."""
+        """Return the indices of indeterminate operations that cannot have been observed, whenever they took
+        effect.
+        """
         by_object: dict[Hashable, list[Operation]] = {}
         for operation in operations:
             timeless = (
@@ -96,8 +100,10 @@ class _Search:
         }
 
     def run(self) -> Verdict:
-        """Orders close to the one seen first, then ones in which one process is as early as it can be, each
-        with a small effort; then whatever is left of the limits."""
+        """Run a portfolio of short searches, then one search with the rest of the budget.
+
+        The first short search follows completion order, and each further one prioritizes a different process.
+        """
         processes = [number for number, chain in enumerate(self.chains) if chain]
         small = max(LEAST_EFFORT, min(SMALL_EFFORT, self.limits.states // (1 + len(processes))))
         try:
@@ -112,13 +118,15 @@ class _Search:
         return verdict
 
     def _spend(self) -> None:
-        """Raises `_TimeUp` once the time is up; asked once for every step of an operation."""
+        """Count one step, and raise `_TimeUp` if a periodic check finds that the deadline has passed."""
         self.steps += 1
         if self.steps % CLOCK_EVERY == 0 and self._late():
             raise _TimeUp
 
     def _attempt(self, first: int, effort: int) -> Verdict | None:
-        """Look for an order, operations of process `first` before others; None once the effort is spent."""
+        """Search with process `first` prioritized (-1 for none). Return None after `effort`
+        configurations.
+        """
         states: dict[Hashable, Any] = {}
         initial = self.data_type.initial()
         chains, actions, objects = self.chains, self.actions, self.objects
@@ -168,8 +176,9 @@ class _Search:
                         moved = True
 
         def options() -> Iterator[tuple[int, int, Any]]:
-            """Told one by one, each for the state that is there when it is asked for: of thousands of
-            operations of unknown outcome few are ever tried."""
+            """Yield the possible next steps lazily, since few of thousands of indeterminate operations are
+            ever tried.
+            """
             ready: list[tuple[int, int, Any]] = []
             for number in acting:
                 if at[number] < len(chains[number]):

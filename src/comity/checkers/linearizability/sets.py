@@ -1,12 +1,12 @@
-"""Sets that only grow, each element added once, and are read as a whole: decided in O(n log n).
+"""Linearizability of grow-only sets with distinct adds and whole-set reads in O(n log n).
 
-A read comes after the add of each element it found and before that of each it did not find, and
-whatever order keeps these precedences and real time will do; so there is one exactly where they have no
-cycle. What reads found must be ordered by inclusion, and then a read need only be compared with the
-adds of what the next smaller one lacks, and the next larger one has: the precedences are as many as the
-operations. (Michael Emmi and Constantin Enea, "Sound, Complete, and Tractable Linearizability Monitoring
-for Concurrent Collections", POPL 2018, treat sets whose elements are asked for one by one; those are
-objects of their own here: see `Parts`.)
+A read must follow the add of each element it returned and precede every other add. The history is
+linearizable exactly if these constraints and real-time order form no cycle. Read results must form a chain
+under inclusion, so each read need only be linked to the adds that distinguish it from its neighbours in the
+chain, which keeps the number of edges linear.
+
+Michael Emmi and Constantin Enea, "Sound, Complete, and Tractable Linearizability Monitoring for Concurrent
+Collections", POPL 2018, treat sets with per-element queries; `rules.parts_of` splits those by element.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from comity.checkers.linearizability.problem import NEVER, Problem
 
 
 def has_set_order(problem: Problem) -> bool | None:
-    """Whether there is an order; None where something is removed, or added twice."""
+    """Return whether the set history is linearizable, or None if an element is removed or added twice."""
     graph = _Graph()
     adds: dict[Any, int] = {}
     reads: dict[int, Collection[Any]] = {}
@@ -35,12 +35,12 @@ def has_set_order(problem: Problem) -> bool | None:
             return None
         else:
             adds[operation.value] = node
-            # Whoever is told that it was there already was told wrong.
+            # Each element is added only once, so a result of "already present" is wrong.
             refused = refused or operation.result is False
     for operation in problem.optional:
         if operation.f != "add" or operation.value in adds:
             return None
-        # If nobody has seen it, it may come after everything.
+        # An unobserved indeterminate add can be ordered last.
         adds[operation.value] = graph.node(operation.invoked, NEVER)
     if refused:
         return False
@@ -55,7 +55,7 @@ def has_set_order(problem: Problem) -> bool | None:
 
 
 class _Graph:
-    """Operations, some of which have to come before others; real time comes by itself."""
+    """A precedence graph of operations. Real-time edges are implicit."""
 
     def __init__(self) -> None:
         self.invoked: list[int] = []
@@ -64,7 +64,7 @@ class _Graph:
         self.waits_for: list[int] = []
 
     def node(self, invoked: int = -1, returned: int = NEVER) -> int:
-        """An operation; without events, a place in the order that others are compared with."""
+        """Add a node for an operation, or an auxiliary barrier node if no event indices are given."""
         self.invoked.append(invoked)
         self.returned.append(returned)
         self.after.append([])
@@ -76,11 +76,11 @@ class _Graph:
         self.waits_for[target] += 1
 
     def has_cycle(self) -> bool:
-        """Take away what nothing has to come before, until nothing is left or nothing can be taken."""
+        """Return True if a topological sort (Kahn's algorithm) cannot remove every node."""
         count = len(self.after)
         by_invocation = sorted(range(count), key=self.invoked.__getitem__)
         by_return = sorted(range(count), key=self.returned.__getitem__)
-        # One more: until the operation that returns first is taken, none invoked later can be.
+        # One extra dependency stands for real time: it clears once all earlier completions are removed.
         waits_for = [waits + 1 for waits in self.waits_for]
         taken = [False] * count
         left, come, gone = count, 0, 0
@@ -109,8 +109,10 @@ class _Graph:
 
 
 def _by_inclusion(results: Mapping[int, Collection[Any]]) -> list[tuple[int, set[Any]]] | None:
-    """The reads, by inclusion of what they found, each with what the one before had not found; None
-    where one of two found what the other did not, and the other way round."""
+    """Sort the reads by inclusion and return (position, newly seen elements) for each.
+
+    Return None if two results are incomparable.
+    """
     ordered = _nested(sorted(results, key=lambda place: len(results[place])), results)
     if ordered is None:
         sizes = {place: len(set(result)) for place, result in results.items()}
@@ -136,8 +138,10 @@ def _nested(
 
 
 def _put_between(graph: _Graph, ordered: list[tuple[int, set[Any]]], adds: dict[Any, int]) -> bool:
-    """Put into the graph what has to come before what, with places between one size of reads and the
-    next. False where a read found what nobody added."""
+    """Add the edges between adds and reads, with barrier nodes between successive result sizes.
+
+    Return False if a read returned an element that was never added.
+    """
     opens, closes = graph.node(), graph.node()
     unseen = dict(adds)
     for place, fresh in ordered:

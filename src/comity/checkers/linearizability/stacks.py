@@ -1,17 +1,16 @@
-"""Stacks whose values are all different: decided in O(n log n).
+"""Linearizability of stack histories with distinct values in O(n log n).
 
-After Zheng Han Lee and Umang Mathur, "Efficient Decrease-and-Conquer Linearizability Monitoring", OOPSLA
-2025 (stacks were first shown to be tractable by Michael Emmi and Constantin Enea, POPL 2018). Values are
-taken away one by one, without changing whether there is an order:
+Follows Zheng Han Lee and Umang Mathur, "Efficient Decrease-and-Conquer Linearizability Monitoring", OOPSLA
+2025 (Michael Emmi and Constantin Enea, POPL 2018, first showed stacks to be tractable). Values are removed
+one by one in ways that preserve linearizability:
 
-1. a value whose push and pop overlap can be pushed and popped at one moment, wherever that is;
-2. at a moment at which no value must be inside, the values before it and those after it are apart;
-3. where there is no such moment, one value lies below all others all the time: it can be any that may
-   be pushed before every other is pushed, and popped after every other is popped. Where there is none,
-   there is no order.
+1. A value whose push and pop overlap can be pushed and popped at one instant, so it is dropped.
+2. An instant at which no value must be on the stack splits the history into independent halves.
+3. Without such an instant, one value stays at the bottom throughout. Any value that can be pushed first and
+popped last qualifies; if there is none, the history is not linearizable.
 
-A pop of unknown outcome may get a value that nobody was told of. Which, is found out where it is plain;
-`None` is said where it is not.
+An indeterminate pop may remove a value that was never returned. A few heuristic assignments are tried, and
+the result is None if they are inconclusive.
 """
 
 from __future__ import annotations
@@ -34,9 +33,10 @@ from comity.checkers.linearizability.problem import NEVER, Problem
 
 
 def has_stack_order(problem: Problem, told: Mapping[int, Any]) -> bool | None:
-    """Whether there is an order; None where values are not all different, or too much is open.
+    """Return whether the stack history is linearizable, or None if values repeat or the result is
+    inconclusive.
 
-    told: what pops of unknown outcome return in the end, by index; a good guess.
+    `hints` maps the indices of indeterminate pops to their eventual results.
     """
     passages = passages_of(problem, Stack.puts, Stack.takes, told)
     if passages is None or passages is False:
@@ -46,7 +46,7 @@ def has_stack_order(problem: Problem, told: Mapping[int, Any]) -> bool | None:
     needed = _needed_by(passages)
     if not in_time(passages.late, sorted(deadline for deadline in needed if deadline < NEVER)):
         return False
-    # Whoever gets what: none can be popped before the first of the late pops was invoked.
+    # Necessary under every assignment: no such value is popped before the first indeterminate pop starts.
     if not _fits(passages, [_popped(value, passages.late[0]) for value in passages.untaken]):
         return False
     hints = dict(passages.hinted)
@@ -78,8 +78,9 @@ def _fits(passages: Passages, untaken: list[ItemLifetime]) -> bool:
 
 
 def _needed_by(passages: Passages) -> list[int]:
-    """By when each value that nobody was told of must have been popped: before what lies below it was,
-    and before the stack was found empty."""
+    """Return the pop deadline of each never-returned value: before any value below it is popped, and before
+    the stack is next found empty.
+    """
     events = sorted({value.take_invoked for value in passages.taken})
     soonest = [NEVER] * (len(events) + 1)
     below = sorted(passages.taken, key=lambda value: value.put_returned)
@@ -108,7 +109,9 @@ def _needed_by(passages: Passages) -> list[int]:
 
 
 class _Cover:
-    """How many values must be inside, for each stretch between two events that matter."""
+    """A segment tree that counts, for each interval between relevant events, the values that must be on the
+    stack.
+    """
 
     def __init__(self, stretches: int) -> None:
         self.size = 1
@@ -123,7 +126,7 @@ class _Cover:
             self.least[node] = min(self.least[2 * node], self.least[2 * node + 1])
 
     def take_away(self, start: int, end: int) -> None:
-        """One less from stretch `start` to `end`, which is not within."""
+        """Decrement the count of every interval in [start, end)."""
         least, added = self.least, self.added
         left, right = start + self.size, end + self.size
         first, last = left, right - 1
@@ -145,7 +148,7 @@ class _Cover:
                 node //= 2
 
     def uncovered(self, start: int, end: int) -> int:
-        """The first stretch from `start` on, before `end`, in which nothing must be inside; or `end`."""
+        """Return the first interval in [start, end) with a count of zero, or `end` if there is none."""
         pending = [(1, 0, self.size, 0)]
         while pending:
             node, low, high, above = pending.pop()
@@ -161,7 +164,9 @@ class _Cover:
 
 
 class _Earliest:
-    """The invocations of the pushes, by the stretch their return begins."""
+    """A min segment tree of push invocation indices, keyed by the interval that starts at the push's
+    completion.
+    """
 
     def __init__(self, invoked: list[int]) -> None:
         self.size = 1
@@ -181,7 +186,7 @@ class _Earliest:
             node //= 2
 
     def before(self, start: int, end: int, event: int) -> list[int]:
-        """The stretches from `start` on, before `end`, whose push was invoked before `event`."""
+        """Return the intervals in [start, end) whose push was invoked before `event`."""
         found: list[int] = []
         pending = [(1, 0, self.size)]
         while pending:
@@ -198,8 +203,9 @@ class _Earliest:
 
 
 class _Alive(msgspec.Struct, gc=False):
-    """Which stretches still have something that begins, or ends, at their event: the next in one
-    direction is found by halving the way walked."""
+    """A union-find with path halving that finds the next interval at which a remaining value starts
+    or ends.
+    """
 
     following: list[int]
 
@@ -212,14 +218,14 @@ class _Alive(msgspec.Struct, gc=False):
 
 
 def _nests(values: list[ItemLifetime]) -> bool:
-    """Whether there is an order of values that must be inside for some time each."""
+    """Return True if the values, whose pushes and pops do not overlap, can be nested in LIFO order."""
     if not values:
         return True
     events = sorted({event for value in values for event in value.inside()})
     stretch = {event: place for place, event in enumerate(events)}
     count = len(events)
     begins: list[ItemLifetime | None] = [None] * count
-    # How many end there: at `NEVER` it may be more than one.
+    # Number of values that end at each event. Several can end at `NEVER`.
     ends = [0] * (count + 1)
     changes = [0] * (count + 1)
     for value in values:
@@ -238,7 +244,7 @@ def _nests(values: list[ItemLifetime]) -> bool:
     pushes = _Earliest([NEVER if value is None else value.put_invoked for value in begins])
     places = range(count + 1)
     first = _Alive([p if p == count or begins[p] is not None else p + 1 for p in places])
-    # The same from the other side: the event at place p is kept at count - p.
+    # The mirror image of `first`: position p is stored at count - p.
     last = _Alive([p if p == count or ends[count - p] else p + 1 for p in places])
     pending = [(0, count)]
     while pending:

@@ -1,17 +1,17 @@
-"""What a read of a text that was written and appended to asks of the operations before it.
+"""Search pruning for strings that are written, appended to and read.
 
-A read of "abc" tells that "a" was written, that "b" and "c" were appended to it in this order, and that
-nothing came in between. So, while that read is not placed:
+A read of "abc" shows that "a" was written and then "b" and "c" were appended, with nothing in between. While
+that read is not yet linearized:
 
-- As soon as nothing is left that begins its text, each step has to lead on towards it (`aim`).
-- An append that has its place in what was read is lost anywhere else, unless another one appends the same.
+- Once no remaining operation can start its string afresh, every step must keep the state a prefix of it
+  (`target`).
+- An append that appears in the read fails anywhere else, unless another operation appends the same string.
 
-And where nothing that is left can be found before the text is overwritten as a whole (`blank`), an operation
-whose text nobody has read is placed at once: it changes nothing, and may come here wherever else it might.
+Also, while no remaining read can observe the state before it is overwritten (`is_unobservable`), an operation
+whose string is never read is placed immediately, since that cannot affect any result.
 
-With that a busy key whose texts are mostly different leaves next to nothing to try. It can be said only of
-reads, writes and appends, and where no text begins with another one: otherwise what was read may have come
-about in several ways.
+This removes almost all branching on a contended key with mostly distinct strings. It applies only to reads,
+writes and appends where no string is a prefix of another, so that each read decomposes uniquely.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ from comity.checkers.linearizability.problem import Problem
 
 
 def texts_of(problem: Problem, ledger: Ledger) -> Texts | None:
-    """None where there is more than texts, or nothing is appended, or one text begins with another."""
+    """Build the append pruner, or return None if there are other operations, no appends, or ambiguous
+    prefixes.
+    """
     written: set[str | None] = set()
     appended = Counter[str]()
     for action in (*problem.actions, *problem.optional_actions):
@@ -47,10 +49,10 @@ def texts_of(problem: Problem, ledger: Ledger) -> Texts | None:
 
 
 class Texts:
-    """What was read of the texts of one object. ledger: what is not placed yet.
+    """Prunes the search on one key, using the append orders that its reads reveal.
 
-    unseen: by place, whether nobody has read what the operation writes or appends. nobodys: a text that
-    stands for every one that is `blank`: nothing that was read is it, or begins with it.
+    `unseen[i]` is True if the string that operation i writes or appends is never read. `placeholder` is the
+    canonical unobservable state: no read returns it or an extension of it.
     """
 
     def __init__(
@@ -86,7 +88,9 @@ class Texts:
             self.unseen.append(left is not None and left not in seen)
 
     def _parts(self, text: str) -> list[str]:
-        """The texts it was made of; of one that cannot have come about, as far as they go."""
+        """Split `text` into written and appended strings. An unexplainable remainder becomes the
+        last part.
+        """
         parts: list[str] = []
         place = 0
         while place < len(text):
@@ -97,19 +101,21 @@ class Texts:
         return parts
 
     def _growing(self, state: str | None) -> Iterable[str]:
-        """The texts that were read and begin with this one."""
+        """Return the strings that were read and that `state` could grow into."""
         if not state:
             return self._from_nothing
         first = bisect_left(self._read, state)
         return takewhile(lambda text: text.startswith(state), islice(self._read, first, None))
 
     def blank(self, state: Any) -> bool:
-        """Whether nothing that is left finds this text, or one that it may grow into."""
+        """Return True if no remaining read returns `state` or an extension of it."""
         needed = self._ledger.is_needed
         return not needed(state) and not any(map(needed, self._growing(state)))
 
     def aim(self, state: Any) -> str | None:
-        """A text that is still to be found, may grow out of `state`, and can begin nowhere else."""
+        """Return a string that a remaining read needs and that can only be reached by extending `state`, if
+        any.
+        """
         needed, made = self._ledger.is_needed, self._ledger.is_made
         for text in self._growing(state):
             if needed(text) and not any(map(made, self._begun_by[text])):
@@ -117,7 +123,7 @@ class Texts:
         return None
 
     def leads_astray(self, place: int, aim: str | None, state: Any) -> bool:
-        """Whether an order is lost once the operation at `place` has left this state behind."""
+        """Return True if the search must fail after the operation at `place` produces `state`."""
         if aim is not None and not aim.startswith(state or ""):
             return True
         return self._has_place[place] and self.blank(state)

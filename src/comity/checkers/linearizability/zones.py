@@ -1,13 +1,12 @@
-"""Plain registers whose written values are all different: decided in O(n log n).
+"""Linearizability of read/write registers with distinct written values in O(n log n).
 
-Phillip Gibbons and Ephraim Korach, "Testing Shared Memories", SIAM J. Computing 1997; the form with
-zones is from Wojciech Golab, Xiaozhou Li, Mehul Shah, "Analyzing Consistency Properties for Fun and
-Profit", PODC 2011. A cluster is a write and the reads that returned its value; the initial value has a
-write before everything. With f the earliest return and s the latest invocation in a cluster, its zone
-reaches from the one to the other: forward where f < s, that is, where the register must have held the
-value from f to s; backward otherwise. An order exists exactly where
+Phillip Gibbons and Ephraim Korach, "Testing Shared Memories", SIAM J. Computing 1997, in the zone formulation
+of Wojciech Golab, Xiaozhou Li, Mehul Shah, "Analyzing Consistency Properties for Fun and Profit", PODC 2011.
+A cluster is a write and the reads of its value; the initial value has a write before all events. A cluster's
+zone spans its earliest completion f and its latest invocation s. It is a forward zone if f < s (the register
+must hold the value throughout), otherwise a backward zone. A history is linearizable exactly if:
 
-1. every value read was written, by a write that was not invoked after the read had returned;
+1. every value read has a write that was invoked before the read completed;
 2. no two forward zones overlap;
 3. no backward zone lies within a forward zone.
 """
@@ -28,19 +27,19 @@ from comity.checkers.linearizability.problem import NEVER, Problem
 
 
 class _Cluster(msgspec.Struct, gc=False):
-    """A write with its reads."""
+    """A write and the reads that returned its value."""
 
     begun: int
     first_return: int
     last_invocation: int
     known: int
-    """The event from which on `last_invocation` is known."""
+    """The event index from which `last_invocation` is known to belong to this cluster."""
 
 
 def has_order(problem: Problem, events: int = NEVER) -> bool | None:
-    """Whether there is an order; None where this is not a plain register with different values.
+    """Return whether the history is linearizable, or None if it is not a plain register with distinct values.
 
-    events: only of what was known after so many events of the history, as `prefix_of` has it.
+    `events` restricts the check to a prefix of the history, as defined by `prefix_of`.
     """
     clusters = _clusters(problem, events)
     if clusters is None:
@@ -49,7 +48,9 @@ def has_order(problem: Problem, events: int = NEVER) -> bool | None:
 
 
 def broken_by(problem: Problem) -> int:
-    """Of a problem without an order: after how many events that is certain; perhaps it was before."""
+    """Return the length of a prefix, not necessarily the shortest, that fails. The problem must be
+    non-linearizable.
+    """
     clusters = _clusters(problem, NEVER)
     if isinstance(clusters, int):
         return clusters + 1
@@ -59,7 +60,10 @@ def broken_by(problem: Problem) -> int:
 
 
 def _clusters(problem: Problem, events: int) -> dict[Any, _Cluster] | int | None:
-    """The clusters by value; or the event at which a read returned a value that was not written by then."""
+    """Return the clusters by value, or None if the zone algorithm does not apply.
+
+    If a read returned a value not yet written, return that read's completion index instead.
+    """
     clusters: dict[Any, _Cluster] = {problem.initial: _Cluster(-1, -1, -1, -1)}
     reads: list[tuple[Any, int, int]] = []
     for action, invoked, completed in zip(problem.actions, problem.invoked, problem.returned, strict=True):
@@ -76,7 +80,7 @@ def _clusters(problem: Problem, events: int) -> dict[Any, _Cluster] | int | None
         else:
             clusters[action.view.value] = _Cluster(invoked, returned, invoked, invoked)
     for operation, action in zip(problem.optional, problem.optional_actions, strict=True):
-        # What is optional here and still in the problem has a reader, or may have one.
+        # An optional write that was not dropped has been read, or may have been.
         if action.view is None or not action.view.writes or action.view.value in clusters:
             return None
         if operation.invoked >= events:
@@ -95,8 +99,8 @@ def _clusters(problem: Problem, events: int) -> dict[Any, _Cluster] | int | None
 
 
 def _conflict(clusters: Collection[_Cluster]) -> tuple[_Cluster, _Cluster] | None:
-    """Two clusters whose zones exclude one another; None where there are none."""
-    # A write of unknown outcome that nobody has read has no return: it asks for nothing.
+    """Return two clusters whose zones conflict, or None."""
+    # An unread indeterminate write has no completion, so it imposes no constraint.
     bound = [cluster for cluster in clusters if cluster.first_return != NEVER]
     forward = [cluster for cluster in bound if cluster.first_return < cluster.last_invocation]
     forward.sort(key=attrgetter("first_return"))
@@ -113,10 +117,10 @@ def _conflict(clusters: Collection[_Cluster]) -> tuple[_Cluster, _Cluster] | Non
 
 
 def order_of(problem: Problem, events: int) -> list[Operation]:
-    """An order of what was known after so many events, where `has_order` says that there is one.
+    """Return a linearization of the first `events` events, which `has_order` must have accepted.
 
-    Clusters by the lower end of their zones, in each the write first and then its reads: a backward zone
-    that begins within a forward one ends behind it, so it may come after it.
+    Clusters are sorted by the start of their zones, each with its write first. A backward zone that starts
+    inside a forward zone must end after it, so it can follow it.
     """
     clusters = _clusters(problem, events)
     assert isinstance(clusters, dict)

@@ -1,7 +1,8 @@
-"""Models of registers beyond linearizability, decided in polynomial time where each value is written once.
+"""Register consistency models weaker than linearizability.
 
-What each model means: docs/reference/consistency-models.md. `applies` says whether a history is one that
-can be judged here: only reads and writes, and no value written twice to a key.
+The history must contain only reads and writes, with no value written twice to a key (see `applies`). All
+models except sequential consistency are then decided in polynomial time. They are defined in
+docs/reference/consistency-models.md.
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Edge, Limits, Status, Verdict
 
 MODELS = SINGLE_OBJECT[1:]
-"""All of single operations but linearizability."""
+"""All non-transactional models except linearizability."""
 QUIESCENT = frozenset({"quiesce", "quiescent", "final"})
-"""A fault event of this name marks the quiescent end: reads invoked after it are final."""
+"""Names of nemesis events that mark quiescence: reads invoked afterwards are final reads."""
 
 __all__ = ["MODELS", "QUIESCENT", "Staleness", "applies", "check", "how_stale"]
 
@@ -54,16 +55,17 @@ def check(
     limits: Limits,
     deadline_ns: int | None = None,
 ) -> dict[str, Verdict]:
-    """One verdict a model, of `MODELS` and `ON_REQUEST`, in the order given. The history must be one that
-    `applies`."""
+    """Return a verdict for each of `models`, in the given order. The history must satisfy `applies`."""
     return _Check(history, semantics, limits, deadline_ns).run(models)
 
 
 def how_stale(
     history: History, semantics: Semantics, limits: Limits, deadline_ns: int | None = None
 ) -> Staleness | None:
-    """How old what was read is: see `comity.checkers.registers.staleness`. None also where the time was up.
-    The history must be one that `applies`."""
+    """Return bounds on the history's k-atomicity, or None if no k exists or a limit was reached.
+
+    The history must satisfy `applies`. See `comity.checkers.registers.staleness`.
+    """
     try:
         return bounds(history, semantics, Budget(limits, deadline_ns))
     except Limited:
@@ -82,7 +84,7 @@ class _Check:
 
     @cached_property
     def problem(self) -> Registers:
-        """The history as the models that know nothing of real time see it."""
+        """Return the history indexed for the models that ignore real time."""
         return Registers(self.history, self.semantics)
 
     def run(self, models: Sequence[str]) -> dict[str, Verdict]:
@@ -94,7 +96,8 @@ class _Check:
                 broken = self.base()
             except Limited as error:
                 unknown = str(error)
-        # Only a sequential order may take exponential time: what is left of it is for that one.
+        # Check sequential consistency last: only it can take exponential time, so it gets the leftover
+        # budget.
         for model in sorted(models, key="sequential".__eq__):
             if model in ON_REQUEST:
                 verdicts[model] = self.read_by_read(model)
@@ -113,7 +116,7 @@ class _Check:
         return {model: verdicts[model] for model in models}
 
     def model(self, model: str) -> Verdict:
-        """One model, whose base holds."""
+        """Check one model, assuming that `check_base` found no violation."""
         problem, budget = self.problem, self.budget
         if model == "read-your-writes":
             return self.from_conflict(model, read_your_writes(problem, budget))
@@ -123,7 +126,7 @@ class _Check:
             return self.from_conflict(model, monotonic_writes(problem, budget))
         if model == "eventual":
             return self.eventual()
-        # The others keep sets of writes; whether there is room for them is known before any is made.
+        # The remaining models build bit sets of writes, so check the memory limit before allocating any.
         budget.room_for_sets(len(problem.writes) if model == "pram" else len(problem), len(problem.writes))
         if model == "writes-follow-reads":
             return self.from_conflict(model, writes_follow_reads(problem, self.causal(), budget))
@@ -136,7 +139,7 @@ class _Check:
         raise ValueError(f"{model} is not a register model")
 
     def causal(self) -> Closure:
-        """Causality, closed; the base must hold."""
+        """Return the transitive closure of the causal order, which must be acyclic."""
         if self._causal is None:
             self._causal = causality(self.problem, self.budget)
             self._causal.close()
@@ -145,7 +148,9 @@ class _Check:
     # -- the models
 
     def base(self) -> Verdict | None:
-        """What every model asks: values that were written, and causality without a cycle."""
+        """Check what all these models require: no thin-air reads and no causal cycle. Return a violation or
+        None.
+        """
         found = self.problem.thin_air
         if found is not None:
             words = "was never written" if found.write is None else "was written by a write that failed"
@@ -165,7 +170,7 @@ class _Check:
         return None
 
     def eventual(self) -> Verdict:
-        """After the quiescent end, if the history marks one, all final reads of a key agree."""
+        """Check that all final reads of each key agree, if the history marks quiescence."""
         marks = [place for place, event in self.history.faults if event.f in QUIESCENT]
         if not marks:
             return self.verdict("eventual", Status.VALID)
@@ -190,7 +195,9 @@ class _Check:
         return self.verdict("eventual", Status.VALID)
 
     def convergence(self) -> Verdict:
-        """Of what is in a read's causal past, the last write to its key in one order for all."""
+        """Check causal convergence: one total order of writes in which each read returns the last write of
+        its causal past.
+        """
         problem, model = self.problem, "causal-convergence"
         causal = self.causal()
         reads = [place for place in range(len(problem)) if not problem.is_write[place]]
@@ -211,7 +218,9 @@ class _Check:
         return self.from_cycle(model, closure.cycle, "conflicting arbitration")
 
     def views(self, model: str) -> Verdict:
-        """A view for every process: of its operations and all writes."""
+        """Check PRAM or causal memory: each process needs a legal order of its own operations and
+        all writes.
+        """
         problem = self.problem
         for chain in problem.by_process.values():
             reads = [place for place in chain if not problem.is_write[place]]
@@ -230,7 +239,7 @@ class _Check:
         return self.verdict(model, Status.VALID)
 
     def sequential(self) -> Verdict:
-        """One view of everything that keeps session order."""
+        """Check for one legal total order of all operations that respects program order."""
         model = "sequential"
         closure, cycle = saturated(self.problem, self.budget)
         if cycle:
@@ -248,7 +257,9 @@ class _Check:
         )
 
     def read_by_read(self, model: str) -> Verdict:
-        """Regular and safe registers: real time alone says what each read may have returned."""
+        """Check regular or safe semantics, where real-time order alone determines what each read
+        may return.
+        """
         try:
             found = wrong_read(timelines(self.history, self.semantics), model == "safe", self.budget)
         except Limited as error:
@@ -289,7 +300,7 @@ class _Check:
         )
 
     def from_conflict(self, model: str, conflict: Conflict | None) -> Verdict:
-        """A session guarantee's verdict."""
+        """Build the verdict for a session guarantee from its conflict, if any."""
         if conflict is None:
             return self.verdict(model, Status.VALID)
         operations = [self.problem.operations[place] for place in conflict.operations]
@@ -303,7 +314,7 @@ class _Check:
         )
 
     def from_initial(self, model: str, closure: Closure, read: int, write: int) -> Verdict:
-        """A read of the initial value though a write to the key comes before it."""
+        """Build the verdict for a read of the initial value that is preceded by a write to its key."""
         steps = closure.path(write, read)
         late, early = self.problem.operations[read], self.problem.operations[write]
         return self.verdict(
@@ -323,7 +334,7 @@ class _Check:
         )
 
     def from_cycle(self, model: str, cycle: Sequence[Step], anomaly: str) -> Verdict:
-        """Operations each of which has to come before the next, around."""
+        """Build the verdict for a cycle of ordering constraints."""
         return self.verdict(
             model,
             Status.VIOLATION,
@@ -335,13 +346,13 @@ class _Check:
         )
 
     def members(self, steps: Sequence[Step]) -> list[Operation]:
-        """The operations of a chain, with the reads that its derived steps follow from."""
+        """Return the operations on a path, plus the reads that justify its derived edges."""
         places = [place for step in steps for place in (step.before, step.after)]
         places += [step.via for step in steps if step.via >= 0]
         return [self.problem.operations[place] for place in places]
 
     def edges(self, steps: Sequence[Step]) -> list[Edge]:
-        """The steps for reports."""
+        """Convert the steps of a path to report edges."""
         operations = self.problem.operations
         return [
             Edge(
@@ -355,13 +366,13 @@ class _Check:
         ]
 
     def words(self, steps: Sequence[Step]) -> str:
-        """The chain in words."""
+        """Describe a path of ordering constraints as text."""
         return "; ".join(
             f"{who(edge.source)} before {who(edge.target)} ({edge.reason})" for edge in self.edges(steps)
         )
 
     def reason(self, step: Step) -> str:
-        """Why one step holds."""
+        """Explain why one ordering constraint holds."""
         operations = self.problem.operations
         if step.kind == "session":
             return f"program order of process {operations[step.before].process}"

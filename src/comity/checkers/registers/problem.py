@@ -1,9 +1,8 @@
-"""A history of plain registers in the form the models beyond linearizability are decided on.
+"""A register history, indexed for the models weaker than linearizability.
 
-Only what happened is in it: ok operations, and writes of unknown outcome that somebody read. A write of
-unknown outcome that nobody read may as well not have happened, and in no model does it help that it did.
-One that was read comes after what its process did before, and before nothing that its process did
-afterwards: it happens at some time after its invocation, perhaps after everything else.
+It contains only ok operations and indeterminate writes that were read. An unread indeterminate write is
+dropped, since it cannot help satisfy any model. One that was read follows its process's earlier operations
+but does not precede the later ones, because it may take effect at any time after its invocation.
 """
 
 from __future__ import annotations
@@ -17,23 +16,23 @@ from comity.checkers.history import History, Operation, Outcome, Process
 from comity.checkers.semantics import Semantics
 
 INITIAL = -1
-"""Where a read returned the initial value: the place of the write before all others."""
+"""The writer position of a read that returned the initial value."""
 
 
 class ThinAir(NamedTuple):
-    """A read whose value nobody wrote."""
+    """A read of a value that no successful or indeterminate write produced."""
 
     read: Operation
     write: Operation | None
-    """One that failed, if it wrote it."""
+    """The failed write of that value, if any."""
 
 
 class Registers:
-    """Operations by place, in the order of their invocations.
+    """A register history as parallel lists, indexed by position in invocation order.
 
-    keys: of each. writer: of a read, the place of the write it returned, or `INITIAL`; of a write, its
-    own. session: the place before it in its process, or -1.
-    last_of: whether an operation's successor in its process is bound to come after it.
+    `writer` holds the position of the write that a read returned (or `INITIAL`), and a write's own position.
+    `session` holds the position of the process's previous ok operation, or -1. `positions` holds an
+    operation's index within its process.
     """
 
     def __init__(self, history: History, semantics: Semantics) -> None:
@@ -108,8 +107,10 @@ class Registers:
 
     @cached_property
     def bits(self) -> list[int]:
-        """Of a write, its bit among all writes, else 0. Takes memory of the square of their number: ask
-        `Budget.room_for_sets` first."""
+        """Return a distinct bit for each write and 0 for each read, by position.
+
+        Memory is quadratic in the number of writes, so call `Budget.check_memory` first.
+        """
         bits = [0] * len(self.operations)
         for number, place in enumerate(self.writes):
             bits[place] = 1 << number
@@ -117,18 +118,18 @@ class Registers:
 
     @cached_property
     def key_masks(self) -> dict[Hashable, int]:
-        """By key, the bits of its writes."""
+        """Return the bit set of the writes to each key."""
         masks: dict[Hashable, int] = {}
         for place in self.writes:
             masks[self.keys[place]] = masks.get(self.keys[place], 0) | self.bits[place]
         return masks
 
     def bound(self, place: int) -> bool:
-        """Whether what its process did afterwards comes after it."""
+        """Return True if the operation is ok, and so precedes the later operations of its process."""
         return self.operations[place].outcome is Outcome.OK
 
     def writes_in(self, mask: int) -> list[int]:
-        """The places of the writes whose bits are set."""
+        """Return the positions of the writes in the bit set `mask`."""
         found = []
         while mask:
             low = mask & -mask
@@ -138,7 +139,9 @@ class Registers:
 
 
 def applies(history: History, semantics: Semantics) -> bool:
-    """Whether this is a history of plain reads and writes whose written values differ, key by key."""
+    """Return True if the history has only reads and writes, and each key's written and initial values are
+    distinct.
+    """
     seen: set[tuple[Hashable, Any]] = set()
     initial = typed(semantics.initial)
     for o in history.operations:
@@ -155,10 +158,10 @@ def applies(history: History, semantics: Semantics) -> bool:
 
 
 def typed(value: Any) -> Any:
-    """A value that equals only its like: True is not 1, and 1.0 is."""
+    """Return a comparison key under which True differs from 1, while 1.0 still equals 1."""
     return ("bool", value) if isinstance(value, bool) else value
 
 
 def in_order(operations: Sequence[Operation]) -> tuple[Operation, ...]:
-    """Without repetitions, by invocation."""
+    """Return the operations deduplicated and sorted by invocation."""
     return tuple(sorted({o.index: o for o in operations}.values(), key=lambda o: o.index))

@@ -1,12 +1,11 @@
-"""Regular and safe registers: what each read by itself may have returned, in O(n log n).
+"""Regular and safe registers, checked read by read in O(n log n).
 
-Leslie Lamport, "On Interprocess Communication", Distributed Computing 1986, for one writer. For several a
-register is regular here where each read by itself has an order of all writes and that read that keeps real
-time (MWR1 of Cheng Shao, Jennifer Welch, Evelyn Pierce, Hyunyoung Lee, "Multiwriter Consistency Conditions
-for Shared Memory Registers", SIAM J. Computing 2011). Put the read right after the write it returned: the
-rest has an order that fits exactly where that write was not invoked after the read had returned, and no
-other write lies wholly between the two. A write of unknown outcome may end at any time, so it lies between
-nothing, and overlaps whatever ends after its invocation.
+Leslie Lamport, "On Interprocess Communication", Distributed Computing 1986, defines them for one writer. For
+several writers we use MWR1 of Cheng Shao, Jennifer Welch, Evelyn Pierce, Hyunyoung Lee, "Multiwriter
+Consistency Conditions for Shared Memory Registers", SIAM J. Computing 2011: each read, together with all
+writes, must be linearizable. That holds exactly if its write was invoked before the read completed and no
+other write lies entirely between the two. An indeterminate write never completes, so it overlaps every later
+operation and never lies between two.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ SPEND_EVERY = 4096
 
 
 class WrongRead(NamedTuple):
-    """A read that cannot have returned what it did: operations, the read last; a name, and words."""
+    """An illegal read: the witness (ending with the read), the anomaly's name, and an explanation."""
 
     operations: tuple[Operation, ...]
     anomaly: str
@@ -34,8 +33,7 @@ class WrongRead(NamedTuple):
 
 
 def wrong_read(lines: Iterable[Timeline], safe: bool, budget: Budget) -> WrongRead | None:
-    """A read that a regular register does not allow, if there is one. safe: only one that overlaps no
-    write."""
+    """Return a read that violates regular semantics, if any. With `safe`, skip reads that overlap a write."""
     for line in lines:
         budget.spend()
         invocations = [write.invoked for write in line.writes]
@@ -60,8 +58,7 @@ def _later(write: Operation, other: Operation) -> Operation:
 
 
 def _wrong(line: Timeline, read: Operation, latest: Operation | None) -> WrongRead | None:
-    """What is wrong with one read. latest: of the writes that had returned before it, the one that was
-    invoked last."""
+    """Check one read. `latest` is the last-invoked of the writes that completed before the read began."""
     assert read.completed is not None
     try:
         source = line.source_of(read)

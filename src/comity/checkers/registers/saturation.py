@@ -1,10 +1,10 @@
-"""Orders that follow from what was read: the closure of a relation under one rule, and its cycles.
+"""Saturation: derives ordering constraints from reads until a fixed point or a cycle is reached.
 
-Where a read returned a write, every other write to the key that comes before the read comes before that
-write too. A relation closed under this rule, for the reads of one process, has no cycle exactly where
-that process has a view (Ahmed Bouajjani, Constantin Enea, Rachid Guerraoui, Jad Hamza, "On Verifying
-Causal Consistency", POPL 2017, section 5, for causal memory; the argument uses only that the relation
-orders the process's reads, so it serves every model whose views keep them in order).
+The rule: if a read returns write w, every other write to the key that precedes the read also precedes w.
+After saturating with one process's reads, the relation is acyclic exactly if that process has a legal view
+(Ahmed Bouajjani, Constantin Enea, Rachid Guerraoui, Jad Hamza, "On Verifying Causal Consistency", POPL 2017,
+section 5, for causal memory). The proof needs only that the process's reads are totally ordered, so it
+applies to every model whose views keep them in order.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ BASE_BYTES = 64
 
 
 class Limited(Exception):
-    """A limit was reached; the text says which."""
+    """A time, memory or state limit was reached; the message names it."""
 
 
 class Budget:
-    """What a check may still cost: asked between steps, raises `Limited`."""
+    """The time and memory limits of a check, polled between steps."""
 
     def __init__(self, limits: Limits, deadline_ns: int | None) -> None:
         self._limits = limits
@@ -31,31 +31,31 @@ class Budget:
         self.memory_bytes = limits.memory_bytes
 
     def spend(self) -> None:
-        """Raises `Limited` once the time is up."""
+        """Raise `LimitReached` if the deadline has passed."""
         if self._deadline_ns is not None and self._limits.clock_ns() >= self._deadline_ns:
             raise Limited("time limit")
 
     def room_for_sets(self, sets: int, members: int) -> None:
-        """Raises `Limited` where so many sets of so many members would take more than the memory."""
+        """Raise `LimitReached` if `sets` bit sets of `members` bits each would exceed the memory limit."""
         if sets * (members // 8 + BASE_BYTES) > self.memory_bytes:
             raise Limited("memory limit")
 
 
 class Step(NamedTuple):
-    """One step of a cycle: `before` comes before `after`."""
+    """An ordering constraint: the operation at position `before` precedes the one at `after`."""
 
     before: int
     after: int
     kind: str
     """One of session, reads-from and derived."""
     via: int = -1
-    """The read a derived step follows from."""
+    """For a derived constraint, the position of the read that implies it."""
 
 
 class Closure:
-    """A relation on the operations, kept as predecessors, with the writes before each as a set of bits.
+    """An order on operations and its transitive closure.
 
-    Derived steps are added until nothing follows any more.
+    `before` holds each operation's direct predecessors, and `past` the bit set of all writes that precede it.
     """
 
     def __init__(self, problem: Registers, nodes: Sequence[int], budget: Budget) -> None:
@@ -67,11 +67,11 @@ class Closure:
         self.cycle: list[Step] = []
 
     def add(self, before: int, after: int, kind: str, via: int = -1) -> None:
-        """`before` comes before `after`."""
+        """Add the constraint that `before` precedes `after`."""
         self.before[after].append((before, kind, via))
 
     def close(self) -> bool:
-        """Compute the pasts. False where the relation has a cycle, which `cycle` then is."""
+        """Compute `past` for every operation. If the relation is cyclic, set `cycle` and return False."""
         self.budget.spend()
         before = self.before
         waiting = {node: len(steps) for node, steps in before.items()}
@@ -80,7 +80,7 @@ class Closure:
             for earlier, _, _ in steps:
                 following[earlier].append(node)
         ready = [node for node in self.nodes if not waiting[node]]
-        for node in ready:  # grows as it goes
+        for node in ready:  # The list grows during iteration.
             for later in following[node]:
                 waiting[later] -= 1
                 if not waiting[later]:
@@ -100,8 +100,8 @@ class Closure:
         return True
 
     def _find_cycle(self, left: set[int]) -> list[Step]:
-        """A shortest cycle through one of the operations that could not be ordered."""
-        # Every one of these has a predecessor among them: walking back from any of them ends in a cycle.
+        """Return a shortest cycle through one of the operations that the topological sort left over."""
+        # Each leftover operation has a leftover predecessor, so walking backwards must reach a cycle.
         node = min(left)
         seen: set[int] = set()
         while node not in seen:
@@ -126,7 +126,7 @@ class Closure:
         return []
 
     def saturate(self, reads: Sequence[int]) -> bool:
-        """Close under the rule for these reads. False where that leads to a cycle."""
+        """Apply the saturation rule for `reads` until nothing changes. Return False if a cycle results."""
         problem = self.problem
         while True:
             if not self.close():
@@ -145,7 +145,9 @@ class Closure:
                 return True
 
     def latest(self, writes: int) -> list[int]:
-        """Of a set of writes those that come before no other of it: what is said of them holds of all."""
+        """Return the maximal writes in the bit set `writes`. Constraints on the others follow by
+        transitivity.
+        """
         problem, past = self.problem, self.past
         left = latest = writes
         while left:
@@ -155,7 +157,9 @@ class Closure:
         return problem.writes_in(latest)
 
     def initial_contradiction(self, reads: Sequence[int]) -> tuple[int, int] | None:
-        """A read of the initial value and a write to its key that comes before it."""
+        """Return (read, write) if one of `reads` returned the initial value despite a preceding write to its
+        key.
+        """
         problem = self.problem
         for read in reads:
             if problem.writer[read] == INITIAL:
@@ -165,7 +169,7 @@ class Closure:
         return None
 
     def path(self, start: int, end: int) -> list[Step]:
-        """A shortest chain of steps from one operation to another; empty where there is none."""
+        """Return a shortest path of constraints from `start` to `end`; empty if there is none."""
         reached: dict[int, Step] = {}
         queue = [end]
         for node in queue:
@@ -183,7 +187,7 @@ class Closure:
 
 
 def is_circular(problem: Registers) -> bool:
-    """Whether causality has a cycle: told without any sets."""
+    """Return True if the causal order has a cycle. Needs no bit sets, so memory stays linear."""
     after = [-1] * len(problem)
     waiting = [0] * len(problem)
     for place, before in enumerate(problem.session):
@@ -214,7 +218,7 @@ def is_circular(problem: Registers) -> bool:
 
 
 def causality(problem: Registers, budget: Budget, nodes: Sequence[int] | None = None) -> Closure:
-    """Session order and reads-from on all operations (or these), not closed yet."""
+    """Build the causal order (program order plus reads-from) on `nodes` or all operations, not yet closed."""
     chosen = range(len(problem)) if nodes is None else nodes
     closure = Closure(problem, chosen, budget)
     for node in chosen:
@@ -226,7 +230,9 @@ def causality(problem: Registers, budget: Budget, nodes: Sequence[int] | None = 
 
 
 def pram_order(problem: Registers, budget: Budget, reads: Sequence[int]) -> Closure:
-    """Session order on all writes and the reads of one process, and reads-from of those reads."""
+    """Build the PRAM order for one process: program order on all writes and its `reads`, plus their
+    reads-from edges.
+    """
     mine = set(reads)
     nodes = [node for node in range(len(problem)) if problem.is_write[node] or node in mine]
     closure = Closure(problem, nodes, budget)

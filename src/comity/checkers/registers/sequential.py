@@ -1,8 +1,8 @@
-"""Sequential consistency of registers: closure where it decides, a search where it does not.
+"""Sequential consistency of registers: saturation first, then a search.
 
-Deciding it is NP-complete even where every value is written once (Gibbons & Korach 1997), so: whatever
-must come before what in every order is derived until nothing follows; a cycle is a violation. Otherwise
-operations are placed one by one within that order, remembering what led nowhere.
+The problem is NP-complete even with distinct values (Gibbons & Korach 1997). Constraints that hold in every
+valid order are derived first, and a cycle among them is a violation. Otherwise a memoized backtracking search
+looks for a total order that respects them.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ CLOCK_EVERY = 1024
 
 
 def saturated(problem: Registers, budget: Budget) -> tuple[Closure, list[Step]]:
-    """What holds in every order, and the cycle in it if there is one.
+    """Derive the constraints that hold in every valid order, and return them with a cycle (empty if none).
 
-    Beside the rule of `Closure.saturate`: a read comes before every write to its key that comes after
-    the write it returned, and a read of the initial value before every write to its key.
+    In addition to the rule of `Closure.saturate`, a read precedes every write to its key that follows the
+    write it returned, and a read of the initial value precedes every write to its key.
     """
     closure = causality(problem, budget)
     reads = [place for place in range(len(problem)) if not problem.is_write[place]]
@@ -36,7 +36,7 @@ def saturated(problem: Registers, budget: Budget) -> tuple[Closure, list[Step]]:
             return closure, closure.cycle
         added = False
         for write in problem.writes:
-            # Of the writes to its key that come before it, those with none of that key in between.
+            # Only the immediately preceding writes to the same key matter; the rest follow by transitivity.
             for other in closure.latest(closure.past[write] & problem.key_masks[problem.keys[write]]):
                 if (other, write) in told:
                     continue
@@ -52,7 +52,7 @@ def saturated(problem: Registers, budget: Budget) -> tuple[Closure, list[Step]]:
 
 
 def search(problem: Registers, closure: Closure, budget: Budget, states: int) -> list[int] | None:
-    """An order of all operations, by place; None where there is none. Raises `Limited`."""
+    """Return a legal total order as a list of positions, or None if there is none. Raises `LimitReached`."""
     count = len(problem)
     waiting = {node: len(steps) for node, steps in closure.before.items()}
     following: dict[int, list[int]] = {node: [] for node in closure.nodes}
@@ -95,7 +95,7 @@ def search(problem: Registers, closure: Closure, budget: Budget, states: int) ->
             ready.add(node)
 
     def settle() -> None:
-        """Place every read that can be: it changes nothing, so now is as good as later."""
+        """Place every read that is legal now. Reads change nothing, so placing them early is always safe."""
         moved = True
         while moved:
             moved = False

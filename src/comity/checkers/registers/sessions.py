@@ -1,16 +1,14 @@
-"""The four session guarantees, each decided in one pass over every process's reads.
+"""The four session guarantees, each checked in one pass over every process's reads.
 
-Douglas Terry and others, "Session Guarantees for Weakly Consistent Replicated Data", PDIS 1994; stated
-per process, and monotonic writes and writes-follow-reads as far as reads of single keys can observe them
-(docs/reference/consistency-models.md). Why single passes suffice:
+Douglas Terry and others, "Session Guarantees for Weakly Consistent Replicated Data", PDIS 1994. They are
+stated per process, with monotonic writes and writes-follow-reads limited to what single-key reads can observe
+(docs/reference/consistency-models.md). One pass suffices because:
 
-- read your writes: a process's reads are not ordered among themselves, nor before its later writes, and
-  the writes of others are not ordered at all. So whatever others wrote can be put at the end of the view,
-  and the only reads that cannot be placed return nothing, or an own write, though a newer own write to
-  the key came before them.
-- monotonic reads: the keys have nothing to do with one another but through the process's reads, which
-  are one chain. On one key the writes are read in groups; no group may come again, and of one session's
-  writes a later one may not be read before an earlier one.
+- Read your writes does not order a process's reads among themselves or before its later writes, and does not
+  order other processes' writes at all. Those writes can go at the end of the view, so a read is illegal only
+  if it returns the initial value or an own write despite a newer own write to the key.
+- Monotonic reads relates keys only through the process's chain of reads. On each key, the reads of one write
+  must be contiguous, and two writes of one session must not be read in reverse order.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ SPEND_EVERY = 4096
 
 
 class Conflict(NamedTuple):
-    """Why a guarantee does not hold: operations by place, with what is wrong in words and its name."""
+    """A violated session guarantee: the positions of the witness, the anomaly's name, and an explanation."""
 
     operations: tuple[int, ...]
     anomaly: str
@@ -35,7 +33,7 @@ class Conflict(NamedTuple):
 
 
 def read_your_writes(problem: Registers, budget: Budget) -> Conflict | None:
-    """A read that misses an own earlier write, if there is one."""
+    """Return a conflict if a read misses an earlier write of its own process."""
     for process, chain in problem.by_process.items():
         newest: dict[Hashable, int] = {}
         budget.spend()
@@ -68,7 +66,7 @@ def read_your_writes(problem: Registers, budget: Budget) -> Conflict | None:
 
 
 def monotonic_reads(problem: Registers, budget: Budget) -> Conflict | None:
-    """A read that goes back behind an earlier one of its process, if there is one."""
+    """Return a conflict if a process reads an older value of a key after a newer one."""
     for process, chain in problem.by_process.items():
         budget.spend()
         current: dict[Hashable, tuple[int, int]] = {}
@@ -99,7 +97,7 @@ def monotonic_reads(problem: Registers, budget: Budget) -> Conflict | None:
             author = problem.operations[source].process
             newer = furthest.get((key, author))
             position = problem.positions[source]
-            # Nothing of its process is bound to come after a write of unknown outcome.
+            # An indeterminate write may take effect after its process's later writes.
             if newer is not None and position < newer[0] and problem.bound(source):
                 return _back(problem, process, newer[1], place, f"an older write of process {author}", source)
             if newer is None or position > newer[0]:
@@ -120,7 +118,7 @@ def _back(
 
 
 class _Chains:
-    """The bound writes of each session, by key, with their positions."""
+    """The ok writes of each process to each key, with their positions in program order."""
 
     def __init__(self, problem: Registers) -> None:
         self.positions: dict[tuple[Process, Hashable], list[int]] = {}
@@ -137,7 +135,7 @@ class _Chains:
 
 
 def monotonic_writes(problem: Registers, budget: Budget) -> Conflict | None:
-    """A read that shows a session's writes out of their order, if there is one."""
+    """Return a conflict if a process observes the writes of some session out of order."""
     chains = _Chains(problem)
     for process, chain in problem.by_process.items():
         budget.spend()
@@ -189,18 +187,18 @@ def _out_of_order(
 
 
 def writes_follow_reads(problem: Registers, causal: Closure, budget: Budget) -> Conflict | None:
-    """A read that shows a write without what its author had read before, if there is one.
+    """Return a conflict if a process observes a write but misses a write that its author had read.
 
-    causal: closed causality, whose order the operations are taken in.
+    `causal` is the closed causal order, which determines the order of traversal.
     """
     budget.room_for_sets(3 * len(problem), len(problem.writes))
     follows: dict[int, int] = {}
     had_read: dict[int, int] = {-1: 0}
-    # Of those, what another of them, to the same key, had followed: it was replaced.
+    # The subset of `had_read` that is superseded by a dependent write to the same key.
     replaced: dict[int, int] = {-1: 0}
     later_writes = _later_masks(problem)
     seen: dict[Process, tuple[int, int, int]] = {}
-    for count, place in enumerate(causal.past):  # in an order that keeps causality
+    for count, place in enumerate(causal.past):  # Topological order of causality.
         if count % SPEND_EVERY == 0:
             budget.spend()
         known, old = had_read[problem.session[place]], replaced[problem.session[place]]
@@ -229,7 +227,7 @@ def writes_follow_reads(problem: Registers, causal: Closure, budget: Budget) -> 
 
 
 def _later_masks(problem: Registers) -> dict[int, int]:
-    """Of each write, the writes of its session to its key that came after it."""
+    """Map each write to the bit set of its session's later writes to the same key."""
     masks: dict[int, int] = {}
     for chain in problem.by_process.values():
         later: dict[Hashable, int] = {}
@@ -244,7 +242,7 @@ def _later_masks(problem: Registers) -> dict[int, int]:
 def _unfollowed(
     problem: Registers, process: Process, read: int, missed: int, follows: dict[int, int]
 ) -> Conflict:
-    """Which read of the process told it about the missed write."""
+    """Build a writes-follow-reads conflict, including the earlier read that made `missed` a dependency."""
     witness = read
     for place in problem.by_process[process]:
         if place == read:

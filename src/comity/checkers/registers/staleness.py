@@ -1,16 +1,16 @@
-"""How stale what was read is: the smallest k for which a history is k-atomic, as far as it can be told.
+"""Staleness: bounds on the smallest k for which a register history is k-atomic.
 
 Amitanand Aiyer, Lorenzo Alvisi, Rida Bazzi, "On the Availability of Non-strict Quorum Systems", DISC 2005;
-Wojciech Golab, Jeremy Hurwitz, Xiaozhou Li, "On the k-Atomicity-Verification Problem", ICDCS 2013. One order
-of all operations keeps real time, and every read returns one of the last k writes to its key; the initial
-value counts as a write. Keys are told apart: like linearizability, of which it is the form with a register
-that may return any of its last k values, it is a property of single objects.
+Wojciech Golab, Jeremy Hurwitz, Xiaozhou Li, "On the k-Atomicity-Verification Problem", ICDCS 2013. A history
+is k-atomic if, in some total order that respects real time, every read returns one of the last k writes to
+its key. The initial value counts as a write. Like linearizability, the property is local, so keys are checked
+independently.
 
-A cluster is a write and its reads. Only three events of it matter: when the write begins, when the first of
-the cluster returns (by then the write must have had its place), and when the last read of it begins. In an
-order of the writes, a cluster is as stale as there are writes from its own to the last of those that were
-over before its last read began; reads never ask for more. Whatever order the writes have is verified like
-this, so `at_most` is sound; `at_least` counts writes that every order has there.
+A cluster is a write and its reads. Only three of its events matter: the write's invocation, the first
+completion (by which the write has taken effect), and the last read's invocation. Given an order of the
+writes, a cluster's staleness is the number of writes from its own through the last one that completed before
+its last read began. `upper_bound` evaluates concrete orders this way, so it is sound; `lower_bound` counts
+writes that every order must put in between.
 """
 
 from __future__ import annotations
@@ -30,31 +30,33 @@ from comity.checkers.registers.timeline import BEFORE_ALL, NEVER, Timeline, retu
 from comity.checkers.semantics import Semantics
 
 SEARCHED = 40
-"""How many clusters that hang together are searched for the best order, at most."""
+"""Largest region, in clusters, that is searched exhaustively."""
 STEPS = 20_000
-"""How many writes those searches place, in all."""
+"""Total number of write placements allowed across all exhaustive searches."""
 
 
 class Staleness(msgspec.Struct, frozen=True):
-    """k lies between these two, both included; 1 is linearizable."""
+    """Inclusive bounds on the smallest k for which a history is k-atomic. k = 1 means linearizable."""
 
     at_least: int
     at_most: int
 
 
 class Cluster(msgspec.Struct, gc=False):
-    """A write and its reads."""
+    """A write and the reads that returned its value."""
 
     begun: int
     over: int
-    """The first return of any of them."""
+    """The earliest completion of the write or any of its reads."""
     asked: int = BEFORE_ALL
-    """The invocation of the last read of it, `BEFORE_ALL` where nobody read it."""
+    """The latest invocation of a read, or `BEFORE_ALL` if the write was never read."""
 
 
 def bounds(history: History, semantics: Semantics, budget: Budget) -> Staleness | None:
-    """None where no order will do, however stale: a value that nobody wrote, or that was written only
-    afterwards. The history must be one that `applies`. Raises `Limited`."""
+    """Return bounds on k, or None if no k exists because a value was read but not yet (or never) written.
+
+    The history must satisfy `applies`. Raises `LimitReached`.
+    """
     regions: list[tuple[int, int, list[Cluster]]] = []
     for line in timelines(history, semantics):
         clusters = clusters_of(line)
@@ -63,7 +65,7 @@ def bounds(history: History, semantics: Semantics, budget: Budget) -> Staleness 
         for region in _regions(clusters):
             budget.spend()
             low = at_least(region)
-            if low > 1:  # else it is linearizable: no two zones are in each other's way
+            if low > 1:  # Otherwise no zones conflict, and the region is linearizable.
                 regions.append((at_most(region), low, region))
     regions.sort(key=lambda told: -told[0])
     least = max((low for _, low, _ in regions), default=1)
@@ -81,8 +83,10 @@ def bounds(history: History, semantics: Semantics, budget: Budget) -> Staleness 
 
 
 def clusters_of(line: Timeline) -> list[Cluster] | None:
-    """The clusters of a key by the invocation of their writes, the initial value's first; None where
-    a read returned what nobody had written yet. Writes of unknown outcome that nobody read are left out."""
+    """Return the clusters of one key by write invocation, starting with the initial value's.
+
+    Unread indeterminate writes are omitted. Return None if a read returned a value not yet written.
+    """
     initial = Cluster(BEFORE_ALL, BEFORE_ALL)
     by_write = {write.index: Cluster(write.invoked, returned(write)) for write in line.writes}
     for read in line.reads:
@@ -101,7 +105,7 @@ def clusters_of(line: Timeline) -> list[Cluster] | None:
 
 
 def _regions(clusters: Sequence[Cluster]) -> Iterator[list[Cluster]]:
-    """Clusters that hang together in time; whatever is in another region comes before or after all of it."""
+    """Yield the groups of two or more clusters that overlap in time. Different groups are independent."""
     region: list[Cluster] = []
     end = BEFORE_ALL
     for cluster in clusters:
@@ -116,14 +120,18 @@ def _regions(clusters: Sequence[Cluster]) -> Iterator[list[Cluster]]:
 
 
 def at_least(region: Sequence[Cluster]) -> int:
-    """What every order of the writes comes to, for clusters by invocation; 1 just where they are
-    linearizable (Gibbons & Korach 1997: see `comity.checkers.linearizability.zones`)."""
+    """Return a lower bound on k for clusters sorted by invocation.
+
+    It is 1 exactly if they are linearizable (Gibbons & Korach 1997; see
+    `comity.checkers.linearizability.zones`).
+    """
     return max(1, 1 + _lie_between(region), _want_to_be_last(region))
 
 
 def _lie_between(region: Sequence[Cluster]) -> int:
-    """The most writes that certainly come after one and before the last read of it: begun after the one
-    was over, and over before the read began."""
+    """Return the largest number of writes that lie, in real time, entirely between some write and its last
+    read.
+    """
     begun = [cluster.begun for cluster in region]
     events = [(cluster.begun, 0, cluster.begun, 0) for cluster in region]
     events += [(cluster.over, 1, cluster.begun, 0) for cluster in region]
@@ -143,8 +151,11 @@ def _lie_between(region: Sequence[Cluster]) -> int:
 
 
 def _want_to_be_last(region: Sequence[Cluster]) -> int:
-    """The most clusters each of which has a read that began when all the others were over: whichever is
-    first, the others come after it and before that read."""
+    """Return the size of the largest set of clusters that each have a read starting after all their writes
+    took effect.
+
+    Whichever of these writes is ordered first, the others fall between it and its read.
+    """
     events = [(cluster.over, 1, cluster.over, cluster.asked) for cluster in region]
     events += [(c.asked, 0, c.over, c.asked) for c in region if c.asked > c.over]
     events.sort()
@@ -161,7 +172,9 @@ def _want_to_be_last(region: Sequence[Cluster]) -> int:
 
 
 def at_most(region: Sequence[Cluster]) -> int:
-    """What the best of a few orders of the writes comes to, for clusters by invocation."""
+    """Return an upper bound on k: the best of a few heuristic write orders. `region` is sorted by
+    invocation.
+    """
     by_over = sorted(region, key=attrgetter("over"))
     best = staleness_of(by_over, by_over)
     if best > 1:
@@ -173,7 +186,9 @@ def at_most(region: Sequence[Cluster]) -> int:
 
 
 def staleness_of(order: Sequence[Cluster], by_over: Sequence[Cluster]) -> int:
-    """The k of an order of the writes that keeps real time. by_over: the same by their first returns."""
+    """Return the k of a write order that respects real time. `by_over` has the same clusters by first
+    completion.
+    """
     place = {id(cluster): number for number, cluster in enumerate(order)}
     overs = [cluster.over for cluster in by_over]
     last = list(accumulate((place[id(cluster)] for cluster in by_over), max))
@@ -186,7 +201,7 @@ def staleness_of(order: Sequence[Cluster], by_over: Sequence[Cluster]) -> int:
 
 
 Urgency = dict[int, int]
-"""Cluster -> the event after which it wants to come, in an order that is made from its end."""
+"""Maps a cluster's `id` to its priority, an event index, when an order is built back to front."""
 
 
 def _own_urgency(by_over: Sequence[Cluster]) -> Urgency:
@@ -194,7 +209,7 @@ def _own_urgency(by_over: Sequence[Cluster]) -> Urgency:
 
 
 def _inherited_urgency(by_over: Sequence[Cluster]) -> Urgency:
-    """Whatever has to come after a cluster stands in its way, and is as urgent."""
+    """Give each cluster the latest read invocation among itself and the clusters that must precede it."""
     overs = [cluster.over for cluster in by_over]
     most = list(accumulate((cluster.asked for cluster in by_over), max))
     found = {}
@@ -205,8 +220,11 @@ def _inherited_urgency(by_over: Sequence[Cluster]) -> Urgency:
 
 
 def _last_first(region: Sequence[Cluster], by_over: Sequence[Cluster], urgency: Urgency) -> list[Cluster]:
-    """An order made from its end: of the writes that nothing left has to follow, the most urgent one that
-    is stale already, else the one that was over last, which makes the fewest others stale."""
+    """Build a write order greedily, back to front.
+
+    Among the writes with no remaining successor, pick the most urgent one that is already stale. Otherwise
+    pick the one that completed last, which makes the fewest others stale.
+    """
     placed: set[int] = set()
     late: list[tuple[int, int, Cluster]] = []
     urgent: list[tuple[int, int, Cluster]] = []
@@ -233,7 +251,9 @@ def _last_first(region: Sequence[Cluster], by_over: Sequence[Cluster], urgency: 
 
 
 class _Search:
-    """Every order of the writes of a region, from its end, within so many steps."""
+    """An exhaustive back-to-front search over the write orders of one region, limited to `steps`
+    placements.
+    """
 
     def __init__(self, region: Sequence[Cluster], steps: int) -> None:
         self.region = region
@@ -250,10 +270,10 @@ class _Search:
             )
             for cluster in region
         ]
-        """By cluster, those that become staler from where it stands on."""
+        """For each cluster, the bit set of clusters whose last read must follow its write."""
 
     def narrow(self, low: int, high: int) -> tuple[int, int]:
-        """The bounds again, nearer to one another as far as the steps reach."""
+        """Tighten the bounds on k as far as the step budget allows."""
         while low < high:
             fits = self._fits(low)
             if fits is None:
@@ -265,13 +285,14 @@ class _Search:
         return low, high
 
     def _fits(self, k: int) -> bool | None:
-        """Whether some order has this k; None where there are no steps left."""
+        """Return whether some write order achieves `k`, or None if the step budget runs out."""
         failed: set[Any] = set()
         order = sorted(range(len(self.region)), key=lambda n: -self.region[n].over)
 
         def extend(left: int, due: tuple[int, ...]) -> bool | None:
-            """left: the clusters that have no place yet. due: by number, those that must be among so many
-            that come next."""
+            """Try to order the clusters in the bit set `left`. Those in `due[i]` must be among the next i
+            placed.
+            """
             if not left:
                 return True
             for more, those in enumerate(due):
@@ -288,7 +309,7 @@ class _Search:
                 if self.steps < 0:
                     return None
                 rest = left & ~bit
-                # What is stale from here on must come within the next k - 1.
+                # Clusters that this write makes stale must be placed within the next k - 1 steps.
                 fits = extend(rest, (*due[1:], due[-1] | self.stale[n]))
                 if fits is not False:
                     return fits

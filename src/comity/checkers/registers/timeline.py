@@ -1,7 +1,6 @@
-"""The operations of each key in real time: what regular and safe registers, and staleness, are told from.
+"""Per-key reads and writes in real-time order, the input of the regular, safe and staleness checks.
 
-As everywhere, a read of unknown outcome says nothing, and neither does a write of unknown outcome that
-nobody read: it may as well not have happened.
+Indeterminate reads are dropped, and an unread indeterminate write imposes no constraint.
 """
 
 from __future__ import annotations
@@ -17,38 +16,40 @@ from comity.checkers.registers.problem import typed
 from comity.checkers.semantics import Semantics
 
 NEVER = 1 << 62
-"""When an operation of unknown outcome returns."""
+"""The completion index of an indeterminate operation."""
 BEFORE_ALL = -1
-"""When the initial value was written."""
+"""The event index at which the initial value counts as written."""
 
 
 class Timeline(msgspec.Struct, gc=False):
-    """One key."""
+    """The reads and writes of one key."""
 
     key: Hashable
     writes: list[Operation]
-    """Ok ones and those of unknown outcome, by invocation."""
+    """Ok and indeterminate writes, in invocation order."""
     reads: list[Operation]
-    """Ok ones, by invocation."""
+    """Ok reads, in invocation order."""
     source: dict[Any, Operation]
-    """Value -> its write."""
+    """Maps each value to the write that wrote it."""
     failed: dict[Any, Operation]
-    """By value."""
+    """Maps each value to a failed write of it."""
     initial: Any
 
     def source_of(self, read: Operation) -> Operation | None:
-        """The write a read returned; None for the initial value. Raises `KeyError` where there is none."""
+        """Return the write that `read` observed, or None for the initial value. Raises `KeyError` if there is
+        none.
+        """
         value = typed(read.result)
         return None if value == self.initial else self.source[value]
 
 
 def returned(o: Operation) -> int:
-    """The event an operation ends with."""
+    """Return the operation's completion index, or `NEVER` if it is indeterminate."""
     return NEVER if o.outcome is Outcome.INFO or o.completed is None else o.completed
 
 
 def timelines(history: History, semantics: Semantics) -> Iterable[Timeline]:
-    """Every key's. The history must be one that `applies`."""
+    """Return one timeline per key. The history must satisfy `applies`."""
     lines: dict[Hashable, Timeline] = {}
     initial = typed(semantics.initial)
     wildcard = semantics.nil_read == "wildcard"

@@ -1,1 +1,1 @@
-"""Verdicts for people: in the terminal, and as one self-contained page."""
+"""Renders check results for the terminal, as an SVG diagram, and as a self-contained HTML page."""

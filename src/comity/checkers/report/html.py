@@ -1,4 +1,4 @@
-"""One self-contained page about a checked history: no network, no library, safe with any values."""
+"""Renders an analysis as a self-contained HTML page that loads no resources and escapes all values."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from comity.checkers.report.words import ANOMALY_MEANINGS, MODEL_MEANINGS, headl
 from comity.checkers.verdict import Status, Verdict
 
 OPERATIONS = 200_000
-"""Operations that a page draws; of a longer history those around the first finding."""
+"""Maximum operations drawn. For a longer history, those around the first finding are chosen."""
 VALUE_CHARACTERS = 120
 ELEMENTS = 24
-"""Elements of a value that are written: the first few and the last ones, which tell versions apart."""
+"""Maximum collection elements printed: the first four, plus the last ones, which distinguish versions."""
 MICRO_OPERATIONS = 40
 VERDICTS = 30
 WITNESS = 5_000
-"""Operations of a witness, and of the order found, that are marked: the last ones, where it goes wrong."""
+"""Maximum operations highlighted per witness or partial order, counted from the end, where the failure is."""
 CYCLE = 40
 FAULTS = 10_000
 DATA_MARK: Final = "/*DATA*/"
@@ -35,12 +35,12 @@ _READS: Final = {"r", "read", "get"}
 
 
 def write_page(path: Path, name: str, history: History, analysis: Analysis) -> None:
-    """Write the page. Raises OSError."""
+    """Write the HTML report to `path`. Raises `OSError`."""
     path.write_text(page(name, history, analysis), encoding="utf-8")
 
 
 def page(name: str, history: History, analysis: Analysis) -> str:
-    """The page as text. Data goes in as JSON in which no tag can begin or end."""
+    """Return the HTML report. The data is embedded as JSON, escaped so that it cannot open or close a tag."""
     text = json.dumps(page_data(name, history, analysis), separators=(",", ":"))
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
@@ -48,7 +48,7 @@ def page(name: str, history: History, analysis: Analysis) -> str:
 
 
 def page_data(name: str, history: History, analysis: Analysis) -> dict[str, Any]:
-    """What the page shows, in plain values. Operations are columns: see `_columns`."""
+    """Return the JSON data for the page's script. Operations are stored by column; see `_columns`."""
     processes = history.all_processes()
     names = [n for n in (*SINGLE_OBJECT, *TRANSACTIONAL) if n in analysis.models]
     verdicts = _verdicts(analysis)
@@ -81,7 +81,9 @@ def page_data(name: str, history: History, analysis: Analysis) -> dict[str, Any]
 
 
 def _next_weaker(model: str, names: Sequence[str]) -> list[str]:
-    """The models of `names` that `model` implies with none of them in between."""
+    """Return the models in `names` that `model` implies directly, with no other model of `names` in
+    between.
+    """
     implied = (weaker_than(model) - {model}) & set(names)
     between = {weaker for other in implied for weaker in weaker_than(other) - {other}}
     return [name for name in names if name in implied - between]
@@ -105,7 +107,9 @@ def _shown(history: History, verdicts: Sequence[dict[str, Any]]) -> Sequence[Ope
 
 
 def _beginning(history: History) -> int | None:
-    """The earliest time, in nanoseconds; None where times are missing or only count events."""
+    """Return the earliest timestamp in nanoseconds, or None if timestamps are missing or are just event
+    indices.
+    """
     times = [o.invoked_ns for o in history.operations if o.invoked_ns is not None]
     if not times or len(times) < len(history):
         return None
@@ -123,12 +127,12 @@ def _columns(
     began_ns: int | None,
     numbered: Sequence[Operation] | None,
 ) -> dict[str, Any]:
-    """The operations by invocation, a list a field.
+    """Return the operations as one list per field, in invocation order.
 
-    f and key are places in `names` and `keys`. asked: the value's text; a list of texts, one a
-    micro-operation, for transactions; 0 for none. answer: the text of a result that says more than the
-    value does, else 0. outcomes: a letter each. completed: the event, -1 for none. begun, ended: in
-    microseconds since the first one, -1 where unknown. index: None where nothing was left out.
+    "f" and "key" index into "names" and "keys". "asked" is the formatted argument, a list of formatted
+    micro-operations for a transaction, or 0 for none. "answer" is the formatted result, or 0 if it adds
+    nothing. "outcomes" has one letter per operation. "completed" is an event index or -1. "begun" and "ended"
+    are microseconds since the first invocation, or -1. "index" is None unless operations were omitted.
     """
     rows = {process: row for row, process in enumerate(processes)}
     names: dict[str, int] = {}
@@ -158,7 +162,7 @@ def _asked(o: Operation) -> Any:
         steps = [_micro_operation(step, o.outcome) for step in done[:MICRO_OPERATIONS]]
         return steps if len(done) <= MICRO_OPERATIONS else [*steps, f"… {len(done) - MICRO_OPERATIONS} more"]
     if o.value is None or (o.f in _READS and o.outcome is Outcome.OK):
-        return 0  # some formats repeat what was read in the invocation
+        return 0  # Some formats repeat the value read in the invocation.
     return _word(o.value)
 
 
@@ -175,7 +179,7 @@ def _is_transaction(value: Any) -> bool:
 
 
 def _micro_operation(step: tuple[Any, Any, Any], outcome: Outcome) -> str:
-    """`r x [1 2]`, `append x 3`; `r x ?` where what was read is not known."""
+    """Format a micro-operation: `r x [1 2]`, `append x 3`, or `r x ?` if the value read is unknown."""
     f, key, value = step
     unknown = value is None and f in _READS and outcome is not Outcome.OK
     return f"{f} {_word(key)} {'?' if unknown else _word(value)}"
@@ -185,7 +189,7 @@ def _micro_operation(step: tuple[Any, Any, Any], outcome: Outcome) -> str:
 
 
 def _verdicts(analysis: Analysis) -> list[dict[str, Any]]:
-    """The findings; one that several models share is told once."""
+    """Return the findings for the page, merging those that several models share."""
     told: dict[tuple[str, str, str], dict[str, Any]] = {}
     for verdict in _precise_first(analysis.verdicts)[:VERDICTS]:
         found = _verdict(verdict)
@@ -196,7 +200,9 @@ def _verdicts(analysis: Analysis) -> list[dict[str, Any]]:
 
 
 def _precise_first(verdicts: Sequence[Verdict]) -> list[Verdict]:
-    """In their order, but the finer name of a cycle before the wider one it also goes by."""
+    """Keep the verdicts in order, but move a specific anomaly (write-skew) ahead of its general class
+    (G2-item).
+    """
     first: dict[str, float] = {}
     for place, verdict in enumerate(verdicts):
         first.setdefault(verdict.anomaly, place)
@@ -241,12 +247,12 @@ def _verdict(verdict: Verdict) -> dict[str, Any]:
 
 
 def _text(value: Any) -> str:
-    """A value as people write it: `[1 2 3]`, `{x: 1}`, nil; of what is long the beginning and the end."""
+    """Format a value as `[1 2 3]`, `{x: 1}` or nil, eliding the middle of a long one."""
     return _shortened(_written(value), VALUE_CHARACTERS)
 
 
 def _word(value: Any) -> str:
-    """The same beside others: a text with a space in it in quotes."""
+    """Format a value like `_text`, but quote a string that contains whitespace."""
     spaced = isinstance(value, str) and any(c.isspace() for c in value)
     return _shortened(json.dumps(value, ensure_ascii=False) if spaced else _written(value), VALUE_CHARACTERS)
 
@@ -273,7 +279,7 @@ def _some(values: Sequence[Any]) -> list[str]:
 
 
 def _inner(value: Any) -> str:
-    """Inside another value, where a text with a space in it would look like two."""
+    """Format an element of a collection, quoting strings that would otherwise be ambiguous."""
     if isinstance(value, str) and (not value or any(c in " []{}:," or c.isspace() for c in value)):
         return json.dumps(value, ensure_ascii=False)
     return _written(value)

@@ -1,7 +1,8 @@
-"""The page that `report.html` fills: layout, style and script. Values reach it as text, never as markup.
+"""Assembles the HTML template that `report.html` fills in. The script inserts values as text, never as
+markup.
 
-No frame is drawn by going through all operations: those of a process do not overlap, so each row is
-searched for the first one in view, and where several share a pixel the search goes on behind it.
+Drawing a frame does not scan all operations. Those of one process do not overlap, so the script
+binary-searches each row for the first visible one, and skips ahead when several share a pixel.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ def _part(name: str) -> str:
     return (_HERE / name).read_text(encoding="utf-8")
 
 
-# One scope in two files: what the page says, and the timeline.
+# Both files share one scope: page.js renders the summary and findings, timeline.js the timeline.
 _SCRIPT = _part("page.js") + _part("timeline.js")
 PAGE = _part("page.html").replace("/*STYLE*/", _part("page.css")).replace("/*SCRIPT*/", _SCRIPT)
-"""One file that needs nothing else."""
+"""The page template, with its style and script inlined."""

@@ -1,4 +1,4 @@
-"""A verdict in the terminal: what holds, the smallest witness in words, and what to do next."""
+"""Prints an analysis in the terminal: the status of each model, the witnesses, and a suggested next step."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def show(
     page: Path | None = None,
     outcomes: dict[str, int] | None = None,
 ) -> None:
-    """Print the report of one file. outcomes: of all operations, where `reading` has only the first."""
+    """Print the report for one file. Pass the total `outcomes` if `reading` holds only the first batch."""
     outcomes = outcomes or reading.history.outcomes()
     console.print(
         f"[bold]{escape(file)}[/]: {analysis.operations:,} operations ({outcomes['ok']:,} ok, "
@@ -42,7 +42,7 @@ def show(
     for model, status in analysis.models.items():
         table.add_row(f"  {model}", f"[{COLOURS[status]}]{MARKS[status]}[/]")
     console.print(table)
-    # One that several models share is told once.
+    # Print a verdict only once even if several models share it.
     different = list({verdict.explanation: verdict for verdict in reversed(analysis.verdicts)}.values())[::-1]
     for verdict in different[:SHOWN_VERDICTS]:
         _verdict(console, verdict)

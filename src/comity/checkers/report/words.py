@@ -1,6 +1,6 @@
-"""A verdict in plain words: the headline of a page, and what each model and anomaly means in one line.
+"""Report text: the headline, and one-line descriptions of the models and anomalies.
 
-The exact meanings are in docs/reference/consistency-models.md; these lines are reminders of them.
+The precise definitions are in docs/reference/consistency-models.md.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from comity.checkers.models import weaker_than
 from comity.checkers.verdict import Status
 
 NAMED = 3
-"""Models that a headline names before it says how many more there are."""
+"""Maximum number of models listed in a headline before "N more"."""
 
 Tone = Literal["valid", "violation", "unknown", ""]
 
@@ -42,7 +42,7 @@ MODEL_MEANINGS: Final = {
     "read-committed": "no transaction reads an aborted or intermediate write",
     "read-uncommitted": "transactions do not overwrite each other in a cycle",
 }
-"""Model -> what it promises."""
+"""A one-line description of each model."""
 
 _CYCLES: Final = {
     "G0": "transactions overwrote each other's writes in a cycle",
@@ -81,21 +81,23 @@ ANOMALY_MEANINGS: Final = {
     "writes out of order": "a process saw a write but missed an earlier write by the same writer",
     "write without what it followed": "a process saw a write but missed a write that it depends on",
 }
-"""Anomaly -> what happened."""
+"""A one-line description of each anomaly."""
 
 _CAPITALS: Final = {"pram": "PRAM"}
 _HYPHENS: Final = {"read-your-writes", "writes-follow-reads"}
 
 
 def spoken(model: str) -> str:
-    """A model's name in a sentence."""
+    """Return a model's name as written in prose."""
     if model in _HYPHENS:
         return model
     return _CAPITALS.get(model, model.replace("-", " "))
 
 
 def headline(analysis: Analysis) -> list[tuple[str, Tone]]:
-    """What holds and what does not, as pieces of one sentence, each with the tone it is said in."""
+    """Return a one-sentence summary of the analysis as (text, tone) fragments; the tone selects the
+    colour.
+    """
     if not analysis.tested:
         return [("Nothing was tested", "unknown"), (": no operation received a response", "")]
     broken = _weakest(analysis, Status.VIOLATION)
@@ -122,7 +124,7 @@ def headline(analysis: Analysis) -> list[tuple[str, Tone]]:
 
 
 def _weakest(analysis: Analysis, status: Status) -> list[str]:
-    """The models of that status that imply no other one of it: where the frontier runs."""
+    """Return the models with `status` that imply no other model with that status."""
     those = [model for model, known in analysis.models.items() if known is status]
     return [model for model in those if not (weaker_than(model) - {model}) & set(those)]
 

@@ -1,9 +1,8 @@
-"""Transactions: which anomalies a history shows, and which isolation levels it still may have come from.
+"""An Elle-style transaction checker: finds anomalies and decides which isolation levels a history satisfies.
 
-Adya 1999 and Alvaro & Kingsbury 2020 (Elle); what each level means is in
-docs/reference/consistency-models.md. For lists that are appended to the order of versions is read from
-the history itself. For registers it is known in part: small histories are decided by every order that is
-possible, large ones by looking for a serial order; what neither decides is unknown.
+Based on Adya 1999 and Alvaro & Kingsbury 2020 (Elle); the levels are defined in
+docs/reference/consistency-models.md. For list-append, reads reveal the version order. For registers it is
+only partly known, so possible version orders are searched; a model is unknown if that search hits a limit.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from comity.checkers.verdict import Edge, Limits, Status, Verdict
 __all__ = ["BREAKS", "Findings", "breaks", "check"]
 
 DETAILED = 20
-"""Findings of one name that are told in full."""
+"""Maximum number of findings reported per anomaly type."""
 
 BREAKS: dict[str, tuple[str, ...]] = {
     "garbage-read": ("read-uncommitted",),
@@ -62,14 +61,15 @@ BREAKS: dict[str, tuple[str, ...]] = {
     "G-nonadjacent-realtime": ("strong-snapshot-isolation",),
     "G2-item-realtime": ("strict-serializable",),
 }
-"""Anomaly -> the weakest models that exclude it; whatever implies one of them excludes it too. (G0 among
-transactions that are known to have committed breaks read uncommitted as well: see `dirty_writes`.)"""
+"""Maps each anomaly to the weakest models that forbid it; stronger models forbid it too. G0 among
+transactions known to have committed also violates read uncommitted (see `dirty_writes`).
+"""
 
 _ALL = WW | WR | RW
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
-    """What was found: a status for each transactional model, and the anomalies, worst first."""
+    """The status of each isolation level, and the anomalies found, most severe first."""
 
     models: dict[str, Status]
     anomalies: tuple[Verdict, ...]
@@ -77,7 +77,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _TimeUp(LimitReached):
-    """The deadline has passed: what takes no search is decided all the same."""
+    """The deadline has passed. Models that need no search are still decided."""
 
 
 def check(
@@ -87,7 +87,9 @@ def check(
     deadline_ns: int | None = None,
     semantics: Semantics | None = None,
 ) -> Findings:
-    """Judge a history of "list-append" or "rw-register" transactions. Raises `UnsuitableHistory`."""
+    """Check a "list-append" or "rw-register" history. Raises `UnsuitableHistory` if it is malformed for that
+    type.
+    """
     return _Check(history, data_type, limits, deadline_ns, semantics or Semantics()).run()
 
 
@@ -110,7 +112,7 @@ class _Check:
         self.undecided = ""
 
     def spend(self) -> None:
-        """Raises `_TimeUp` once the time is up."""
+        """Raise `_TimeUp` if the deadline has passed."""
         if self.deadline_ns is not None and self.limits.clock_ns() >= self.deadline_ns:
             raise _TimeUp("time")
 
@@ -152,7 +154,7 @@ class _Check:
     # -- anomalies
 
     def _direct(self, facts: Facts) -> None:
-        """What is wrong without any cycle."""
+        """Report the non-cycle anomalies."""
         findings = list(facts.findings)
         if not any(finding.anomaly == "lost-update" for finding in findings):
             found = overtaken(facts)
@@ -221,7 +223,7 @@ class _Check:
     # -- models
 
     def _decide(self, facts: Facts, graph: Graph, statuses: dict[str, Status]) -> None:
-        """What anomalies alone leave open."""
+        """Decide the models that the anomalies found so far do not rule out."""
         broken = _broken_models(facts, graph)
         self.broken.update(broken)
         left = set(TRANSACTIONAL) - violated_by(self.broken)
@@ -237,7 +239,9 @@ class _Check:
         self.broken.update(decision.violated)
 
     def _from_steps(self, model: str, steps: list[Step], facts: Facts, graph: Graph) -> Verdict:
-        """A model that no order of the versions has: a cycle that one of them makes."""
+        """Build the verdict for a model that no version order satisfies, showing the cycle of one
+        such order.
+        """
         name = SHOWN_BY[model]
         edges = tuple(_edge(facts, graph, *step) for step in steps)
         words = "; ".join(edge.reason for edge in edges)
@@ -255,7 +259,7 @@ class _Check:
 
 
 def _broken_models(facts: Facts, graph: Graph) -> frozenset[str]:
-    """The models that cycles of what is certain break."""
+    """Return the models violated by cycles among the certain dependencies."""
     broken: set[str] = set()
     if has_cycle(graph, _ALL | PROCESS | REAL_TIME):
         if has_cycle(dirty_writes(facts), WW):
@@ -278,13 +282,13 @@ def _broken_models(facts: Facts, graph: Graph) -> frozenset[str]:
 
 
 def breaks(verdict: Verdict) -> tuple[str, ...]:
-    """The weakest models that exclude this anomaly, as it is here."""
+    """Return the weakest models that forbid the anomaly in `verdict`."""
     models = BREAKS.get(verdict.anomaly, ())
     return models if verdict.model in models else (verdict.model,)
 
 
 def _special(name: str, cycle: Cycle, graph: Graph) -> list[str]:
-    """The finer names of a cycle: write skew and long fork."""
+    """Return the more specific name of a cycle, write-skew or long-fork, if one applies."""
     if name == "G-nonadjacent":
         turns = 0 if cycle.kinds[0] == WR else 1
         if (cycle.kinds * 2)[turns : turns + 4] == (WR, RW, WR, RW) and len(cycle.kinds) == 4:

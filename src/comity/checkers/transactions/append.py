@@ -1,4 +1,6 @@
-"""Lists that are appended to: reads show the order of versions (Alvaro & Kingsbury 2020, section 4.2)."""
+"""Dependency inference for list-append, where reads reveal the version order (Alvaro & Kingsbury
+2020, 4.2).
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,9 @@ from comity.checkers.transactions.problem import APPEND, READ, Transaction, Tran
 
 
 def append_facts(history: History) -> Facts:
-    """Everything but cycles. Raises `UnsuitableHistory` where a value is appended twice to a key."""
+    """Infer version orders and non-cycle anomalies. Raises `UnsuitableHistory` if a value is appended to a
+    key twice.
+    """
     transactions = Transactions(history, APPEND)
     found = _Appends(transactions)
     return found.facts
@@ -35,7 +39,9 @@ class _Appends:
         self._fill()
 
     def _survey(self, transactions: Transactions) -> set[int]:
-        """The longest read of every key; the unknown transactions of whose appends somebody read one."""
+        """Record each key's longest read, and return the indices of indeterminate transactions whose appends
+        were read.
+        """
         unknown = {t.operation.index for t in transactions.unknown}
         happened: set[int] = set()
         longest = self.longest
@@ -94,7 +100,9 @@ class _Appends:
         facts.findings.extend(lost_updates(facts))
 
     def _sound(self, key: Hashable) -> int:
-        """How much of the longest read of a key was appended, once, by what may have happened."""
+        """Return the length of the longest prefix of the key's longest read without garbage, aborted or
+        duplicate elements.
+        """
         seen: set[Any] = set()
         for place, element in enumerate(self.longest[key]):
             author = self.author.get((key, element))
@@ -104,14 +112,16 @@ class _Appends:
         return len(self.longest[key])
 
     def _mine(self, transaction: Transaction, key: Hashable, length: int) -> bool:
-        """Whether something the transaction appends itself stands among what it read of others."""
+        """Return True if one of the transaction's own appends is among the first `length` elements of the
+        key.
+        """
         return any(
             f == APPEND and named == key and self.place_of.get((key, value), length) < length
             for f, named, value in transaction.steps
         )
 
     def _order(self, key: Hashable, elements: tuple[Any, ...], committed: set[int]) -> None:
-        """The versions of a key in their order, without what failed or was never appended."""
+        """Record the key's version order, omitting aborted and garbage elements, and report dirty updates."""
         facts, reader = self.facts, self.by_longest[key]
         order: list[Any] = []
         aborted: Transaction | None = None
@@ -131,7 +141,7 @@ class _Appends:
         facts.order[key] = list(dict.fromkeys(order))
 
     def _reads(self, transaction: Transaction) -> None:
-        """One transaction's reads: what it saw of others, and whether it agrees with itself."""
+        """Check one transaction's internal consistency, and process its external reads."""
         facts = self.facts
         own: dict[Hashable, tuple[Any, ...]] = {}
         seen: dict[Hashable, tuple[Any, ...]] = {}
@@ -165,8 +175,11 @@ class _Appends:
         elements: tuple[Any, ...],
         step: int | None,
     ) -> None:
-        """step: where the read stands; None where it came after own appends, and so tells of nothing that
-        the order of appends does not."""
+        """Check and record a read of `elements`, of which `others` were appended by other transactions.
+
+        `step` is the read's position in the transaction. It is None if the read follows an own append, in
+        which case the append order already implies its dependencies.
+        """
         facts = self.facts
         longest = self.longest.get(key, ())
         agrees = elements == longest[: len(elements)]
@@ -210,7 +223,7 @@ class _Appends:
 
     @cached_property
     def _committed_appends(self) -> dict[Hashable, dict[Any, Transaction]]:
-        """By key, what transactions known to have committed appended, and who did."""
+        """Map each key to the values appended by ok transactions, and each value to its transaction."""
         found: dict[Hashable, dict[Any, Transaction]] = {}
         for (key, value), transaction in self.author.items():
             mine = found.setdefault(key, {})
@@ -220,7 +233,7 @@ class _Appends:
 
     @cached_property
     def _committed_reads(self) -> dict[Hashable, list[tuple[Any, ...]]]:
-        """By key, what they read."""
+        """Map each key to the lists that ok transactions read."""
         found: dict[Hashable, list[tuple[Any, ...]]] = {}
         for transaction in self.facts.all:
             for f, key, value in transaction.steps if transaction.known else ():
@@ -229,8 +242,11 @@ class _Appends:
         return found
 
     def _torn(self, key: Hashable) -> bool:
-        """Whether the reads of a key are of no one timeline even without what is not known to have
-        committed: then they were dirty, and say nothing of the order of writes."""
+        """Return True if the key's reads fit no single version order even when restricted to ok transactions'
+        appends.
+
+        Such reads say nothing about the order of writes.
+        """
         sure = self._committed_appends.get(key, {})
         reads = [tuple(e for e in elements if e in sure) for elements in self._committed_reads.get(key, [()])]
         longest = max(reads, key=len)
@@ -247,7 +263,9 @@ class _Appends:
         return False
 
     def _own_order(self) -> None:
-        """A transaction's appends to a key, seen in another order, or the later one without the earlier."""
+        """Report reads that show a transaction's appends to a key out of order, or a later one without an
+        earlier one.
+        """
         facts = self.facts
         for transaction in facts.all:
             last: dict[Hashable, tuple[Any, int]] = {}
@@ -264,7 +282,7 @@ class _Appends:
                 last[key] = (value, place)
 
     def _intermediate(self) -> None:
-        """Reads of a version that its author went on to change (G1b)."""
+        """Report intermediate reads (G1b): reads of a version that its transaction later modified."""
         facts = self.facts
         for read in facts.reads:
             if read.version is None:

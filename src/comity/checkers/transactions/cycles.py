@@ -1,8 +1,8 @@
-"""Which kinds of cycles a dependency graph has, and a short one of each.
+"""Classifies the cycles of a dependency graph and finds a short example of each class.
 
-By the edges on them (Adya 1999, sections 4.1 to 4.4; Alvaro & Kingsbury 2020, section 4): G0 only ww; G1c
-also wr; G-single exactly one rw; G-nonadjacent several, of which no two follow one another; G2-item two
-that do. With process or real-time edges among the others each has a variant of that name.
+Classes are defined by their edges (Adya 1999, sections 4.1 to 4.4; Alvaro & Kingsbury 2020, section 4): G0
+has only ww edges, G1c also wr, G-single exactly one rw, G-nonadjacent several rw with no two adjacent, and
+G2-item two adjacent rw. Each has a -process and a -realtime variant that also uses those edges.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from comity.checkers.transactions.graph import (
 
 SUFFIXES = {0: "", PROCESS: "-process", PROCESS | REAL_TIME: "-realtime"}
 NAMED = ("G0", "G1c", "G-single", "G-nonadjacent", "G2-item")
-"""The kinds of cycles, the less subtle ones first."""
+"""The cycle classes, most severe first."""
 TRIES = 200
-"""How many rw edges of one component are tried for a shortest cycle."""
+"""Maximum starting edges tried per component when looking for a shortest cycle."""
 
 
 class Cycle(NamedTuple):
-    """The places on it, each before the next and the last before the first, and the kinds of the edges."""
+    """A dependency cycle: its transactions' positions in order, and the kind of the edge leaving each."""
 
     places: tuple[int, ...]
     kinds: tuple[int, ...]
 
 
 def find_cycles(graph: Graph) -> Iterator[tuple[str, Cycle]]:
-    """(anomaly, cycle): at most one of each name, the less subtle ones first."""
+    """Yield (anomaly name, cycle), at most once per name, most severe first."""
     whole = WW | WR | RW | PROCESS | REAL_TIME
     if graph.acyclic(whole):
         return
@@ -53,14 +53,14 @@ def find_cycles(graph: Graph) -> Iterator[tuple[str, Cycle]]:
 
 
 def _is_new(name: str, order: int, cycle: Cycle) -> bool:
-    """A variant is one only where it needs its own kind of edge."""
+    """Return False for a -process or -realtime variant whose cycle uses no such edge."""
     return not order or any(kind & order for kind in cycle.kinds)
 
 
 def _of_component(
     graph: Graph, component: list[int], order: int, missing: set[str]
 ) -> Iterator[tuple[str, Cycle]]:
-    """The cycles of one component, of the names in `missing`."""
+    """Yield cycles of the classes in `missing` from one strongly connected component."""
     for name, kinds, needed in (("G0", WW | order, WW), ("G1c", WW | WR | order, WR)):
         for part in graph.components(kinds, component) if name in missing else ():
             cycle = _through(graph, part, kinds, needed, order)
@@ -94,7 +94,10 @@ def _edges(graph: Graph, nodes: Iterable[int], kind: int) -> list[tuple[int, int
 
 
 def _through(graph: Graph, part: list[int], kinds: int, needed: int, order: int) -> Cycle | None:
-    """The shortest cycle of these kinds with an edge of the kind `needed`, and of `order` if it is one."""
+    """Return a short cycle over `kinds` through an edge of kind `order`, or of kind `needed` if `order` is 0.
+
+    If `needed` is WR, the cycle must contain a wr edge in either case.
+    """
     inside = set(part)
     best: Cycle | None = None
     for source, target in _edges(graph, part, order or needed)[:TRIES]:
@@ -119,13 +122,13 @@ def _first(kind: int, graph: Graph, source: int, target: int) -> int:
 
 
 def _cycle(graph: Graph, path: list[int], closing: list[int], kinds: int) -> Cycle:
-    """A path whose end leads to its start by an edge of the kind in `closing`."""
+    """Close `path` into a cycle with a final edge of the kind in `closing`."""
     inner = [graph.kind_of(source, target, kinds) for source, target in pairwise(path)]
     return _without_moments(graph, path, [*inner, *closing])
 
 
 def _without_moments(graph: Graph, places: list[int], kinds: list[int]) -> Cycle:
-    """The cycle of these places and the kinds of the edges that leave them, transactions only."""
+    """Build a `Cycle` from nodes and their outgoing edge kinds, dropping the real-time barrier nodes."""
     kept = [(place, kind) for place, kind in zip(places, kinds, strict=True) if place < graph.transactions]
     return Cycle(tuple([place for place, _ in kept]), tuple([kind for _, kind in kept]))
 
@@ -157,7 +160,9 @@ def _single(graph: Graph, component: list[int], base: int, order: int) -> Cycle 
 
 
 def _nonadjacent(graph: Graph, component: list[int], base: int, order: int) -> Cycle | None:
-    """A cycle with two or more rw edges, none after another: nodes are doubled by how they were come to."""
+    """Return a cycle with at least two rw edges, none adjacent. Nodes are doubled to track arrival by an rw
+    edge.
+    """
     inside = set(component)
 
     def following(node: int) -> list[int]:
@@ -215,7 +220,7 @@ def _needs(kinds: list[int], order: int) -> bool:
 
 
 def _adjacent(graph: Graph, component: list[int], kinds: int, order: int) -> Cycle | None:
-    """A cycle with two rw edges in a row."""
+    """Return a cycle with two adjacent rw edges, if one is found."""
     inside = set(component)
     best: Cycle | None = None
     incoming: dict[int, list[int]] = {}
@@ -247,12 +252,12 @@ def _adjacent(graph: Graph, component: list[int], kinds: int, order: int) -> Cyc
 
 
 def has_cycle(graph: Graph, kinds: int) -> bool:
-    """Whether there is any cycle of edges of these kinds."""
+    """Return True if the edges of `kinds` form a cycle."""
     return not graph.acyclic(kinds)
 
 
 def has_single(graph: Graph, order: int) -> bool:
-    """Whether there is a cycle with at most one rw edge."""
+    """Return True if there is a cycle with at most one rw edge."""
     base = WW | WR | order
     if has_cycle(graph, base):
         return True
@@ -260,10 +265,13 @@ def has_single(graph: Graph, order: int) -> bool:
 
 
 def has_spaced(graph: Graph, order: int) -> bool:
-    """Whether there is a cycle on which no two rw edges follow one another (Andrea Cerone and Alexey
-    Gotsman, "Analysing Snapshot Isolation", J. ACM 2018, theorem 4.1: what snapshot isolation excludes)."""
+    """Return True if there is a cycle without two adjacent rw edges, which snapshot isolation forbids.
+
+    Andrea Cerone and Alexey Gotsman, "Analysing Snapshot Isolation", J. ACM 2018, theorem 4.1.
+    """
     base = WW | WR | order
-    # Nodes are doubled by whether they were come to by an rw edge: there are walks for ever, or none.
+    # Double each node by whether it was entered through an rw edge, then look for any cycle (Kahn's
+    # algorithm).
     waiting = [0] * (2 * graph.nodes)
     for out in graph.out:
         for target, kind in out.items():

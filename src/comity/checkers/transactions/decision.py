@@ -1,10 +1,10 @@
-"""Which models hold where the order of some versions is not known: those for which some order will do.
+"""Decides isolation levels when the version order is only partly known: a level holds if some order satisfies
+it.
 
-What needs no search: read committed and read uncommitted hold once what is certain has no cycle of ww and
-wr (of ww) edges, for any order of transactions that agrees with those also orders the versions. So do read
-atomic and monotonic atomic view with the edges added that a fractured read would break. Lists need one only
-for snapshot isolation and cursor stability: where serializability is asked, every reader that misses one
-version of unknown place misses all of them, so any order of transactions that agrees with the edges orders
+Some levels need no search. Read committed (uncommitted) holds if the certain ww and wr (ww) edges are
+acyclic, because any topological order of the transactions also orders the versions. The same goes for read
+atomic and monotonic atomic view, after adding the edges that avoid fractured reads. Lists need no search for
+serializability: a reader that misses one unordered version misses them all, so any topological order orders
 those too.
 """
 
@@ -30,14 +30,14 @@ SERIAL = {
     "serializable": _DATA | RW,
     "repeatable-read": _DATA | RW,
 }
-"""Model -> the edges of which no cycle may be."""
+"""Maps each serializability-like model to the edge kinds that must be acyclic."""
 
 SNAPSHOTS = {
     "strong-snapshot-isolation": _DATA | _ORDERS,
     "strong-session-snapshot-isolation": _DATA | PROCESS,
     "snapshot-isolation": _DATA,
 }
-"""Model -> the edges of which, with rw ones that do not follow one another, no cycle may be."""
+"""Maps each snapshot model to the edge kinds that, together with non-adjacent rw edges, must be acyclic."""
 
 SHOWN_BY = {
     "strict-serializable": "G2-item-realtime",
@@ -52,23 +52,25 @@ SHOWN_BY = {
     "read-atomic": "fractured-read",
     "monotonic-atomic-view": "vanishing-transaction",
 }
-"""Model -> the mildest anomaly it excludes: every order of the versions has that or a worse one."""
+"""Maps each model to the mildest anomaly it forbids. If it is violated, every version order has that anomaly
+or worse.
+"""
 
 
 class Decision(NamedTuple):
-    """What is known of the models after the orders of versions were tried."""
+    """The result of searching version orders for a set of models."""
 
     valid: frozenset[str]
     violated: frozenset[str]
-    """Of the models asked about."""
+    """The requested models that no version order satisfies."""
     cycles: dict[str, list[Step]]
-    """Of a violated model, a cycle that one of the orders of versions makes."""
+    """For each directly refuted model, a cycle from one of the version orders."""
     limit: str
-    """In words, what kept the others from being decided."""
+    """The limit that left the remaining models undecided, or ""."""
 
 
 def decide(facts: Facts, graph: Graph, left: frozenset[str], spend: Callable[[], None]) -> Decision:
-    """Decides the models `left`, none of which is broken by what is certain: the graph, and findings."""
+    """Decide the models in `left`, which the certain dependencies and findings do not already violate."""
     valid: set[str] = set()
     violated: set[str] = set()
     cycles: dict[str, list[Step]] = {}
@@ -90,7 +92,9 @@ def decide(facts: Facts, graph: Graph, left: frozenset[str], spend: Callable[[],
 
 
 def _repeatable(model: str) -> list[str]:
-    """No predicates are read, so whatever serializability alone excludes repeatable read excludes too."""
+    """Return repeatable read if violating `model` violates it too. Without predicate reads, it equals
+    serializability.
+    """
     return (
         ["repeatable-read"]
         if model in {"serializable", "snapshot-isolation", "parallel-snapshot-isolation"}
@@ -99,7 +103,7 @@ def _repeatable(model: str) -> list[str]:
 
 
 def _refutation(model: str, facts: Facts, graph: Graph, spend: Callable[[], None]) -> list[Step] | None:
-    """None where the model holds."""
+    """Return a cycle that refutes `model`, or None if the model holds."""
     if model in SERIAL:
         if facts.ends_unread:
             return None
@@ -116,7 +120,9 @@ def _refutation(model: str, facts: Facts, graph: Graph, spend: Callable[[], None
 
 
 def _fractured(facts: Facts, graph: Graph, in_order: bool) -> list[Step] | None:
-    """A cycle of ww and wr edges with those that no fractured read leaves."""
+    """Return a cycle among the ww and wr edges plus the version orders needed to avoid fractured reads, if
+    any.
+    """
     after = [[target for target, kind in out.items() if kind & _DATA] for out in graph.out]
     order = topological_order(after, range(len(after)))
     assert order is not None, "G1c is found before"

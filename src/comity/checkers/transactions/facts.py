@@ -1,4 +1,4 @@
-"""What the reads and writes of a history tell before any cycle is looked for."""
+"""Version orders, dependency edges and non-cycle anomalies inferred from a transactional history."""
 
 from __future__ import annotations
 
@@ -12,36 +12,35 @@ from comity.checkers.transactions.problem import READ, Transaction, Transactions
 
 
 class Finding(NamedTuple):
-    """An anomaly that is no cycle: its name, the transactions it shows in, and the words for it."""
+    """A non-cycle anomaly: its name, the transactions involved, and an explanation."""
 
     anomaly: str
     transactions: tuple[Transaction, ...]
     words: str
     key: Hashable = None
     breaks: tuple[str, ...] = ()
-    """The weakest models that exclude it, where those are not the ones its name stands for."""
+    """The weakest models that forbid this finding, if they differ from the default for its anomaly."""
 
 
 class ExternalRead(NamedTuple):
-    """A read of a key: what others had written. A transaction has several of one key only where they
-    differ."""
+    """A transaction's read of state written by other transactions."""
 
     transaction: int
     key: Hashable
     version: Any
-    """The value that was last in what it read, None for the initial version."""
+    """The version read (for lists, the last element), or None for the initial version."""
     step: int
-    """Where in the transaction it stands."""
+    """The index of the read among the transaction's micro-operations."""
 
 
 CROWD = 16
-"""How many real-time edges a transaction may have."""
+"""Maximum real-time edges into a transaction before a barrier node replaces them."""
 ROOT = -1
-"""In place of a writer: the version before all whose order is not known."""
+"""The pseudo-writer of the version that precedes all unordered versions."""
 
 
 class Group(NamedTuple):
-    """Versions of a key whose order is not known: who wrote them, and who read each."""
+    """The unordered versions of one key: their writers, and the readers of each writer's version."""
 
     key: Hashable
     writers: list[int]
@@ -49,11 +48,11 @@ class Group(NamedTuple):
 
 
 class Facts:
-    """Transactions with what was found out about their versions.
+    """The transactions of a history and what is known about their versions.
 
-    order: by key, the versions whose order is certain, oldest first, without the initial one.
-    tail: by key, versions that come after all those, in an order nothing tells.
-    writer: (key, value) -> place of the transaction. findings: anomalies that are no cycles.
+    `order` holds each key's versions of known order, oldest first, without the initial version. `tail` holds
+    the later versions, whose order is unknown. `writer` maps (key, value) to the writing transaction's
+    position. `findings` holds the non-cycle anomalies.
     """
 
     def __init__(self, transactions: Transactions) -> None:
@@ -66,13 +65,13 @@ class Facts:
         self.findings: list[Finding] = []
         self.last_write: dict[tuple[int, Hashable], Any] = {}
         self.torn: set[Hashable] = set()
-        """Keys whose reads are of no one timeline."""
+        """Keys whose reads fit no single version order."""
 
     ends_unread = True
-    """Whether nobody read any version whose place in the order is not known."""
+    """True if no version of unknown order was read."""
 
     def groups(self) -> list[Group]:
-        """Versions whose order is not known, by key."""
+        """Return the groups of versions whose order is unknown, one per key."""
         found = []
         readers: dict[Hashable, list[int]] = {}
         for read in self.reads:
@@ -90,8 +89,9 @@ class Facts:
         return found
 
     def sure_writes(self) -> Iterator[tuple[int, int]]:
-        """Each two transactions of which the second wrote over what the first had written, both known to
-        have committed."""
+        """Yield (earlier, later) for pairs of ok transactions where the later one certainly overwrote the
+        earlier.
+        """
         for key, order in self.order.items():
             if key not in self.torn:
                 places = [self.writer[key, value] for value in order]
@@ -102,14 +102,14 @@ class Facts:
                         yield places[-1], self.writer[key, value]
 
     def graph(self) -> Graph:
-        """The dependency graph, with process and real-time edges."""
+        """Build the dependency graph, including process and real-time edges."""
         graph = Graph(len(self.all))
         self.add_versions(graph)
         add_orders(graph, self.all)
         return graph
 
     def add_versions(self, graph: Graph) -> None:
-        """ww, wr and rw edges, as far as the order of versions is known."""
+        """Add the ww, wr and rw edges that follow from the known version order."""
         position: dict[tuple[Hashable, Any], int] = {}
         for key, order in self.order.items():
             for place, value in enumerate(order):
@@ -139,12 +139,14 @@ class Facts:
 
 
 def writes_after(transaction: Transaction, key: Hashable, step: int) -> bool:
-    """Whether a transaction writes the key after that step."""
+    """Return True if the transaction writes `key` after micro-operation `step`."""
     return any(f != READ and named == key for f, named, _ in transaction.steps[step + 1 :])
 
 
 def lost_updates(facts: Facts) -> list[Finding]:
-    """Several transactions that read the same version of a key and then wrote it (Adya 1999, P4)."""
+    """Find lost updates: several transactions read the same version of a key and then wrote it (Adya 1999,
+    P4).
+    """
     updaters: dict[tuple[Hashable, Any], list[int]] = {}
     for read in facts.reads:
         if (read.transaction, read.key) not in facts.last_write:
@@ -166,7 +168,7 @@ def lost_updates(facts: Facts) -> list[Finding]:
 
 
 def dirty_writes(facts: Facts) -> Graph:
-    """Which writes are over which, among transactions that are known to have committed."""
+    """Build the graph of certain ww edges between transactions known to have committed."""
     graph = Graph(len(facts.all))
     for before, after in facts.sure_writes():
         graph.add(before, after, WW)
@@ -174,8 +176,11 @@ def dirty_writes(facts: Facts) -> Graph:
 
 
 def overtaken(facts: Facts) -> Finding | None:
-    """An update of a version that was not the latest any more (G-cursor, Adya 1999, section 4.3): others
-    wrote the key between what the transaction read and what it wrote. Only where the order is certain."""
+    """Find a G-cursor anomaly (Adya 1999, section 4.3): another write between a transaction's read and write
+    of a key.
+
+    Only versions of known order are considered.
+    """
     position = _positions(facts)
     for read in facts.reads:
         key, place = read.key, read.transaction
@@ -197,9 +202,12 @@ def overtaken(facts: Facts) -> Finding | None:
 
 
 def fractured(facts: Facts, in_order: bool) -> Finding | None:
-    """A transaction that saw one write of another and missed a second (Bailis 2014, "Scalable Atomic
-    Visibility with RAMP Transactions"). in_order: only where the missing one was read later, which also
-    monotonic atomic view excludes (Bailis 2013, "Highly Available Transactions")."""
+    """Find a fractured read: a transaction saw one write of another transaction but missed a second.
+
+    See Bailis 2014, "Scalable Atomic Visibility with RAMP Transactions". With `in_order`, the miss must come
+    after the read that saw the write, which monotonic atomic view forbids too (Bailis 2013, "Highly Available
+    Transactions").
+    """
     position = _positions(facts)
     for mine in _reads_together(facts):
         place = mine[0].transaction
@@ -227,7 +235,9 @@ def fractured(facts: Facts, in_order: bool) -> Finding | None:
 
 
 def unbroken(facts: Facts, in_order: bool) -> Iterator[tuple[Hashable, int, int]]:
-    """(key, earlier writer, later writer) wherever only that order makes no fractured read of two reads."""
+    """Yield (key, earlier writer, later writer) for each version order that is required to avoid a fractured
+    read.
+    """
     for mine in _reads_together(facts):
         for seen in mine:
             author = None if seen.version is None else facts.writer.get((seen.key, seen.version))
@@ -247,7 +257,7 @@ def unbroken(facts: Facts, in_order: bool) -> Iterator[tuple[Hashable, int, int]
 
 
 def _reads_together(facts: Facts) -> list[list[ExternalRead]]:
-    """The reads of each transaction that has several."""
+    """Return the external reads of each transaction that has more than one."""
     reads: dict[int, list[ExternalRead]] = {}
     for read in facts.reads:
         reads.setdefault(read.transaction, []).append(read)
@@ -255,7 +265,7 @@ def _reads_together(facts: Facts) -> list[list[ExternalRead]]:
 
 
 def _older(facts: Facts, position: dict[tuple[Hashable, Any], int], read: ExternalRead, written: Any) -> bool:
-    """Whether what was read is certain to be older than the version `written`."""
+    """Return True if `read` certainly returned a version older than `written`."""
     if read.version is None:
         return True
     if read.version == written:
@@ -271,9 +281,11 @@ def _positions(facts: Facts) -> dict[tuple[Hashable, Any], int]:
 
 
 def add_orders(graph: Graph, transactions: Sequence[Transaction]) -> None:
-    """Process edges, and as few real-time edges as say everything: T1 completed before T2 was invoked,
-    with nothing in between that says it already. Where many had completed by then, they lead to a moment and
-    that to whatever came later, so that there are never more than a few edges for each transaction."""
+    """Add the process edges and a transitive reduction of the real-time order.
+
+    When many transactions completed before an invocation, their edges go through one barrier node, which
+    keeps the number of edges per transaction bounded.
+    """
     events: list[tuple[int, bool, int]] = []
     for transaction in transactions:
         if transaction.session >= 0:
@@ -296,6 +308,6 @@ def add_orders(graph: Graph, transactions: Sequence[Transaction]) -> None:
             for earlier in before[place]:
                 graph.add(earlier, place, REAL_TIME)
         else:
-            # Whatever ended before this one began is told by this one from now on.
+            # Edges from this transaction now imply those from its real-time predecessors.
             frontier.difference_update(before[place])
             frontier.add(place)

@@ -16,7 +16,7 @@ NAMES = {WW: "ww", WR: "wr", RW: "rw", PROCESS: "process", REAL_TIME: "real-time
 
 
 class Why(NamedTuple):
-    """What an edge is about: a key, and the values at its two ends where there are any."""
+    """The evidence for a dependency edge: its key, and the versions at its source and target."""
 
     key: Hashable
     before: Any
@@ -24,23 +24,23 @@ class Why(NamedTuple):
 
 
 class Graph:
-    """Edges between places, each of one or more kinds, with a reason for each kind."""
+    """A transaction dependency graph. Each edge has a bit mask of kinds, with evidence per kind."""
 
     def __init__(self, nodes: int) -> None:
         self.nodes = nodes
         self.transactions = nodes
-        """How many of the nodes are transactions: the first ones. The others are moments in real time."""
+        """Number of transaction nodes, which come first. The remaining nodes are real-time barriers."""
         self.out: list[dict[int, int]] = [{} for _ in range(nodes)]
         self.why: dict[tuple[int, int, int], Why] = {}
 
     def add_moment(self) -> int:
-        """One more node, that is no transaction."""
+        """Add a real-time barrier node and return its index."""
         self.out.append({})
         self.nodes += 1
         return self.nodes - 1
 
     def add(self, source: int, target: int, kind: int, why: Why | None = None) -> None:
-        """An edge; a transaction never depends on itself."""
+        """Add an edge of the given kind, ignoring self-loops."""
         if source == target:
             return
         edges = self.out[source]
@@ -51,7 +51,7 @@ class Graph:
                 self.why[source, target, kind] = why
 
     def components(self, kinds: int, among: Iterable[int] | None = None) -> list[list[int]]:
-        """The strongly connected components of more than one node, over edges of these kinds."""
+        """Return the strongly connected components with more than one node, using only edges of `kinds`."""
         out = self.out
         inside = None if among is None else set(among)
 
@@ -65,7 +65,7 @@ class Graph:
         return components(range(self.nodes) if inside is None else sorted(inside), following)
 
     def acyclic(self, kinds: int) -> bool:
-        """Whether no edges of these kinds lead round."""
+        """Return True if the edges of `kinds` form no cycle."""
         waiting = [0] * self.nodes
         for out in self.out:
             for target, kind in out.items():
@@ -83,13 +83,15 @@ class Graph:
         return done == self.nodes
 
     def kind_of(self, source: int, target: int, kinds: int) -> int:
-        """The weightiest kind of these between two nodes: data before order."""
+        """Return the preferred one of `kinds` on an edge (data dependencies before order edges), or 0 if
+        none.
+        """
         known = self.out[source].get(target, 0) & kinds
         return known & -known
 
 
 def components(nodes: Iterable[int], following: Callable[[int], Sequence[int]]) -> list[list[int]]:
-    """Tarjan's algorithm without recursion; only components of more than one node."""
+    """Return the strongly connected components with more than one node (iterative Tarjan)."""
     number: dict[int, int] = {}
     low: dict[int, int] = {}
     on_stack: set[int] = set()
@@ -133,13 +135,15 @@ def components(nodes: Iterable[int], following: Callable[[int], Sequence[int]]) 
 def shortest_path(
     starts: Iterable[Any], end: Callable[[Any], bool], following: Callable[[Any], Iterable[Any]]
 ) -> list[Any] | None:
-    """A shortest path from one of `starts` to a node for which `end` is true, both included."""
+    """Return a shortest path from one of `starts` to a node that satisfies `end`, including both ends, or
+    None.
+    """
     came_from: dict[Any, Any] = {}
     queue: list[Any] = []
     for start in starts:
         came_from[start] = None
         queue.append(start)
-    for node in queue:  # grows as it goes
+    for node in queue:  # The queue grows during iteration.
         if end(node):
             path = [node]
             while came_from[path[-1]] is not None:

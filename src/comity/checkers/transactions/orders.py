@@ -1,16 +1,15 @@
-"""Orders of versions that nothing tells: looked for together with an order of the transactions.
+"""Searches for a version order under which the dependency graph has no forbidden cycle.
 
-A model that excludes cycles holds where some order of the versions of each key makes none. For two writers
-of a key either may be first, which puts the readers of its version before the other writer (a polygraph:
-Christos Papadimitriou, "The Serializability of Concurrent Database Updates", J. ACM 1979). As in Cheng Tan
-et al., "Cobra", OSDI 2020, choices that a cycle leaves no freedom are made first; unlike there only the
-choices that the order of transactions at hand contradicts are looked at, which are few where transactions
-took effect about when they completed. Where both ways are open one is tried, and a contradiction goes back
-to the last choice that had a part in it.
+Either of two writers of a key may come first, which puts the readers of its version before the other writer
+(a polygraph: Christos Papadimitriou, "The Serializability of Concurrent Database Updates", J. ACM 1979). As
+in Cheng Tan et al., "Cobra", OSDI 2020, forced choices are propagated first. Unlike Cobra, only choices that
+conflict with the current topological order are examined; there are few if transactions took effect near their
+completion. When both options remain, one is tried, and a contradiction backjumps to the latest choice
+involved.
 
-For snapshot isolation a transaction is two nodes, its start and its commit: what it depends on commits
-before it starts, and what it overwrites or misses was read by those that start before it commits. Then a
-cycle is one in which no two rw edges follow one another (Cerone & Gotsman 2018, theorem 4.1).
+For snapshot isolation each transaction is split into a start node and a commit node. A ww or wr edge leads
+from a commit to a start, and an rw edge from a start to a commit. Cycles then correspond to dependency cycles
+without adjacent rw edges (Cerone & Gotsman 2018, theorem 4.1).
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from comity.checkers.transactions.graph import RW, WW, Graph
 from comity.checkers.transactions.topology import Topology, topological_order
 
 CHOICES = 100_000
-"""Contradictions that are gone back from, at most."""
+"""Maximum number of backjumps before the search gives up."""
 CLOCK_EVERY = 64
 
 Nodes = tuple[int, int]
@@ -32,23 +31,22 @@ NOTHING: frozenset[int] = frozenset()
 
 
 class Step(NamedTuple):
-    """One edge of a cycle, by the places of its transactions."""
+    """One edge of a cycle, between two transaction positions."""
 
     source: int
     target: int
     kind: int
     key: Hashable = None
-    """Of one that follows from a choice."""
+    """The key, for an edge that results from a chosen version order."""
     chosen: bool = False
 
 
 class LimitReached(Exception):
-    """Too many choices."""
+    """The search for a version order exceeded a limit."""
 
 
 class _Pair(NamedTuple):
-    """Two versions next to one another in an order that contradicts what was read, the first before the
-    second; `ROOT` is always first."""
+    """Two writers of one key, with `first`'s version ordered before `second`'s. `ROOT` is always first."""
 
     group: int
     first: int
@@ -56,15 +54,18 @@ class _Pair(NamedTuple):
 
 
 class _Choice(NamedTuple):
-    """A pair taken in this order, at a time when so many edges were there."""
+    """A decision on the search trail: the chosen pair, and the number of added edges before it."""
 
     edges: int
     pair: _Pair
 
 
 class Orders:
-    """The search for one model. kinds: of the graph's edges that count. split: whether starts and
-    commits are apart; rw edges then count anyway."""
+    """The version-order search for one isolation level.
+
+    `kinds` selects the edges that count. `split` gives each transaction separate start and commit nodes, in
+    which case rw edges always count.
+    """
 
     def __init__(
         self,
@@ -106,20 +107,24 @@ class Orders:
                 self.at_transaction.setdefault(place, []).append(index)
 
     def start(self, place: int) -> int:
-        """The node at which a transaction takes its snapshot."""
+        """Return the node at which a transaction takes its snapshot."""
         return 2 * place if self.split else place
 
     def commit(self, place: int) -> int:
-        """The node at which a transaction's versions become the latest."""
+        """Return the node at which a transaction commits."""
         return 2 * place + 1 if self.split else place
 
     def transaction(self, node: int) -> int:
-        """Whose node it is; a place beyond all transactions is a moment in real time."""
+        """Return the transaction position of a node. Positions past the last transaction are real-time
+        barriers.
+        """
         return node // 2 if self.split else node
 
     def refutation(self) -> list[Step] | None:
-        """None where some order of versions makes no cycle; else a cycle as it is in one of them. Raises
-        `LimitReached`, or whatever `spend` raises."""
+        """Return None if some version order is acyclic, otherwise the cycle of one order.
+
+        Raises `LimitReached`, or whatever `spend` raises.
+        """
         after, ranks = self._base()
         order = topological_order(after, ranks)
         assert order is not None, "cycles of what is certain are found before"
@@ -136,7 +141,9 @@ class Orders:
                 return self._steps()
 
     def _base(self) -> tuple[list[list[int]], list[int]]:
-        """What is certain, as nodes and edges between them."""
+        """Return the adjacency lists of the certain edges, and each node's rank for the initial topological
+        order.
+        """
         graph, kinds = self.graph, self.kinds
         if not self.split:
             after = [[t for t, kind in out.items() if kind & kinds] for out in graph.out]
@@ -155,10 +162,10 @@ class Orders:
     def _ranks(self, known: list[int]) -> list[int]:
         return known + [0] * (len(self.graph.out) * (2 if self.split else 1) - len(known))
 
-    # -- what the order at hand contradicts
+    # -- conflicts with the current topological order
 
     def _settle(self) -> bool:
-        """Takes what contradicts the order and can go only one way. False where a contradiction is final."""
+        """Propagate the forced choices in all dirty groups. Return False on an unresolvable contradiction."""
         groups, self.dirty = sorted(self.dirty), set()
         for done, index in enumerate(groups):
             if done % CLOCK_EVERY == 0:
@@ -178,7 +185,7 @@ class Orders:
         self.topology.moved.clear()
 
     def _conflicts(self, index: int) -> list[_Pair]:
-        """Neighbours in the order at hand, where it does not fit."""
+        """Return the adjacent version pairs of a group whose implied edges contradict the current order."""
         place = self.topology.place
         group = self.groups[index]
         split = self.split
@@ -208,7 +215,7 @@ class Orders:
         return any(place[source] > place[target] for source, target in edges)
 
     def _edges(self, pair: _Pair) -> list[Nodes]:
-        """What it means that the first version comes before the second."""
+        """Return the edges implied by ordering the pair's first version before its second."""
         group = self.groups[pair.group]
         end = self.commit(pair.second)
         edges = [
@@ -221,8 +228,9 @@ class Orders:
     # -- choices
 
     def _attempt(self, pair: _Pair) -> frozenset[int] | None:
-        """Adds what follows from the pair's order. Where that makes a cycle nothing is added, and the choices
-        that had a part in it are returned."""
+        """Try to add the pair's edges. On a cycle, roll back and return the decision levels involved;
+        otherwise None.
+        """
         count = len(self.topology.added)
         for source, target in self._edges(pair):
             if (source, target) in self.levels:
@@ -237,16 +245,16 @@ class Orders:
         return None
 
     def _closed_by(self, path: list[int], pair: _Pair) -> None:
-        """Remembers a cycle: this path, and an edge of the pair's order from its end to its beginning."""
+        """Record the cycle formed by `path` and one of the pair's edges from its end back to its start."""
         self.cycle = path
         self.keys[path[-1], path[0]] = self.groups[pair.group].key
 
     def _reason(self, path: list[int]) -> frozenset[int]:
-        """The choices that a path rests on."""
+        """Return the decision levels that the edges of `path` depend on."""
         return NOTHING.union(*(self.levels.get(edge, NOTHING) for edge in pairwise(path)))
 
     def _take(self, pair: _Pair, count: int, levels: frozenset[int]) -> None:
-        """The edges added since there were `count` stay, because of those choices."""
+        """Keep the edges added after the first `count`, recording that they depend on decision `levels`."""
         key = self.groups[pair.group].key
         for edge in self.topology.added[count:]:
             self.levels[edge] = levels
@@ -255,8 +263,11 @@ class Orders:
         self.dirty.add(pair.group)
 
     def _forbidden(self, pair: _Pair) -> frozenset[int] | None:
-        """The choices that make an edge of this order close a cycle; None where each alone does not. Unlike
-        an attempt it leaves the order of transactions as it is."""
+        """Return the decision levels that make one of the pair's edges close a cycle, or None if no single
+        edge does.
+
+        Unlike `_attempt`, this leaves the topological order unchanged.
+        """
         for source, target in self._edges(pair):
             path = self.topology.path(target, source)
             if path is not None:
@@ -265,7 +276,9 @@ class Orders:
         return None
 
     def _resolve(self, pair: _Pair) -> bool:
-        """Where one order makes a cycle, takes the other; where neither does, leaves it for later."""
+        """Force one order of the pair if the other is cyclic, else defer it. Return False on a final
+        contradiction.
+        """
         other = _Pair(pair.group, pair.second, pair.first)
         against = NOTHING if pair.first == ROOT else self._forbidden(other)
         if against is not None:
@@ -278,7 +291,7 @@ class Orders:
         return True
 
     def _force(self, pair: _Pair, reason: frozenset[int]) -> bool:
-        """Takes the only way that those choices leave."""
+        """Apply the order that the decisions in `reason` force, backjumping if it is cyclic too."""
         count = len(self.topology.added)
         against = self._attempt(pair)
         if against is not None:
@@ -287,14 +300,16 @@ class Orders:
         return True
 
     def _choose(self) -> bool | None:
-        """Chooses for every pair that is open both ways. None where nothing is left to choose."""
+        """Decide every deferred pair. Return None if the search is complete, False if it is refuted, else
+        True.
+        """
         pairs, self.open = self.open, []
         pairs.sort(key=self._late, reverse=True)
         while pairs:
             pair = pairs.pop()
             self.waiting.discard(pair)
             if not self._violated(pair):
-                # The order at hand fits by now; should it ever not, a choice is due.
+                # The current order satisfies the pair now. Skip it once, and decide it if it comes back.
                 self.dirty.add(pair.group)
                 if pair not in self.passed:
                     self.passed.add(pair)
@@ -318,7 +333,9 @@ class Orders:
         return max(self._rank(pair.first), self._rank(pair.second))
 
     def _contradiction(self, reason: frozenset[int]) -> bool:
-        """Goes back to the last choice among `reason` and takes its other way. False where there is none."""
+        """Backjump to the latest decision in `reason` and reverse it. Return False if no decision is left to
+        reverse.
+        """
         while reason:
             self.contradictions += 1
             if self.contradictions > self.choices:
@@ -346,11 +363,10 @@ class Orders:
         while self.touched and self.touched[-1][0] >= count:
             self.dirty.add(self.touched.pop()[1])
 
-    # -- words
+    # -- reporting
 
     def _steps(self) -> list[Step]:
-        """The cycle found last, as steps from transaction to transaction. Each path begins where the edge
-        that closes it ends."""
+        """Convert the last cycle found to edges between transactions, skipping barrier nodes."""
         steps: list[Step] = []
         source: int | None = None
         nodes = [*self.cycle, self.cycle[0]]
@@ -368,7 +384,9 @@ class Orders:
         return steps
 
     def _kind(self, before: int, node: int) -> int:
-        """Of the edge between two nodes: rw leads from a start to a commit."""
+        """Return the kind of the edge between two nodes. With split nodes, an edge out of a start
+        node is rw.
+        """
         first, second = self.transaction(before), self.transaction(node)
         known = self.graph.kind_of(first, second, self.kinds)
         if self.split:
@@ -377,7 +395,7 @@ class Orders:
 
 
 def of_updates(groups: Iterable[Group]) -> list[Group]:
-    """The groups as cursor stability sees them: only readers that write the key too count."""
+    """Restrict the groups for cursor stability: keep only the readers that also write the key."""
     found = []
     for group in groups:
         writers = set(group.writers)

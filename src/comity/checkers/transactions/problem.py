@@ -1,4 +1,4 @@
-"""Transactions as the dependency graphs need them: what each wrote last, and read first, of every key."""
+"""Parses a history into transactions of micro-operations."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ MicroOperation = tuple[str, Hashable, Any]
 
 
 class Transaction(msgspec.Struct, gc=False):
-    """One transaction that happened, or may have."""
+    """One transaction of the history."""
 
     place: int
-    """Among the transactions that are looked at."""
+    """The transaction's position in `Transactions.all`, or -1 if it is not in that list."""
     operation: Operation
     steps: tuple[MicroOperation, ...]
-    """Its micro-operations, the reads filled in where it is known what they returned."""
+    """The micro-operations, with read results filled in if known."""
     session: int = -1
-    """The place of the transaction before it in its process, -1 where there is none."""
+    """The position of the process's previous ok transaction, or -1."""
 
     @property
     def known(self) -> bool:
-        """Whether it was acknowledged, and so its reads say something."""
+        """Return True if the transaction was acknowledged, so that its read results are known."""
         return self.operation.outcome is Outcome.OK
 
     @property
     def name(self) -> str:
-        """As explanations call it."""
+        """Return the name used in explanations, such as T12."""
         return f"T{self.operation.index}"
 
 
 class Transactions:
-    """The transactions of a history, by invocation.
+    """The transactions of a history, in invocation order.
 
-    all: ok ones, and those of unknown outcome that something shows to have happened (see `keep`).
-    failed, unknown: the others.
+    `all` holds the ok transactions, plus the indeterminate ones that `keep` adds because their writes were
+    read. `failed` and `unknown` hold the failed and the indeterminate transactions.
     """
 
     def __init__(self, history: History, writes: str) -> None:
@@ -63,8 +63,9 @@ class Transactions:
                 self.unknown.append(transaction)
 
     def keep(self, happened: set[int]) -> None:
-        """Of the unknown ones, those whose operations' indices are in `happened` happened; the others may
-        as well not have. Numbers all, and finds their sessions."""
+        """Add the indeterminate transactions whose indices are in `happened` to `all`, then assign positions
+        and sessions.
+        """
         self.all.extend(t for t in self.unknown if t.operation.index in happened)
         self.all.sort(key=lambda t: t.operation.index)
         last: dict[Process, int] = {}
@@ -98,5 +99,5 @@ def _unsuitable(operation: Operation, reason: str) -> UnsuitableHistory:
 
 
 def unsuitable(transaction: Transaction, reason: str) -> UnsuitableHistory:
-    """The error that says why a history cannot be judged."""
+    """Return the error that explains why `transaction` cannot be checked."""
     return _unsuitable(transaction.operation, reason)

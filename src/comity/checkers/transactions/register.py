@@ -1,7 +1,8 @@
-"""Registers: what a read returned tells who wrote it, and little of the order of writes.
+"""Dependency inference for rw-register, where a read identifies its writer but says little about version
+order.
 
-What is certain (Alvaro & Kingsbury 2020, section 4.3): the initial version comes first, and what a
-transaction writes after reading a version comes after that version.
+Two things are certain (Alvaro & Kingsbury 2020, section 4.3): the initial version comes first, and a write
+that follows a read of the key in one transaction comes after the version read.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ EDGE_LIMIT = 10_000
 
 
 class RegisterFacts(Facts):
-    """Versions in the partial order that is certain.
+    """The known partial order of register versions.
 
-    after: (key, version) -> places of the transactions that read it and wrote the key. first: by key,
-    transactions whose version follows no other for certain.
+    `after` maps (key, version) to the transactions that read that version and wrote the key. `first` maps
+    each key to the writers whose version has no known predecessor.
     """
 
     def __init__(self, transactions: Transactions) -> None:
@@ -52,8 +53,10 @@ class RegisterFacts(Facts):
                 graph.add(read.transaction, place, RW, why)
 
     def _crowded(self) -> set[Hashable]:
-        """Keys with more readers of the initial version and blind writers than edges between them are worth:
-        these follow from the search for an order."""
+        """Return the keys with too many rw edges from initial-version readers to blind writers.
+
+        These edges are omitted from the graph; the version-order search derives them.
+        """
         readers: dict[Hashable, int] = {}
         for read in self.reads:
             if read.version is None:
@@ -82,7 +85,9 @@ class RegisterFacts(Facts):
 
 
 def register_facts(history: History, initial: Any = None) -> RegisterFacts:
-    """Everything but cycles. Raises `UnsuitableHistory` where a value is written twice to a key."""
+    """Infer version orders and non-cycle anomalies. Raises `UnsuitableHistory` if a value is written to a key
+    twice.
+    """
     transactions = Transactions(history, WRITE)
     return _Writes(transactions, initial).facts
 
@@ -92,7 +97,7 @@ class _Writes:
         self.facts = RegisterFacts(transactions)
         self.initial = initial
         self.intermediate: set[tuple[int, int]] = set()
-        """Transaction and step of reads of a version that its writer overwrote: they follow none."""
+        """(transaction, step) of each intermediate read (G1b). These reads imply no version order."""
         self.author: dict[tuple[Hashable, Any], Transaction] = {}
         for transaction in (*transactions.all, *transactions.failed, *transactions.unknown):
             for f, key, value in transaction.steps:
@@ -170,7 +175,7 @@ class _Writes:
         facts.reads.append(ExternalRead(transaction.place, key, last, step))
 
     def _relate(self) -> None:
-        """Which version a transaction's own follows: the one it had read."""
+        """Order each transaction's write of a key after the version of that key which it read."""
         facts = self.facts
         for read in facts.reads:
             if (read.transaction, read.key) not in facts.last_write:
@@ -186,7 +191,9 @@ class _Writes:
         self._cyclic_versions()
 
     def _cyclic_versions(self) -> None:
-        """Versions each follow at most one other: walking back ends, or goes round."""
+        """Report cycles in the version order. Each version has at most one known predecessor, so walking back
+        finds them.
+        """
         facts = self.facts
         done: set[tuple[int, Hashable]] = set()
         for start in facts.follows:

@@ -1,7 +1,7 @@
-"""A topological order kept up to date while edges are added, and taken away again last in, first out.
+"""An incrementally maintained topological order, with edge removal in LIFO order.
 
 David Pearce and Paul Kelly, "A Dynamic Topological Sort Algorithm for Directed Acyclic Graphs", ACM Journal
-of Experimental Algorithmics 2006: only nodes between the two ends of an edge that goes backwards are moved.
+of Experimental Algorithmics 2006. Adding a backward edge moves only nodes between its two ends.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from collections.abc import Sequence
 
 
 class Topology:
-    """Nodes 0 to n - 1 in an order that agrees with every edge.
+    """A topological order of the nodes 0 to n - 1.
 
-    after: by node, where its edges lead. place: by node, its place in the order. added: edges added since
-    the beginning, oldest first.
+    `after` holds each node's successors, `place` its position in the order, and `added` the edges added since
+    construction, oldest first.
     """
 
     def __init__(self, after: list[list[int]], order: Sequence[int]) -> None:
@@ -29,10 +29,12 @@ class Topology:
             self.place[node] = place
         self.added: list[tuple[int, int]] = []
         self.moved: list[int] = []
-        """Nodes that have been moved since somebody emptied this list."""
+        """Nodes moved since the caller last cleared this list."""
 
     def add(self, source: int, target: int) -> list[int] | None:
-        """Adds an edge, or returns the path from `target` to `source` that forbids it."""
+        """Add an edge and return None. If it would close a cycle, return the path from `target` to `source`
+        instead.
+        """
         low = self.place[target]
         if low < self.place[source]:
             came_from = {target: -1}
@@ -46,13 +48,15 @@ class Topology:
         return None
 
     def path(self, start: int, end: int) -> list[int] | None:
-        """A path from one node to another."""
+        """Return a path from `start` to `end`, or None."""
         if self.place[start] > self.place[end]:
             return None
         return self._search(start, end, {start: -1})
 
     def _search(self, start: int, end: int, came_from: dict[int, int]) -> list[int] | None:
-        """The same; came_from: gathers whatever is reached before the place of `end`, with where from."""
+        """Search depth-first from `start` to `end`, recording in `came_from` the parent of each
+        visited node.
+        """
         place, after = self.place, self.after
         high = place[end]
         stack = [start]
@@ -67,7 +71,7 @@ class Topology:
         return None
 
     def _shift(self, source: int, low: int, forward: dict[int, int]) -> None:
-        """Puts whatever leads to `source` before whatever its new edge leads to."""
+        """Reorder the affected region so that `source` and its ancestors precede the nodes in `forward`."""
         place = self.place
         backward = {source}
         stack = [source]
@@ -83,7 +87,7 @@ class Topology:
         self.moved.extend(nodes)
 
     def take_back(self, count: int) -> None:
-        """Removes the edges added last, until `count` of them are left. The order still agrees."""
+        """Remove the newest added edges until `count` remain. The order stays valid."""
         while len(self.added) > count:
             source, target = self.added.pop()
             self.after[source].pop()
@@ -99,8 +103,7 @@ def _path(came_from: dict[int, int], node: int, end: int) -> list[int]:
 
 
 def topological_order(after: Sequence[Sequence[int]], rank: Sequence[int]) -> list[int] | None:
-    """An order that agrees with every edge, of lowest rank first where there is a choice; None where there
-    is a cycle."""
+    """Return a topological order that breaks ties by lowest rank, or None if there is a cycle."""
     waiting = [0] * len(after)
     for targets in after:
         for target in targets:

@@ -1,9 +1,9 @@
-"""Parallel snapshot isolation where the order of versions is not all known.
+"""Decides parallel snapshot isolation when the version order is only partly known.
 
-It excludes G-single: a writer of a key that a reader depends on, by ww and wr edges, is no later than the
-version that was read (Cerone & Gotsman 2018, section 5). An order of the versions is guessed from the order
-of completions; each violation tells which guesses cannot all be right, and every way of giving one up is
-tried.
+The level forbids G-single: if a reader depends on a writer of the key through ww and wr edges, it must read
+that writer's version or a later one (Cerone & Gotsman 2018, section 5). The search guesses a version order
+from completion times. Each violation identifies guesses that cannot all hold, and the search branches on
+which one to reverse.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ from comity.checkers.transactions.orders import LimitReached, Step
 from comity.checkers.transactions.topology import Topology, topological_order
 
 GUESSES = 4_000
-"""Orders of versions that are tried, at most."""
+"""Maximum number of version orders tried."""
 WIDTH = 4096
-"""How many nodes are looked for at a time in `reached`."""
+"""Number of target nodes per bit set in `reachable_pairs`."""
 
 Nodes = tuple[int, int]
 
 
 class _Violation(NamedTuple):
-    """A reader, the writer it missed, the way back, and the guesses that have a part in it."""
+    """A G-single cycle: a reader, the writer it missed, the path back to the reader, and the guessed edges
+    involved.
+    """
 
     reader: int
     writer: int
@@ -35,7 +37,7 @@ class _Violation(NamedTuple):
 
 
 class Visibility:
-    """The search for an order of versions that makes no G-single."""
+    """The search for a version order without a G-single cycle."""
 
     def __init__(
         self,
@@ -61,8 +63,11 @@ class Visibility:
         self.first: list[Step] | None = None
 
     def refutation(self) -> list[Step] | None:
-        """None where some order makes no G-single; else one that the order guessed first makes. Raises
-        `LimitReached`, or whatever `spend` raises."""
+        """Return None if some version order has no G-single cycle, otherwise such a cycle from the first
+        order tried.
+
+        Raises `LimitReached`, or whatever `spend` raises.
+        """
         ways: list[tuple[int, list[list[Nodes]]]] = []
         while True:
             violation = self._violation()
@@ -77,7 +82,7 @@ class Visibility:
                     return self.first
 
     def _advance(self, ways: list[tuple[int, list[list[Nodes]]]]) -> bool:
-        """The next way out of the latest violation."""
+        """Apply the next untried repair of the latest violation. Return False if none is left."""
         count, untried = ways[-1]
         self.topology.take_back(count)
         while untried:
@@ -87,7 +92,7 @@ class Visibility:
         return False
 
     def _violation(self) -> _Violation | None:
-        """A G-single of the order at hand, one with the fewest guesses in it of those of one component."""
+        """Return a G-single cycle of the current order, preferring one with few guessed edges, or None."""
         self.left -= 1
         if self.left < 0:
             raise LimitReached("orders of versions that were tried")
@@ -141,7 +146,9 @@ class Visibility:
         return best
 
     def _guess(self) -> tuple[dict[Nodes, Hashable], dict[Nodes, Nodes | None]]:
-        """The ww edges as the order at hand has them, and all rw edges, each with the guess it rests on."""
+        """Return the guessed ww edges of the current order, and every rw edge with the guess it depends on,
+        if any.
+        """
         place, after = self.topology.place, self.topology.after
         guessed: dict[Nodes, Hashable] = {}
         missed: dict[Nodes, Nodes | None] = {}
@@ -169,7 +176,9 @@ class Visibility:
 
 
 def _ways(guesses: list[Nodes]) -> list[list[Nodes]]:
-    """Each way to give one guess up, those before it kept; the one to try first at the end."""
+    """Return the possible repairs, best last: each keeps a prefix of `guesses` and reverses the
+    next guess.
+    """
     ways = [
         [*((first, second) for first, second in guesses[:number]), (second, first)]
         for number, (first, second) in enumerate(guesses)
@@ -180,8 +189,7 @@ def _ways(guesses: list[Nodes]) -> list[list[Nodes]]:
 def reached(
     order: Sequence[int], following: Callable[[int], Iterable[int]], asked: Sequence[Nodes]
 ) -> list[Nodes]:
-    """Of the pairs `asked`, those whose first node leads to the second. order: of all nodes, agreeing with
-    the edges."""
+    """Return the (source, target) pairs in `queries` that are connected by a path. `order` is topological."""
     wanted = list(dict.fromkeys(target for _, target in asked))
     found: list[Nodes] = []
     for begin in range(0, len(wanted), WIDTH):

@@ -1,4 +1,4 @@
-"""Small models. Each file is one that a user could have written: it has a `MODEL`, and `MUTANTS` by name."""
+"""Example models. Each file has the form of a user's model: a `MODEL`, and buggy variants in `MUTANTS`."""
 
 from comity.explorer.models import abd, commit, election, synod
 

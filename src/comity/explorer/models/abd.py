@@ -1,4 +1,4 @@
-"""A register that any node reads and writes by two majorities (Attiya, Bar-Noy and Dolev 1995)."""
+"""The ABD register: any node reads or writes in two majority phases (Attiya, Bar-Noy and Dolev 1995)."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from comity.explorer import Bounds, Model, Node, Operation, Turn
 
 
 class Copy(NamedTuple):
-    """No value is written twice, so values break ties, and the names of nodes need not."""
+    """A versioned value. Values are unique, so they break version ties without node IDs."""
 
     version: int = 0
     value: int = 0
 
 
 class Replica(NamedTuple):
-    """Only `held` is durable."""
+    """The state of one node. Only `held`, its stored copy, is durable."""
 
     held: Copy = Copy()
     operation: Operation | None = None
@@ -25,7 +25,7 @@ class Replica(NamedTuple):
 
 
 class Abd(Model[Replica]):
-    """Ask a majority for the newest copy; then have a majority store it, or a newer one."""
+    """ABD: query a majority for the newest copy, then store that copy or a newer one on a majority."""
 
     bounds = Bounds(operations=3)
 
@@ -53,7 +53,7 @@ class Abd(Model[Replica]):
         return state
 
     def count(self, turn: Turn, state: Replica, node: Node) -> Replica:
-        """One more node has answered; a majority ends the phase."""
+        """Count a reply from `node`, and end the current phase on a majority."""
         operation, heard = state.operation, state.heard | {node}
         assert operation
         if len(heard) < turn.majority:
@@ -67,13 +67,13 @@ class Abd(Model[Replica]):
         )
 
     def store(self, turn: Turn, operation: Operation, copy: Copy) -> Replica:
-        """The second phase."""
+        """Start the second phase, which stores `copy` on a majority."""
         turn.broadcast(("store", operation, copy))
         return self.count(turn, Replica(copy, operation, "stored", best=copy), turn.node)
 
 
 class NoWriteBack(Abd):
-    """A read answers with the newest copy, though no majority may hold it."""
+    """A mutant whose reads return the newest copy without writing it back to a majority."""
 
     def count(self, turn: Turn, state: Replica, node: Node) -> Replica:
         if state.operation and state.operation.kind == "read" and len(state.heard | {node}) >= turn.majority:

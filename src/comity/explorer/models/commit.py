@@ -8,14 +8,14 @@ from comity.explorer import Bounds, Model, Node, Turn
 
 
 class Party(NamedTuple):
-    """`stage` is durable."""
+    """The state of the coordinator or a participant. Only `stage` is durable."""
 
     stage: str
     prepared: frozenset[Node] = frozenset()
 
 
 class Commit(Model[Party]):
-    """All commit if all have prepared. A node that has not prepared may abort."""
+    """Two-phase commit: all nodes commit if all have prepared, and an unprepared node may abort."""
 
     bounds = Bounds(operations=0, crashes=1, timeouts=2)
 
@@ -48,7 +48,7 @@ class Commit(Model[Party]):
         return state
 
     def end(self, turn: Turn, state: Party, outcome: str) -> Party:
-        """Commit or abort; the coordinator tells the others."""
+        """Decide `outcome` locally and, on the coordinator, broadcast it."""
         turn.decide("the outcome", outcome)
         if state.stage == "collecting":
             turn.broadcast(outcome)
@@ -56,7 +56,7 @@ class Commit(Model[Party]):
 
 
 class Impatient(Commit):
-    """A node that has prepared aborts when it hears nothing."""
+    """A mutant in which a prepared participant aborts on a timeout."""
 
     def timers(self, state: Party) -> list[str]:
         return ["no reply"] if state.stage == "prepared" else super().timers(state)

@@ -8,7 +8,7 @@ from comity.explorer import Bounds, Model, Node, Turn
 
 
 class Voter(NamedTuple):
-    """`term` and `vote` are durable."""
+    """The state of one node. Only `term` and `vote` are durable."""
 
     term: int = 0
     vote: Node | None = None
@@ -16,7 +16,9 @@ class Voter(NamedTuple):
 
 
 class Election(Model[Voter]):
-    """A node whose time is up asks for votes in a new term; each node has one vote a term."""
+    """Raft leader election: on a timeout a node campaigns in a new term, and each node votes once
+    per term.
+    """
 
     bounds = Bounds(operations=0, crashes=1, timeouts=3)
 
@@ -46,7 +48,7 @@ class Election(Model[Voter]):
 
 
 class ForgetsVote(Election):
-    """The term is durable, the vote is not."""
+    """A mutant that persists its term but not its vote."""
 
     def crash(self, turn: Turn, state: Voter) -> Voter:
         return Voter(state.term)

@@ -1,4 +1,6 @@
-"""Single-decree Paxos (Lamport 1998). An operation proposes its number, which is its ballot too."""
+"""Single-decree Paxos (Lamport 1998). Each operation uses its number as both its ballot and its proposed
+value.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +10,18 @@ from comity.explorer import Bounds, Model, Node, Operation, Turn
 
 
 class Vote(NamedTuple):
-    """Ballot 0 stands for none."""
+    """An accepted proposal. Ballot 0 means that none was accepted."""
 
     ballot: int = 0
     value: int = 0
 
 
 class Priest(NamedTuple):
-    """`promised` and `vote` are durable. The rest is of the ballot it leads, until it hears of a higher."""
+    """The state of a combined proposer and acceptor.
+
+    `promised` and `vote` are durable. The other fields track the ballot that it leads, until it sees a higher
+    one.
+    """
 
     promised: int = 0
     vote: Vote = Vote()
@@ -25,7 +31,9 @@ class Priest(NamedTuple):
 
 
 class Synod(Model[Priest]):
-    """Have a majority promise, then have a majority accept the latest value that any of them has accepted."""
+    """Paxos: collect promises from a majority, then have a majority accept the highest-ballot value
+    reported.
+    """
 
     bounds = Bounds(operations=3, clients=3, crashes=1)
     requests = ("proposal",)
@@ -53,11 +61,11 @@ class Synod(Model[Priest]):
         return state
 
     def latest(self, votes: list[Vote]) -> Vote:
-        """The vote to build on."""
+        """Return the vote whose value the proposer must adopt: the one with the highest ballot."""
         return max(votes)
 
     def count(self, turn: Turn, state: Priest, node: Node) -> Priest:
-        """One more node has answered; a majority ends the phase."""
+        """Count a reply from `node`, and end the current phase on a majority."""
         ballot, heard = state.promised, state.heard | {node}
         if len(heard) < turn.majority:
             return state._replace(heard=heard)
@@ -71,14 +79,14 @@ class Synod(Model[Priest]):
 
 
 class AnyVote(Synod):
-    """A proposer builds on the first vote it hears of, not on the latest."""
+    """A mutant whose proposer adopts the first reported vote instead of the one with the highest ballot."""
 
     def latest(self, votes: list[Vote]) -> Vote:
         return next((vote for vote in votes if vote.ballot), Vote())
 
 
 class ForgetsPromise(Synod):
-    """Votes are durable, promises are not."""
+    """A mutant that persists its votes but not its promises."""
 
     def crash(self, turn: Turn, state: Priest) -> Priest:
         return Priest(state.vote.ballot, state.vote)

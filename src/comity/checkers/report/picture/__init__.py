@@ -1,10 +1,9 @@
-"""A history and what is wrong with it as one picture: a static SVG that needs nothing beside itself.
+"""Draws a history and its violation as a self-contained, static SVG timeline.
 
-Time runs to the right, by the order of the events; one lane a process. A bar lies from the invocation of
-an operation to its completion; without a known outcome it is dashed and open, and what failed is struck
-through. Numbers show an order that explains the history, each inside its operation, growing to the right.
-Operations that no order can place are red; those of a cycle are marked, with an arrow from each to the one
-it has to come before.
+Time runs left to right in event order, with one lane per process. Each bar spans an operation's invocation
+and completion; indeterminate operations are dashed and open-ended, and failed ones are struck through.
+Numbered points show a linearization. Operations that cannot be ordered are red, and a dependency cycle is
+drawn with arrows.
 """
 
 from __future__ import annotations
@@ -27,13 +26,12 @@ def picture(
     title: str = "",
     semantics: Semantics | None = None,
 ) -> str:
-    """The picture of `history` and of what was found about it.
+    """Return an SVG of `history` annotated with `found`, an analysis or a single verdict.
 
-    found: an analysis, or a verdict alone. verdict: which one of the analysis to show; by default that
-        on the weakest model that is violated. title: by default says what was found. semantics: those
-        of the analysis, for the order of a history that is linearizable.
-
-    At most `MOST_OPERATIONS` operations are drawn, around what is wrong; the picture says so.
+    `verdict` selects which verdict of an analysis to show; the default is that of the weakest violated model.
+    `title` defaults to a summary of the result. `semantics` must match the analysis, and is used to find a
+    linearization of a valid history. At most `MAX_OPERATIONS` operations around the violation are drawn, and
+    the picture notes any omission.
     """
     shown = verdict or (telling(found) if isinstance(found, Analysis) else found)
     analysis = found if isinstance(found, Analysis) else None

@@ -1,6 +1,6 @@
-"""Arrows between boxes that keep out of the way of the boxes, of one another and of their labels.
+"""Routes arrows between boxes so that they avoid boxes, labels and each other.
 
-Few arrows, so each simply tries a number of ways and takes the one that disturbs least.
+There are few arrows, so each one tries a fixed set of candidate curves and takes the cheapest.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ CHIP_HEIGHT = 18.0
 CHIP_CHARACTER = 7.0
 SAMPLES = 24
 FRACTIONS = (0.5, 0.28, 0.72, 0.12, 0.88)
-"""Where on the side of a box an arrow may begin or end."""
+"""Candidate end points of an arrow, as fractions of a box's width."""
 ALONG = (0.5, 0.4, 0.6, 0.3, 0.7, 0.22, 0.78)
-"""Where along an arrow its label may be."""
+"""Candidate label positions, as fractions of the way along an arrow."""
 SWING = 40.0
-"""How far an arrow between two boxes of one row swings out."""
+"""Control-point offset, in pixels, of an arrow between two boxes in the same row."""
 HEAD = 10.0
 
 
 def chip_width(label: str) -> float:
-    """The width of the label of an arrow."""
+    """Return the width of an arrow's label in pixels."""
     return CHIP_CHARACTER * len(label) + 12
 
 
@@ -36,7 +36,7 @@ class Box(NamedTuple):
     bottom: float
 
     def meets(self, other: Box, room: float = 0.0) -> bool:
-        """Whether the two come closer than `room`."""
+        """Return True if the boxes overlap or are less than `room` apart."""
         return (
             self.left < other.right + room
             and other.left < self.right + room
@@ -45,12 +45,12 @@ class Box(NamedTuple):
         )
 
     def holds(self, x: float, y: float, room: float = 0.0) -> bool:
-        """Whether a point lies inside, or closer than `room`."""
+        """Return True if the point is inside the box or less than `room` from it."""
         return self.left - room < x < self.right + room and self.top - room < y < self.bottom + room
 
 
 class Arrow(NamedTuple):
-    """From one box to another, by their names."""
+    """A labelled arrow between two boxes, identified by their keys."""
 
     source: int
     target: int
@@ -58,7 +58,7 @@ class Arrow(NamedTuple):
 
 
 class Way(NamedTuple):
-    """How an arrow is drawn: SVG paths of its line and its head, and where its label is."""
+    """A routed arrow: the SVG paths of its line and head, and the box of its label."""
 
     arrow: Arrow
     path: str
@@ -67,7 +67,9 @@ class Way(NamedTuple):
 
 
 class _Curve(NamedTuple):
-    """A cubic Bezier curve, its points, and its two ends' places on their boxes."""
+    """A candidate cubic Bezier curve: its control points, sampled points, and attachment points on
+    the boxes.
+    """
 
     corners: tuple[tuple[float, float], ...]
     points: list[tuple[float, float]]
@@ -75,7 +77,7 @@ class _Curve(NamedTuple):
 
 
 def route(arrows: Sequence[Arrow], boxes: Mapping[int, Box]) -> list[Way]:
-    """A way for every arrow between two different boxes, short ones first."""
+    """Route every arrow between two distinct boxes, giving the shortest arrows first choice."""
     drawn: list[_Curve] = []
     chips: list[Box] = []
     ways: dict[Arrow, Way] = {}
@@ -144,7 +146,7 @@ def _at(corners: tuple[tuple[float, float], ...], t: float) -> tuple[float, floa
 def _cost(
     curve: _Curve, arrow: Arrow, boxes: Mapping[int, Box], drawn: Sequence[_Curve], chips: Sequence[Box]
 ) -> float:
-    """How much a way disturbs: through boxes and labels, across and along other arrows, long."""
+    """Return the penalty of a curve for its length and for crossing boxes, labels and other arrows."""
     first, last = curve.points[0], curve.points[-1]
     cost = math.dist(first, last) / 60
     inner = curve.points[1:-1]
@@ -162,7 +164,7 @@ def _cost(
                 if (name, above) == (other_name, other_above) and abs(x - u) < 18:
                     cost += 15
     if boxes[arrow.source].top == boxes[arrow.target].top:
-        # From the near end of one to the near end of the other.
+        # Within a row, prefer connecting the facing ends of the two boxes.
         cost += abs(first[0] - last[0]) / 20
     return cost
 
@@ -181,7 +183,7 @@ def _chip_cost(chip: Box, boxes: Mapping[int, Box], drawn: Sequence[_Curve], chi
 
 
 def _path(curve: _Curve) -> str:
-    """The line, which ends where the head begins."""
+    """Return the SVG path of the line, shortened to end at the arrowhead."""
     (x1, y1), (a, b), (c, d), (x2, y2) = curve.corners
     ux, uy = _direction(curve)
     x, y = x2 - ux * (HEAD - 2), y2 - uy * (HEAD - 2)
@@ -196,7 +198,7 @@ def _head(curve: _Curve) -> str:
 
 
 def _direction(curve: _Curve) -> tuple[float, float]:
-    """Which way it points at its end: straight up or down, as its last corners lie."""
+    """Return the unit tangent at the end of the curve, which points straight up or down."""
     (c, d), (x, y) = curve.corners[2:]
     length = math.dist((c, d), (x, y)) or 1.0
     return (x - c) / length, (y - d) / length

@@ -1,4 +1,4 @@
-"""The SVG of what is shown."""
+"""Renders a laid-out history as SVG."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ WORDS_OF_KINDS = {
     "session": "one process ran A, then B",
     "real-time": "A ended before B began",
 }
-"""What the label of an arrow from A to B says."""
+"""The legend text for each kind of edge from A to B."""
 
 
 def draw(shown: Shown) -> str:
-    """The whole picture."""
+    """Return the complete SVG document."""
     return _Drawing(shown).svg()
 
 
@@ -58,7 +58,7 @@ class _Drawing:
             text(MARGIN, 38, self.shown.title, "title"),
             *self._header(),
             *self._lanes(),
-            # Behind the bars: an arrow that has to pass one does not strike its label out.
+            # Draw arrows under the bars, so that they never strike through a bar's label.
             *(path(way.path, class_="halo") for way in ways),
             *(path(way.path, class_="arrow") for way in ways),
             *(path(way.head, class_="head") for way in ways),
@@ -70,7 +70,9 @@ class _Drawing:
         return document(self.width, height, self.shown.title, parts, STYLE, DARK)
 
     def _pill_rows(self) -> list[list[tuple[str, str, float, float]]]:
-        """Rows of (words, colour, x, width); a group that does not fit begins a row."""
+        """Wrap the header badges into rows of (text, colour, x, width). A group that does not fit starts a
+        new row.
+        """
         rows: list[list[tuple[str, str, float, float]]] = [[]]
         x = MARGIN
         pills = self.shown.pills()
@@ -164,8 +166,11 @@ class _Drawing:
                 yield from _cross((box.left + box.right) / 2, box.top - 1)
 
     def _points(self) -> dict[int, float]:
-        """Where in its bar each operation of the order takes effect: as far left as the order lets it,
-        and as far right, and between; so the points grow with the order."""
+        """Return the x coordinate of each linearization point, by operation index.
+
+        Each point is about midway between its earliest and latest feasible position, and x never decreases
+        along the order.
+        """
         drawn = [self.bars[index].box for index in self.shown.order if index in self.bars]
         earliest, latest = [], []
         at = 0.0
@@ -181,13 +186,13 @@ class _Drawing:
         for index, low, high in zip(
             (i for i in self.shown.order if i in self.bars), earliest, latest, strict=True
         ):
-            # A little apart from the one before, where there is room.
+            # Keep some distance from the previous point if there is room.
             x = max(min(max((low + high) / 2, x + 18), high), x)
             points[index] = x
         return points
 
     def _ways(self) -> list[Way]:
-        """The arrows of the cycle."""
+        """Route the arrows of the dependency cycle."""
         wanted = [
             Arrow(edge.source.index, edge.target.index, _kind_of(edge))
             for edge in self.shown.cycle
@@ -197,7 +202,7 @@ class _Drawing:
         return route(list(dict.fromkeys(wanted)), boxes)
 
     def _legend(self, y: float) -> tuple[list[Markup], float]:
-        """What the marks mean, only those that occur; and the height of the whole."""
+        """Return the legend for the symbols in use, and the total height of the picture."""
         parts: list[Markup] = []
         right = self.width - MARGIN
         parts += [
@@ -215,7 +220,7 @@ class _Drawing:
         return parts, y + 26
 
     def _signs(self) -> Iterator[tuple[list[Markup], str, float]]:
-        """(sign, what it means, how far the words are from its left)."""
+        """Yield (symbol, caption, caption offset) for each legend entry."""
         order, violation = self.shown.order, self.shown.violation
         if order:
             words = "longest valid order" if violation else "a valid order"
@@ -239,27 +244,27 @@ class _Drawing:
 
 
 def _badge(x: float, y: float, number: int) -> list[Markup]:
-    """A number in the order."""
+    """Draw an operation's number in the linearization."""
     half = max(8.5, 5 + 3.4 * len(str(number)))
     ground = rect(x - half, y - 8.5, 2 * half, 17, rx=8.5, class_="badge")
     return [ground, text(x, y + 4, str(number), "number")]
 
 
 def _cross(x: float, y: float) -> list[Markup]:
-    """The mark of what cannot be ordered."""
+    """Draw the cross that marks an operation which cannot be ordered."""
     tick = path(f"M{x - 3:.1f} {y - 3:.1f}l6 6m0 -6l-6 6", class_="tick")
     return [circle(x, y, 8.5, class_="cross"), tick]
 
 
 def _chip(left: float, top: float, words: str) -> list[Markup]:
-    """The label of an arrow."""
+    """Draw the label of an arrow."""
     wide = chip_width(words)
     ground = rect(left, top, wide, CHIP_HEIGHT, rx=9, class_="chip")
     return [ground, text(left + wide / 2, top + 13, words, "kind")]
 
 
 def _kind_of(edge: Edge) -> str:
-    """The label of a step, in the words of dependency graphs where it was derived."""
+    """Return an edge's label, mapping derived constraints to the dependency names rw and ww."""
     if edge.kind == "process":
         return "session"
     if edge.kind == "initial":
@@ -270,7 +275,7 @@ def _kind_of(edge: Edge) -> str:
 
 
 def _whole(o: Operation) -> str:
-    """Everything about an operation, for those who point at it."""
+    """Return the tooltip text of an operation."""
     said = "" if o.outcome is not Outcome.OK else f" → {json.dumps(thaw(o.result), default=str)}"
     end = "" if o.completed is None else f" to {o.completed}"
     asked = json.dumps([thaw(o.key), thaw(o.value)], default=str)

@@ -1,4 +1,4 @@
-"""The labels of pictures: operations and values in few words, and how wide words will be."""
+"""Short labels for operations and values, and estimates of their rendered width."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from comity.checkers.history import Operation, Outcome, Process, Table, thaw
 
 CHARACTER = 7.85
-"""The width of a character of a label: those of all usual monospaced fonts are 0.6 of their size, 13."""
+"""Width of a label character in pixels: common monospaced fonts are about 0.6 of the font size, here 13."""
 PADDING = 12.0
 LINE_CHARACTERS = 26
 NARROW_CHARACTERS = 16
@@ -19,13 +19,13 @@ NAME_CHARACTERS = 16
 READS = frozenset({"read", "get", "r", "GET"})
 
 _EMPTY_HANDED = READS | {"dequeue", "pop", "poll"}
-"""Operations whose answer "nothing" says something."""
+"""Operations for which a nil result is meaningful and so is shown."""
 _NARROW = frozenset("ijl.,:;'|!()[]- ftr")
 _WIDE = frozenset("mwMW@→")
 
 
 def label_of(o: Operation, narrow: bool) -> list[str]:
-    """An operation in as few words as will do: `write x 1`, `read x → 1`, `r x [1]  append y 2`."""
+    """Return the lines of an operation's label: `write x 1`, `read x → 1`, `r x [1]  append y 2`."""
     ok = o.outcome is Outcome.OK
     steps = o.result if ok and isinstance(o.result, tuple) else o.value
     if o.f in {"txn", "transaction"} and isinstance(steps, tuple) and all(map(_is_step, steps)):
@@ -42,17 +42,17 @@ def label_of(o: Operation, narrow: bool) -> list[str]:
 
 
 def room_of(o: Operation, narrow: bool) -> float:
-    """The width of a bar that holds the label."""
+    """Return the minimum width of a bar that fits the operation's label."""
     return CHARACTER * max(map(_columns_of, label_of(o, narrow))) + 2 * PADDING
 
 
 def name_of(process: Process) -> str:
-    """The name of a lane."""
+    """Return the label of a process's lane."""
     return f"process {process}" if isinstance(process, int) else shortened(process, NAME_CHARACTERS)
 
 
 def width_of(words: str, *, bold: bool = False) -> float:
-    """How wide words are at size 12 or 13, in any usual font without serifs: rather too much."""
+    """Estimate the width of `words` in a 12 or 13 px sans-serif font, erring on the wide side."""
     width = 0.0
     for character in words:
         if character in _NARROW:
@@ -65,7 +65,7 @@ def width_of(words: str, *, bold: bool = False) -> float:
 
 
 def _columns_of(text: str) -> int:
-    """How many characters wide a text is: some scripts take twice the room."""
+    """Return the display width of `text` in columns; East Asian wide characters count as two."""
     return sum(2 if unicodedata.east_asian_width(character) in "WF" else 1 for character in text)
 
 
@@ -80,7 +80,7 @@ def _step(step: Any, ok: bool) -> str:
 
 
 def _lines(pieces: list[str], narrow: bool) -> list[str]:
-    """Pieces side by side, in lines that are not too long; what does not fit is left out."""
+    """Wrap `pieces` into at most `MAX_LINES` lines, ending with an ellipsis if some do not fit."""
     most = NARROW_CHARACTERS if narrow else LINE_CHARACTERS
     lines: list[str] = []
     for piece in pieces:
@@ -94,7 +94,7 @@ def _lines(pieces: list[str], narrow: bool) -> list[str]:
 
 
 def _value(value: Any) -> str:
-    """A value as short as it may be: a word as it is, a list as `[1 2]`."""
+    """Format a value compactly: simple strings without quotes, lists as `[1 2]`."""
     if value is None:
         return "nil"
     if isinstance(value, str):
@@ -107,12 +107,12 @@ def _value(value: Any) -> str:
         items = list(map(_value, (value if isinstance(value, tuple) else thaw(value))[-VALUE_CHARACTERS:]))
         left = len(value)
         while len(items) > 1 and len(" ".join(items)) > VALUE_CHARACTERS - 4:
-            # The end of a list is where it is new.
+            # Keep the end of the list, which has the newest elements.
             items = items[1:]
         return ("[" if len(items) == left else "[… ") + " ".join(items) + "]"
     return shortened(json.dumps(value, default=str), VALUE_CHARACTERS)
 
 
 def shortened(text: str, most: int) -> str:
-    """At most so many characters."""
+    """Truncate `text` to `most` characters, including an ellipsis."""
     return text if len(text) <= most else text[: most - 1] + "…"

@@ -1,7 +1,7 @@
-"""Where everything in a picture lies.
+"""Computes the coordinates of a timeline picture.
 
-An event lies right of those before it, and every bar is as long as its label: so no label overflows, and
-no two bars of a row overlap.
+Each event is placed to the right of all earlier ones, and each bar is at least as wide as its label, so
+labels never overflow and bars in a row never overlap.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from comity.checkers.report.picture.shown import Shown
 
 FAULT_CHARACTERS = 24
 MOST_PERMUTED = 5
-"""Of how many processes of a cycle the best order is looked for."""
+"""Maximum number of processes in a cycle for which all lane orders are tried."""
 GAVE_UP = "no reply"
 LEAP = 8
-"""Where more events than this are left out between two, a line says so."""
+"""A break line is drawn where the indices of two adjacent drawn events differ by more than this."""
 
 LEAST_WIDTH = 720.0
 MOST_WIDTH = 900.0
-"""Labels of what would be wider than this are broken into two lines."""
+"""If the picture would be wider than this, labels are wrapped."""
 MARGIN = 24.0
 STEP = 24.0
-"""The least distance between two events."""
+"""Minimum horizontal distance between two events, in pixels."""
 BAR = 30.0
 LINE = 17.0
 GAP = 24.0
@@ -35,20 +35,20 @@ GAP_OF_ARROWS = 56.0
 
 
 class Bar(msgspec.Struct):
-    """An operation and where it is drawn."""
+    """An operation with its label and position."""
 
     operation: Operation
     lines: list[str]
     box: Box
     tick: float | None
-    """Where its client gave up, if it did."""
+    """The x coordinate at which the client timed out, if it did."""
     kind: str
 
 
 class Layout:
-    """The places of bars, names and faults below a header of that size.
+    """The positions of the bars, lane labels and fault markers below the header.
 
-    left, width, bottom: where the lanes begin, how wide all is, where the last lane ends.
+    `left` is where the lanes start, `width` is the total width, and `bottom` is the end of the last lane.
     """
 
     def __init__(self, shown: Shown, header_width: float, header_bottom: float) -> None:
@@ -66,8 +66,7 @@ class Layout:
         self._place()
 
     def _place(self) -> None:
-        """Give every operation its bar. An event lies right of those before it, and every bar is as long
-        as its label: so no label overflows, and no two bars of a row overlap."""
+        """Compute the bar of every operation and the positions of lane labels, faults and breaks."""
         processes = list(dict.fromkeys(o.process for o in self.shown.operations))
         names = [*map(name_of, processes), *(["faults"] if self.shown.faults else [])]
         self.left = MARGIN + max((width_of(name) for name in names), default=0.0) + 18
@@ -102,20 +101,21 @@ class Layout:
         ]
 
     def _gaps(self, rows: list[list[Operation]]) -> list[float]:
-        """The room above, between and below the rows: more of it where there are arrows."""
+        """Return the vertical gaps above, between and below the rows, widened where arrows pass."""
         where = {o.index: number for number, row in enumerate(rows) for o in row}
         gaps = [GAP] * (len(rows) + 1)
         for edge in self.shown.cycle:
             if edge.source.index in where and edge.target.index in where:
                 first, last = sorted((where[edge.source.index], where[edge.target.index]))
-                # An arrow within a row may swing out on either side.
+                # An arrow within one row may curve above or below it.
                 for gap in range(first + 1, last + 1) if first < last else (first, first + 1):
                     gaps[gap] = GAP_OF_ARROWS
         return gaps
 
     def _in_order(self, processes: list[Process], x: dict[int, float], right: float) -> list[Process]:
-        """The processes from top to bottom: as they come, those of a cycle so that few bars lie between
-        the two ends of an arrow."""
+        """Return the top-to-bottom lane order, permuting the processes of a cycle so that arrows cross few
+        bars.
+        """
         drawn = {o.index: o for o in self.shown.operations}
         ends = [
             (drawn[edge.source.index], drawn[edge.target.index])
@@ -147,7 +147,7 @@ class Layout:
         return [*above, *min(itertools.permutations(block), key=between), *below]
 
     def _rows(self, process: Process) -> list[list[Operation]]:
-        """The rows of a process: one, unless it went on after an operation of unknown outcome."""
+        """Split a process's operations into rows, starting a new one after each indeterminate operation."""
         rows: list[list[Operation]] = []
         for o in self.shown.operations:
             if o.process == process:
@@ -159,7 +159,7 @@ class Layout:
         return rows
 
     def _columns(self) -> tuple[dict[int, float], float]:
-        """The x of every event, and the right end of the lanes."""
+        """Return the x coordinate of each event, and the right end of the lanes."""
         needs: dict[int, list[tuple[int, float]]] = {}
         places = {place for place, _ in self.shown.faults}
         for o in self.shown.operations:
@@ -186,7 +186,7 @@ class Layout:
         return x, right
 
     def _stretched(self, x: dict[int, float], right: float) -> tuple[dict[int, float], float]:
-        """The same, over the least width there is."""
+        """Stretch the coordinates to fill the minimum picture width."""
         room = self.least_width - MARGIN - self.left
         if right - self.left < room:
             stretch = room / (right - self.left)
@@ -201,5 +201,5 @@ def is_open(o: Operation) -> bool:
 
 
 def span(o: Operation, x: dict[int, float], right: float) -> tuple[float, float]:
-    """From where to where an operation is drawn."""
+    """Return the left and right x coordinates of an operation's bar."""
     return x[o.invoked], right if o.completed is None or is_open(o) else x[o.completed]

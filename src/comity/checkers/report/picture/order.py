@@ -1,4 +1,4 @@
-"""An order that explains a small history, for a picture: the checkers say that there is one, not which."""
+"""Finds a linearization of a small valid history to draw; the checkers only report that one exists."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from comity.checkers.linearizability import split_by_object
 from comity.checkers.linearizability.problem import NEVER, Problem, problem_of
 
 MOST_STEPS = 20_000
-"""How many operations are tried, for one object, before the picture does without an order."""
+"""Search steps allowed per object before the picture is drawn without a linearization."""
 
 
 def order_of(data_type: DataType, history: History) -> tuple[Operation, ...]:
-    """A linearization of the whole history; empty where none is found with little effort.
+    """Return a linearization of the whole history, or an empty tuple if a short search finds none.
 
-    Operations of unknown outcome are in it only where their effect is needed. Orders of the objects are
-    merged by real time, which always succeeds (Herlihy & Wing 1990, theorem 1: locality).
+    Indeterminate operations are tried last. The per-object orders are merged by real time, which always
+    succeeds (Herlihy & Wing 1990, theorem 1: locality).
     """
     objects = split_by_object(data_type, history).values()
     problems = [problem_of(data_type, operations) for operations in objects]
@@ -32,7 +32,9 @@ def order_of(data_type: DataType, history: History) -> tuple[Operation, ...]:
 
 
 def _order_of_object(problem: Problem) -> list[Operation] | None:
-    """Wing & Gong 1993, with Lowe's memory: enough for what fits into a picture."""
+    """Linearize one object with a plain Wing & Gong search and Lowe's memoization, which suffices at this
+    size.
+    """
     operations = [*problem.required, *problem.optional]
     actions = [*problem.actions, *problem.optional_actions]
     returned = [*problem.returned, *[NEVER] * len(problem.optional)]
@@ -69,7 +71,7 @@ def _order_of_object(problem: Problem) -> list[Operation] | None:
 
 
 def _merged(chains: list[list[Operation]], required: set[int]) -> tuple[Operation, ...]:
-    """One order of all: next is the head of a chain before which nothing else has to come."""
+    """Merge the per-object linearizations into one order that respects real time."""
     left = [list(chain) for chain in chains if chain]
     merged: list[Operation] = []
     while left:

@@ -1,4 +1,4 @@
-"""What a picture shows: which verdict, which operations, and how each of them is marked."""
+"""Selects the verdict and operations that a picture shows, and how each operation is highlighted."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Edge, Status, Verdict
 
 MOST_OPERATIONS = 36
-"""What fits into a picture. Of a longer history the witness and what lies around it is drawn."""
+"""Maximum operations in a picture. For a longer history, the witness and its neighbours are drawn."""
 NEIGHBOURS = 8
-"""How many operations around the witness of a longer history are drawn with it."""
+"""Number of nearby operations drawn with the witness of a long history."""
 LAST_OF_WITNESS = 10
-"""How many operations at the end of a long witness are."""
+"""Number of operations drawn from the end of a long witness."""
 MOST_FAULTS = 6
 
 
 def telling(analysis: Analysis) -> Verdict | None:
-    """The violation to look at: the first one of the weakest violated model; None where there is none."""
+    """Return the first violation of the weakest violated model, or None if there is no violation."""
     violations = [verdict for verdict in analysis.verdicts if verdict.status is Status.VIOLATION]
     violated = {verdict.model for verdict in violations if verdict.model in MODELS}
     weakest = [name for name in MODELS if name in violated and not (weaker_than(name) - {name}) & violated]
@@ -35,11 +35,11 @@ def telling(analysis: Analysis) -> Verdict | None:
 
 
 class Shown:
-    """The part of a history that is drawn.
+    """The part of a history that a picture shows.
 
-    verdict: the one it is about, where there is one. violation: whether that is one. cycle: the steps drawn
-    as arrows. stuck: the operations, by index, that cannot be ordered. order: the numbers of those that can.
-    faults: those in the part drawn, with their places.
+    `violation` is True if `verdict` is a violation. `cycle` holds the edges drawn as arrows, `stuck` the
+    indices of operations that cannot be ordered, `order` each ordered operation's number, and `faults` the
+    visible nemesis events with their indices.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class Shown:
         return words[:1].upper() + words[1:]
 
     def _cycle(self) -> tuple[Edge, ...]:
-        """The verdict's own cycle, or that of another verdict about the same operations."""
+        """Return the verdict's cycle, or else that of another verdict about the same operations."""
         if self.verdict is None or self.verdict.cycle or self.analysis is None:
             return self.verdict.cycle if self.verdict is not None else ()
         witness = {o.index for o in self.verdict.witness}
@@ -82,7 +82,9 @@ class Shown:
         return ()
 
     def _stuck(self) -> set[int]:
-        """What cannot be ordered: as the verdict says, or else the answer that nothing explains."""
+        """Return the indices of operations that cannot be ordered: the verdict's own, or else the unexplained
+        responses.
+        """
         verdict = self.verdict
         if verdict is None or not self.violation or self.cycle or verdict.stuck:
             return {o.index for o in verdict.stuck} if verdict is not None else set()
@@ -94,8 +96,9 @@ class Shown:
         return {o.index for o in answered} if aborted else set()
 
     def _telling_operations(self) -> list[Operation]:
-        """The operations that a violation in a long history is about: its cycle; or what cannot be
-        ordered, the writes of what was read there, and the end of the witness."""
+        """Return the operations central to the violation: its cycle, or else the stuck operations, the writes
+        that they read, and the end of the witness.
+        """
         verdict = self.verdict
         if verdict is None or not self.violation:
             return []
@@ -131,7 +134,9 @@ class Shown:
         return sorted(about, key=lambda o: o.index)
 
     def _order(self, semantics: Semantics) -> dict[int, int]:
-        """The numbers of the operations in the order that explains them, or that gets furthest."""
+        """Map operation indices to their 1-based positions in the linearization or the longest
+        partial order.
+        """
         order: Sequence[Operation] = ()
         if self.cycle:
             return {}
@@ -145,7 +150,7 @@ class Shown:
             try:
                 order = order_of(data_type_named(self.analysis.data_type, semantics), self.history)
             except CheckerError:
-                # A type of the caller's own, whose rules are not known here.
+                # The data type is user-defined, so it cannot be looked up by name.
                 order = ()
         return {o.index: number for number, o in enumerate(order, 1)}
 
@@ -163,7 +168,7 @@ class Shown:
         return [fault for fault in self.history.faults if first <= fault[0] <= last][:MOST_FAULTS]
 
     def kind(self, o: Operation) -> str:
-        """How an operation is coloured: stuck, marked, aside, or as any other."""
+        """Return the operation's CSS class: "stuck", "marked", "aside" or ""."""
         if o.index in self.stuck:
             return "stuck"
         if self.verdict is None or not self.violation:
@@ -176,7 +181,7 @@ class Shown:
         return "" if self.verdict.linearization else "marked"
 
     def pills(self) -> list[tuple[str, str]]:
-        """What was found in a few words, each with its colour; words without one begin a group."""
+        """Return the header badges as (text, colour). An entry without a colour is the heading of a group."""
         pills: list[tuple[str, str]] = []
         verdict, analysis = self.verdict, self.analysis
         if verdict is not None and self.violation:

@@ -1,4 +1,4 @@
-"""How the parts of a history look; see `comity.svg` for what all pictures share."""
+"""The CSS of history pictures. Styles common to all pictures are in `comity.svg`."""
 
 STYLE = (
     "text{font-size:13px;fill:#212529}.dim{font-size:12px;fill:#495057}.name{font-weight:600}"
@@ -41,4 +41,4 @@ DARK = {
     "#7a5500": "#ffdf91",
     "#c2410c": "#fb8b4b",
 }
-"""Colour on a light page -> colour on a dark one, beside those of all pictures."""
+"""Maps light-mode colours to dark-mode colours, in addition to the common mapping."""
