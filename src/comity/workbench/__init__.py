@@ -1,12 +1,15 @@
-"""Programs in any language, under comity's network, faults and checkers. They speak Maelstrom's protocol.
+"""A Maelstrom-compatible workbench: tests programs in any language with comity's network, faults and
+checkers.
 
     result = run("node.py", "lin-kv", Settings(faults=("partition",)), folder="results/first")
     print(result.status, result.explanation)
 
-`bench` is one run without I/O: lines and the time go in, lines and orders come out. It owns the `network`,
-the `services`, the `clients` and the `faults`. `shell` drives it with `processes`, by the real clock or by a
-virtual one. `result` judges a run, and `report` writes its page. A workload is a file in `workloads` and a
-line in its table; one's own is a subclass of `Workload`, given to `run` in place of a name.
+`harness` is the sans-I/O state machine of one run. It owns the `network`, `services`, `clients` and `faults`.
+`driver` connects it to real `processes`, using the real or a virtual clock. `result` computes the verdict,
+and `report` writes the HTML report.
+
+A built-in workload is a module in `workloads`, listed in `WORKLOADS`. For a custom workload, subclass
+`Workload` and pass the class to `run`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""One run, without I/O. A shell gives it lines and the time, and takes the inboxes and the orders."""
+"""The sans-I/O state machine of one workbench run.
+
+The I/O driver supplies the time and the nodes' output, and drains the nodes' inboxes and the process
+commands.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +21,13 @@ from comity.workbench.settings import FAULTS, NEVER, Fault, Settings, nanosecond
 from comity.workbench.workloads.base import FINAL, Workload
 
 GREETER = "c0"
-"""The client that sends init."""
+"""The client ID that sends `init`."""
 FINAL_SECONDS = 30
-"""What all final requests may take, beside the time-outs of one."""
+"""Time allowed for all final requests, in addition to the timeouts of one request's attempts."""
 
 
 class Greeting(msgspec.Struct):
-    """What a node that starts still has to answer, the first of it by a deadline."""
+    """The startup requests that a node has yet to acknowledge, and the deadline and msg_id of the first."""
 
     bodies: list[Body]
     deadline_ns: int = NEVER
@@ -31,7 +35,10 @@ class Greeting(msgspec.Struct):
 
 
 class Bench:
-    """Time begins at 0. Its methods raise `Misbehaved`."""
+    """Runs the phases of one test: startup, load with faults, settling, and final requests.
+
+    Time starts at 0. Methods raise `NodeError` if a program breaks the protocol.
+    """
 
     def __init__(self, settings: Settings, workload: Workload) -> None:
         self.settings, self.workload = settings, workload
@@ -41,7 +48,7 @@ class Bench:
         self.now_ns = 0
         self.done = False
         self.orders: list[tuple[str, str]] = []
-        """For the shell: start, kill, pause or resume, and a node."""
+        """Commands for the I/O driver, as (action, node). The action is start, kill, pause or resume."""
         self.paused: set[str] = set()
         self._starting: dict[str, Greeting] = {}
         self._story = self._phases()
@@ -49,20 +56,21 @@ class Bench:
 
     @property
     def deadline_ns(self) -> int:
-        """When `advance` is to be called at the latest."""
+        """Return the time by which `advance` must be called."""
         greetings = (each.deadline_ns for node, each in self._starting.items() if node not in self.paused)
         return min(self._story_ns, self.network.deadline_ns, self.clients.deadline_ns, *greetings)
 
     def hear(self, now_ns: int, node: str, lines: Sequence[bytes]) -> None:
-        """Take the lines that a node has printed."""
+        """Send the lines that a node has printed into the network."""
         network = self.network
         before = network.sent(node, "nodes") if node in network.down else None
         network.send(now_ns, node, lines)
         if before is not None and network.sent(node, "nodes") > before:
-            network.down.discard(node)  # It asks its peers before it answers init, so it must hear them.
+            # It is contacting peers before answering init, so it must get their replies.
+            network.down.discard(node)
 
     def advance(self, now_ns: int) -> None:
-        """Do everything that is due."""
+        """Advance the clock to `now_ns`, and process the messages, requests and deadlines that are due."""
         self.now_ns = now_ns
         self._deliver()
         for client, line in self.clients.advance(now_ns, {*self.network.down, *self._starting}):
@@ -79,7 +87,9 @@ class Bench:
                 )
 
     def _phases(self) -> Iterator[int]:
-        """The run from beginning to end. It is resumed at every turn, and yields when it must be."""
+        """Step through the phases of the run. Every `advance` resumes the generator, which yields its next
+        deadline.
+        """
         settings, clients = self.settings, self.clients
         for node in settings.names:
             self._start(node)
@@ -108,7 +118,8 @@ class Bench:
         self.done = True
 
     def _until(self, time_ns: int) -> Iterator[int]:
-        yield time_ns  # Even where it has passed: the shell carries out one step's orders before the next.
+        # Yield even if the time has passed, so that the driver runs one step's commands before the next step.
+        yield time_ns
         while self.now_ns < time_ns:
             yield time_ns
 
@@ -183,7 +194,7 @@ class Bench:
 
     def _serve(self, message: Message) -> None:
         name, request = message.receiver, message.opened()
-        if request.src in self.services:  # Two services would answer one another for ever.
+        if request.src in self.services:  # Otherwise two services would reply to each other forever.
             raise Misbehaved(
                 message.sender, f"used the name of a service as src:\n  {printable(message.line)}"
             )

@@ -1,4 +1,4 @@
-"""Clients follow the scripts of a workload, one request at a time each, and record what they are told."""
+"""Simulated clients that run a workload's scripts, one request at a time each, and record the history."""
 
 from __future__ import annotations
 
@@ -26,35 +26,35 @@ from comity.workbench.workloads.base import Request, Script, Workload
 FINAL_ATTEMPTS = 5
 RETRY_NS = 200_000_000
 CATCH_UP_NS = 20_000_000
-"""Requests that could not be made in time are made up for, but not those of longer ago."""
+"""Maximum backlog of the request schedule. Requests that are overdue by more than this are skipped."""
 KINDS_OF_ERROR = 20
 
 
 class Client(msgspec.Struct):
-    """It speaks to one node."""
+    """The state of one client, which is bound to a single node."""
 
     name: str
     node: str
     script: Script
     final: bool = False
     result: Any = None
-    """Of its last request, for the script."""
+    """The result of the last request, to be sent into the script."""
     again: Request | None = None
-    """A final request that has failed."""
+    """A failed final request that is waiting to be retried."""
     failures: int = 0
     number: int = 0
-    """The msg_id of its last request."""
+    """The msg_id of the last request."""
     unknown: int = 0
-    """How many of its operations have an unknown outcome. It is a new process of the history after each."""
+    """Number of indeterminate operations so far. The client becomes a new history process after each one."""
 
     @property
     def process(self) -> str:
-        """Its name in the history."""
+        """Return the client's current process name in the history."""
         return f"{self.node}/{self.name}" + (f".{self.unknown}" if self.unknown else "")
 
 
 class Clients:
-    """All clients of a run: those of the load, and one at each node for the final requests."""
+    """All clients of a run: the load generators, plus one per node for the final requests."""
 
     def __init__(self, settings: Settings, workload: Workload) -> None:
         self.settings = settings
@@ -66,12 +66,12 @@ class Clients:
             node = settings.names[number % settings.nodes]
             self._add(node, workload.requests(node, SeededRng(settings.seed, f"client {number}")), False)
         self.unfinished = settings.names if workload.settles else []
-        """The nodes that have not answered all their final requests."""
+        """The nodes that have not yet answered all their final requests."""
         for node in self.unfinished:
             self._add(node, workload.final(node), True)
         self.idle: list[Client] = []
         self.waiting: dict[str, tuple[Request, int]] = {}
-        """Client -> its request and when that times out; the earliest first."""
+        """Maps each waiting client to its request and timeout deadline, earliest deadline first."""
         self._next_ns = NEVER
         self._stream = SeededRng(settings.seed, "pace")
 
@@ -81,21 +81,23 @@ class Clients:
 
     @property
     def deadline_ns(self) -> int:
-        """When the next request is made or times out."""
+        """Return the time at which the next request is sent or times out."""
         timeout_ns = next((at_ns for _, at_ns in self.waiting.values()), NEVER)
         return min(timeout_ns, self._next_ns if self.idle else NEVER)
 
     def begin(self, now_ns: int, *, final: bool) -> None:
-        """Start the load, or the final requests."""
+        """Start the load clients or, if `final`, the final-request clients."""
         self.idle = [client for client in self.all.values() if client.final == final]
         self._next_ns = now_ns
 
     def stop(self) -> None:
-        """Make no more requests."""
+        """Stop sending new requests."""
         self._next_ns = NEVER
 
     def advance(self, now_ns: int, absent: Collection[str]) -> list[tuple[str, bytes]]:
-        """Time requests out, and return new ones as (client, line). Clients of absent nodes miss a turn."""
+        """Time out overdue requests, and return new ones as (client, line). Clients of `absent` nodes are
+        skipped.
+        """
         for name in [name for name, (_, at_ns) in self.waiting.items() if at_ns <= now_ns]:
             self._fail(now_ns, self.all[name], "no answer in time", definite=False)
         asked, skipped = [], []
@@ -118,7 +120,7 @@ class Clients:
         return asked
 
     def receive(self, now_ns: int, message: Message) -> None:
-        """Take an answer. One that is late or repeated is ignored; a malformed one raises `Misbehaved`."""
+        """Handle a reply. A late or duplicate reply is ignored; a malformed one raises `NodeError`."""
         client, body = self.all[message.receiver], message.opened().body
         try:
             number = body.get("in_reply_to")

@@ -1,4 +1,4 @@
-"""Which faults a run has. They follow from its settings alone, whatever the program does."""
+"""The fault schedule of a run. It depends only on the settings, never on the program's behaviour."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from comity.workbench.settings import Fault, Settings
 
 
 def plan(settings: Settings) -> Iterator[Fault]:
-    """Each fault has calm before and after it. Every kind happens, however short the run is."""
+    """Yield the run's faults, with a fault-free period around each generated one. Every requested kind
+    occurs.
+    """
     yield from settings.schedule
     if not settings.faults:
         return
@@ -32,13 +34,13 @@ def _others(fault: Fault, names: Sequence[str]) -> Sequence[str]:
 
 
 def cut_links(fault: Fault, names: Sequence[str]) -> set[tuple[str, str]]:
-    """The (sender, receiver) pairs that a partition cuts."""
+    """Return the (sender, receiver) links that a partition cuts."""
     links = {(node, other) for node in fault.nodes for other in _others(fault, names)}
     return links if fault.one_way else links | {(other, node) for node, other in links}
 
 
 def described(fault: Fault, names: Sequence[str]) -> str:
-    """Whom it hits, in words."""
+    """Describe which nodes a fault affects."""
     nodes = " ".join(fault.nodes)
     if fault.kind != "partition":
         return nodes

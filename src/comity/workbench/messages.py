@@ -1,4 +1,4 @@
-"""Maelstrom's protocol: one JSON object a line, with src, dest and body."""
+"""Maelstrom's wire protocol: one JSON object per line, with src, dest and body."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ Body = dict[str, Any]
 
 NOT_SUPPORTED, MALFORMED, NO_SUCH_KEY, PRECONDITION_FAILED = 10, 12, 20, 22
 DEFINITE = frozenset({1, 10, 11, 12, 14, 20, 21, 22, 30})
-"""Codes of errors which say that a request has not happened and never will."""
+"""Maelstrom's definite error codes: the request did not take effect and never will."""
 UNREADABLE = (msgspec.DecodeError, ValueError, RecursionError)
 OVERHEAD_BYTES = 200
-"""About what Python needs to keep one thing, beside its bytes."""
+"""Approximate Python memory overhead per stored object, in addition to its payload."""
 
 
 class Misbehaved(Exception):
-    """A program has crashed, flooded the network or broken the protocol. The run ends."""
+    """A node's program crashed, flooded the network or broke the protocol, which ends the run."""
 
     def __init__(self, node: str, words: str) -> None:
         super().__init__(f"{node} {words}")
@@ -25,11 +25,11 @@ class Misbehaved(Exception):
 
 
 class _Unread(msgspec.Struct, gc=False):
-    """Any object: its syntax is checked, and nothing is made of it."""
+    """A JSON object whose syntax is validated but whose content is skipped."""
 
 
 class Envelope(msgspec.Struct, gc=False):
-    """What the network needs to know of a line."""
+    """The routing fields of a message; the body is left unparsed."""
 
     src: str
     dest: str
@@ -37,7 +37,7 @@ class Envelope(msgspec.Struct, gc=False):
 
 
 class Opened(msgspec.Struct):
-    """A line with its body read."""
+    """A message with its body parsed."""
 
     src: str
     dest: str
@@ -45,19 +45,21 @@ class Opened(msgspec.Struct):
 
 
 class Message(msgspec.Struct, gc=False):
-    """A line on its way."""
+    """A message in the simulated network."""
 
     sender: str
-    """Who printed it. A node that passes a request on may leave the client's name in src."""
+    """The actual sender. It can differ from src, because a node may forward a request in the
+    client's name.
+    """
     receiver: str
     line: bytes
     sent_ns: int
     due_ns: int
     dropped: str = ""
-    """Why it does not arrive: partition, loss or kill."""
+    """Why the message was dropped ("partition", "loss" or "kill"), or ""."""
 
     def opened(self) -> Opened:
-        """Raises `Misbehaved`."""
+        """Parse the message, including its body. Raises `NodeError` if it is malformed."""
         try:
             return _open(self.line)
         except UNREADABLE as error:
@@ -67,22 +69,24 @@ class Message(msgspec.Struct, gc=False):
 envelope_of = msgspec.json.Decoder(Envelope).decode
 _open = msgspec.json.Decoder(Opened).decode
 canonical = msgspec.json.Encoder(order="sorted").encode
-"""JSON that is equal where values are; unlike Python it tells true from 1."""
+"""Encodes JSON with sorted keys, for comparing values. Unlike Python's ==, this distinguishes true from 1."""
 
 
 def line_of(sender: str, receiver: str, body: Body) -> bytes:
-    """Without its newline."""
+    """Encode a message as one line, without the newline."""
     return msgspec.json.encode(Opened(sender, receiver, body))
 
 
 def printable(data: bytes | bytearray, most: int = 300) -> str:
-    """The beginning of what a program printed, such that it cannot command a terminal."""
+    """Truncate a program's output to `most` bytes and replace control characters, so that it is safe to
+    print.
+    """
     text = data[:most].decode(errors="replace") + "…" * (len(data) > most)
     return "".join(each if each.isprintable() or each in "\n\t" else "\ufffd" for each in text)
 
 
 def nonsense(node: str, line: bytes, error: Exception) -> Misbehaved:
-    """The error for a line that is no message."""
+    """Return the error for an output line that is not a valid message."""
     return Misbehaved(
         node,
         f"printed a line that is not a message ({error}):\n  {printable(line)}\nStandard output must "

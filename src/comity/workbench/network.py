@@ -1,7 +1,7 @@
-"""Carries lines as they were printed: only the envelope is read, and nothing is encoded again.
+"""The simulated network. It parses only the envelope and forwards each line unchanged.
 
-Clients sit beside their nodes, for a delay there would hide stale reads. Services are as far away as nodes,
-but always reachable.
+Clients have no latency to their nodes, because latency there would hide stale reads. Services have the same
+latency as other nodes, but are always reachable.
 """
 
 from __future__ import annotations
@@ -26,30 +26,32 @@ from comity.workbench.services import SERVICES
 from comity.workbench.settings import DISTRIBUTIONS, NEVER, Settings
 
 GRAIN_NS = 100_000
-"""Delays end at multiples of this, so that many messages share one place in the heap."""
+"""Delivery times are rounded up to a multiple of this, so that many messages share one heap entry."""
 CLOCK = "clock"
-"""The sender of ticks, where time is virtual."""
+"""The address that sends ticks when the clock is virtual."""
 
 
 class Link(msgspec.Struct):
-    """One direction between two addresses."""
+    """A one-way link between two addresses."""
 
     kind: str
-    """nodes, clients or services."""
+    """The traffic class: "nodes", "clients" or "services"."""
     latency_ns: float
     lossy: bool
     stream: SeededRng
-    """Its own, so that the fate of its nth message does not depend on other links."""
+    """A per-link random generator, so that a message's delay and loss do not depend on traffic on other
+    links.
+    """
     sent: int = 0
 
 
 class Network:
-    """Everything that is on its way, and what has not been read yet."""
+    """The messages in flight and the nodes' unread inboxes."""
 
     def __init__(self, settings: Settings, clients: Collection[str]) -> None:
         self.settings = settings
         self.inboxes = {name: bytearray() for name in settings.names}
-        """What has arrived at each node. The shell deletes what it has written."""
+        """The bytes delivered to each node. The I/O driver removes them as it writes them to the process."""
         self.links: dict[str, dict[str, Link]] = {name: {} for name in (*self.inboxes, *clients, *SERVICES)}
         self.loss = 0.0
         self.cut: set[tuple[str, str]] = set()
@@ -58,7 +60,7 @@ class Network:
         self.journal: list[Message] = []
         self.to_clock: list[Message] = []
         self.late_ns = 0
-        """The most by which a message was handed over later than it was due."""
+        """The longest delay between a message's scheduled and actual delivery."""
         self._journal_room = settings.bounds.journal_bytes
         self._due: dict[int, list[Message]] = {}
         self._times: list[int] = []
@@ -66,11 +68,13 @@ class Network:
 
     @property
     def deadline_ns(self) -> int:
-        """When the next message arrives."""
+        """Return the delivery time of the next message."""
         return self._times[0] if self._times else NEVER
 
     def send(self, now_ns: int, sender: str, lines: Iterable[bytes]) -> None:
-        """Take what somebody printed. Raises `Misbehaved`."""
+        """Schedule the lines printed by `sender` for delivery, applying latency and faults. Raises
+        `NodeError`.
+        """
         links, draw = self.links[sender], DISTRIBUTIONS[self.settings.distribution]
         for line in lines:
             try:
@@ -108,7 +112,7 @@ class Network:
             raise self._flood("are in flight")
 
     def deliver(self, now_ns: int) -> list[Message]:
-        """Put what is due into the inboxes of nodes, and return what is due for clients and services."""
+        """Move due messages into the nodes' inboxes, and return the due messages for clients and services."""
         rest = []
         self.late_ns = max(self.late_ns, now_ns - self.deadline_ns)
         while self.deadline_ns <= now_ns:
@@ -127,7 +131,7 @@ class Network:
         return rest
 
     def sent(self, sender: str, kind: str) -> int:
-        """How many messages it has sent over links of that kind."""
+        """Return the number of messages that `sender` has sent over links of `kind`."""
         return sum(link.sent for link in self.links[sender].values() if link.kind == kind)
 
     def _drop(self, message: Message, reason: str) -> None:

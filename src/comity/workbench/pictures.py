@@ -1,4 +1,4 @@
-"""The two pictures of a run: its latencies beside its faults, and the messages around an operation."""
+"""The SVG plots of a run: latency over time with faults, and a message diagram around one operation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from comity.workbench.workloads.base import node_of
 
 WIDTH, LEFT, TOP, HEIGHT, ROW = 1100, 84, 60, 180, 19
 DOTS = 1500
-"""Of each outcome."""
+"""Maximum number of points plotted per outcome."""
 MESSAGES = 20
 GREEN, RED, AMBER, BLUE, GREY = "#2f9e44", "#e03131", "#f08c00", "#4c6ef5", "#868e96"
 OUTCOMES = {
@@ -28,7 +28,7 @@ OUTCOMES = {
 
 
 def latencies(result: Result, guilty: Sequence[Operation]) -> str:
-    """A dot for each operation, a band for each fault."""
+    """Plot latency over time, with a band for each fault and a circle around each `witness` operation."""
     seconds = max(result.figures["seconds"], 0.01)
     decades = ceil(log10(result.settings.timeout_seconds * 1e4))
 
@@ -76,7 +76,9 @@ def latencies(result: Result, guilty: Sequence[Operation]) -> str:
 
 
 def conversation(result: Result, operation: Operation | None) -> str:
-    """A row for each message from an operation's request on, or of the last ones; "" where none were kept."""
+    """Draw the messages from the start of `operation`, or the last ones if it is None. Return "" if there are
+    none.
+    """
     title, shown = "Last recorded messages", result.messages[-MESSAGES:]
     if operation:
         title = f"Messages starting at the {operation.f} request of {operation.process}"
@@ -111,7 +113,7 @@ def conversation(result: Result, operation: Operation | None) -> str:
 
 
 def _around(messages: list[Message], operation: Operation) -> list[Message]:
-    """What its node sent and was sent since; the answer is among them, however late it came."""
+    """Return the first messages to and from the operation's node after its invocation, plus its reply."""
     first = bisect_left(messages, operation.invoked_ns or 0, key=lambda message: message.sent_ns)
     node, client = node_of(operation), _client(operation)
     near = [

@@ -1,4 +1,4 @@
-"""A node as a process. No pipe blocks, so no program can hold the workbench up."""
+"""Runs a node as a child process. All pipes are non-blocking, so a program cannot stall the workbench."""
 
 from __future__ import annotations
 
@@ -16,11 +16,13 @@ from comity.workbench.settings import Settings, Unusable
 CHUNK_BYTES = 1 << 16
 TAIL_BYTES = 2000
 GUARD = ("/bin/sh", "-c", "trap '' HUP; read line; kill -s KILL 0")
-"""Leads a node's process group, and ends it when its own input ends: even where the workbench is killed."""
+"""A watchdog that leads a node's process group and kills it when its stdin closes, even if the workbench was
+killed.
+"""
 
 
 class Log:
-    """The standard error of a node, over all its lives: the beginning and the end."""
+    """A node's standard error across restarts, limited to its first `most_bytes` bytes plus its tail."""
 
     def __init__(self, path: Path, most_bytes: int) -> None:
         self.tail = b""
@@ -28,13 +30,13 @@ class Log:
         self._room = most_bytes
 
     def write(self, data: bytes) -> None:
-        """Keep what there is room for."""
+        """Write `data` up to the size limit, and update the tail."""
         self._file.write(data[: max(0, self._room)])
         self._room -= len(data)
         self.tail = (self.tail + data)[-TAIL_BYTES:]
 
     def close(self) -> None:
-        """Add the end, where it had no room."""
+        """Append the part of the tail that exceeded the size limit, and close the file."""
         with self._file:
             if self._room < -TAIL_BYTES:
                 self._file.write(f"\n[{-self._room - TAIL_BYTES:,} bytes omitted]\n".encode())
@@ -43,7 +45,9 @@ class Log:
 
 
 class Process:
-    """One life of a node. The selector's data of each pipe is this object."""
+    """One incarnation of a node's process. Its pipes are registered in the selector with this
+    object as data.
+    """
 
     def __init__(
         self,
@@ -56,7 +60,7 @@ class Process:
     ) -> None:
         self.node, self._log, self._selector = node, log, selector
         self.wake_ns = 0
-        """When it wants its next tick of the virtual clock."""
+        """The virtual time at which the node wants its next tick."""
         self._line_bytes = settings.bounds.line_bytes
         self._unfinished = b""
         self._blocked = False
@@ -85,7 +89,7 @@ class Process:
         selector.register(self._errors, EVENT_READ, self)
 
     def write(self, inbox: bytearray) -> None:
-        """Move as much of the inbox into the pipe as fits; the selector tells when more does."""
+        """Write as much of `inbox` as the pipe accepts, and watch for writability if some remains."""
         try:
             del inbox[: os.write(self._input, inbox)]
         except BlockingIOError:
@@ -99,7 +103,7 @@ class Process:
         self._blocked = bool(inbox)
 
     def read(self, pipe: int) -> list[bytes]:
-        """See to a pipe that is ready, and return the whole lines of standard output."""
+        """Handle a ready pipe, and return any complete lines of standard output."""
         if pipe == self._input:
             return []
         data = os.read(pipe, CHUNK_BYTES)
@@ -121,20 +125,20 @@ class Process:
         return lines
 
     def pause(self) -> None:
-        """Stop it and its children, but not their guard."""
+        """Send SIGSTOP to the process and its children, but keep the watchdog running."""
         os.killpg(self._guard.pid, signal.SIGSTOP)
         self._guard.send_signal(signal.SIGCONT)
 
     def resume(self) -> None:
-        """Let them go on."""
+        """Send SIGCONT to the process and its children."""
         os.killpg(self._guard.pid, signal.SIGCONT)
 
     def kill(self) -> None:
-        """End it and its children at once."""
+        """Kill the process and its children immediately."""
         with self._guard, self._child:
             with suppress(ProcessLookupError):
                 os.killpg(self._guard.pid, signal.SIGKILL)
-            self._child.kill()  # It may have left its group.
+            self._child.kill()  # The child may have left its process group.
             for pipe in (self._input, self._output, self._errors):
                 with suppress(KeyError):
                     self._selector.unregister(pipe)

@@ -1,4 +1,4 @@
-"""From the file that somebody names to a command that starts a node."""
+"""Turns a user's program file into the command that starts a node."""
 
 from __future__ import annotations
 
@@ -13,19 +13,21 @@ from comity.workbench.messages import printable
 from comity.workbench.settings import Unusable
 
 Program = str | Path | Sequence[str | Path]
-"""A file, or a file and its arguments."""
+"""A program path, or a sequence of a path and its arguments."""
 
 INTERPRETERS = {".py": sys.executable, ".js": "node", ".mjs": "node", ".cjs": "node", ".rb": "ruby"}
 BUILD_SECONDS = 600
 
 
 def words_of(program: Program) -> list[str]:
-    """The file, then its arguments."""
+    """Return the program's path and arguments as a list."""
     return [str(program)] if isinstance(program, str | Path) else [str(word) for word in program]
 
 
 def command_of(program: Program, built: Path) -> list[str]:
-    """What starts it, from any directory. built: where a compiler may write it. Raises `Unusable`."""
+    """Return a command that starts `program` from any directory, compiling Go source to `built`. Raises
+    `Unusable`.
+    """
     name, *arguments = words_of(program)
     path = Path(name if Path(name).exists() else shutil.which(name) or name).absolute()
     if not path.is_file():
@@ -49,7 +51,7 @@ def _installed(tool: str, name: str) -> str:
 
 
 def _build_go(path: Path, built: Path) -> None:
-    """In a module the file stands for its package; elsewhere it is built alone."""
+    """Build the file's whole package if it is inside a Go module, otherwise only the file."""
     in_module = any((folder / "go.mod").exists() for folder in path.parents)
     command = [_installed("go", path.name), "build", "-o", str(built), "." if in_module else str(path)]
     try:

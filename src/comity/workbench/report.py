@@ -1,4 +1,6 @@
-"""The folder of a run. Its page needs no other file and has no script; what programs printed is escaped."""
+"""Writes a run's output directory. The HTML report is self-contained, has no script, and escapes program
+output.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +36,11 @@ table{width:100%;border-collapse:collapse;font-size:13.5px;margin-bottom:14px}
 td,th{text-align:right;padding:2px 0 2px 8px;border-bottom:1px solid var(--line)}
 td:first-child,th:first-child{text-align:left;padding-left:0}summary{cursor:pointer}
 """
-"""Beside that of the checkers' page."""
+"""CSS added to the stylesheet of the checkers' report."""
 
 
 def write(result: Result, folder: Path) -> None:
-    """Write everything but the logs, which are there. Raises `OSError`."""
+    """Write all output files except the node logs, which already exist. Raises `OSError`."""
     (folder / "result.json").write_text(json.dumps(result.to_json(), indent=1) + "\n")
     write_history(result.history, folder / "history.jsonl")
     with (folder / "messages.jsonl").open("wb") as file:
@@ -52,7 +54,8 @@ def write(result: Result, folder: Path) -> None:
     if result.judgement.status is Status.VIOLATION:
         verdict = result.judgement.verdicts[0]
         guilty = _guilty(verdict)
-        if not analysis:  # No model names what is wrong, and a long read does not show what it lacks.
+        # A custom checker has no model name, and a long read does not show what it is missing.
+        if not analysis:
             verdict = msgspec.structs.replace(verdict, model="as guaranteed")
         why = picture(result.history, verdict, title="" if analysis else result.explanation[:TITLE])
         (folder / "why.svg").write_text(why, encoding="utf-8")
@@ -79,7 +82,7 @@ def _page(result: Result, why: str, guilty: Sequence[Operation], names: Sequence
     if more:
         yield f'<pre class="panel">{escape(more)}</pre>'
     yield '<p id="facts">' + "".join(f'<a href="{quote(name)}">{escape(name)}</a>' for name in names) + "</p>"
-    if why:  # As an image, for its style is not that of the page.
+    if why:  # Embed it as an image, so that its styles stay separate from the page's.
         yield f'<img alt="Operations involved in the violation" src="data:image/svg+xml,{quote(why)}">'
     operations = result.history.operations
     if operations:

@@ -1,4 +1,4 @@
-"""What came of a run. A program that answers nothing breaks no promise, and still does not pass."""
+"""The result of a run. A program that never replies violates nothing, but does not pass either."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ LAST_LINES, EXPLANATION_BYTES = 12, 1 << 16
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """The verdict on a run, and what is needed to believe it."""
+    """The verdict of a run, with its history, statistics, messages and logs."""
 
     status: str
-    """One of `EXIT_STATUS`. Only valid is a pass."""
+    """A key of `EXIT_STATUS`. Only "valid" is a pass."""
     explanation: str
     program: str
     workload: str
@@ -31,25 +31,25 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     judgement: Judgement
     figures: dict[str, float]
     errors: dict[str, int]
-    """Why requests did not succeed, and how often."""
+    """The number of unsuccessful requests, by reason."""
     messages: list[Message]
-    """The first ones, up to `Bounds.journal_bytes`."""
+    """The first messages of the run, up to `Bounds.journal_bytes`."""
     logs: dict[str, str]
-    """The end of each node's standard error."""
+    """The tail of each node's standard error."""
 
     @property
     def valid(self) -> bool:
-        """Whether the promise was tested and kept."""
+        """Return True if the workload's guarantee was tested and satisfied."""
         return self.status == "valid"
 
     @property
     def exit_status(self) -> int:
-        """For a command line: see docs/reference/cli.md."""
+        """Return the CLI exit code; see docs/reference/cli.md."""
         return EXIT_STATUS[self.status]
 
     @property
     def outcomes(self) -> dict[str, dict[str, int]]:
-        """For each type of request, how many were ok, fail and info."""
+        """Return the number of ok, fail and info outcomes for each request type."""
         counts = Counter((each.f, each.outcome) for each in self.history.operations)
         return {f: {outcome.value: counts[f, outcome] for outcome in Outcome} for f, _ in sorted(counts)}
 
@@ -57,14 +57,14 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         return f"<{self.workload}, {self.status}: {self.explanation}>"
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values for `json`."""
+        """Return a summary of the result as JSON-serializable values."""
         plain = ("status", "explanation", "program", "workload", "outcomes", "errors", "figures", "settings")
         verdicts = [verdict.to_json() for verdict in self.judgement.verdicts]
         return {**{name: msgspec.to_builtins(getattr(self, name)) for name in plain}, "verdicts": verdicts}
 
 
 def judged(program: str, bench: Bench, failure: Misbehaved | None, logs: dict[str, str]) -> Result:
-    """The result of a run that is over."""
+    """Check the history of a finished run and build its result."""
     history = bench.clients.history.build()
     if failure:
         judgement, status, explanation = Judgement(), "misbehaved", str(failure)
@@ -101,7 +101,8 @@ def _verdict(bench: Bench, history: History, judgement: Judgement) -> tuple[str,
     if never := sorted({each.f for each in history.operations}.difference(done)):
         return "untested", f"No {' and no '.join(never)} request succeeded, so the guarantee was not tested."
     if bench.clients.history_bytes > bench.settings.bounds.history_bytes:
-        # Else long replies would be a way to have the clients gone before the first fault.
+        # Otherwise a program could pass by sending replies so long that the clients stop before the first
+        # fault.
         return "untested", "The history reached its size limit, so the clients stopped early: lower --rate."
     if judgement.status is Status.UNKNOWN:
         return "unknown", judgement.explanation

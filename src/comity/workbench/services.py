@@ -1,4 +1,6 @@
-"""Stores that nodes may build on. The weak ones use the freedom they have, or they would teach nothing."""
+"""Maelstrom's built-in services. The weakly consistent ones deliberately show the anomalies that
+they allow.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +20,9 @@ from comity.workbench.messages import (
 )
 
 RECENT_WRITES = 32
-"""By how many writes an answer of a weak store may be behind."""
+"""Maximum number of writes by which a weakly consistent store's reply may be stale."""
 SPREAD_NS = 20_000_000
-"""How long a write takes to the other replicas of lww-kv, and how far their clocks may differ."""
+"""The replication delay of lww-kv, and the maximum clock skew between its replicas."""
 REPLICAS = 5
 
 
@@ -29,7 +31,9 @@ def _error(code: int, text: str) -> Body:
 
 
 def _applied(body: Body, value: bytes | None) -> tuple[Body, bytes | None]:
-    """The answer of a register that holds this JSON, and what is written to it, if anything."""
+    """Apply a request to a register that holds the JSON `value`. Return the reply, and the value to write or
+    None.
+    """
     if body["type"] == "write":
         return {"type": "write_ok"}, canonical(body["value"])
     if value is None:
@@ -43,17 +47,19 @@ def _applied(body: Body, value: bytes | None) -> tuple[Body, bytes | None]:
 
 
 class Service:
-    """Answers each request at once."""
+    """The base class of services, and itself lin-kv: a linearizable key-value store that replies
+    immediately.
+    """
 
     def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
         self.held_bytes = 0
         self.fields = {"read": ["key"], "write": ["key", "value"], "cas": ["key", "from", "to"]}
-        """The types of request that it takes, and what each must have."""
+        """The supported request types, each with its required fields."""
         self.values: dict[bytes, bytes] = {}
 
     def answer(self, now_ns: int, client: str, body: Body) -> Body:
-        """The reply to any body."""
+        """Validate a request and return its reply, which may be an error."""
         if (fields := self.fields.get(str(body.get("type")))) is None:
             return _error(NOT_SUPPORTED, f"this service supports {', '.join(self.fields)}")
         if any(name not in body for name in fields):
@@ -61,28 +67,30 @@ class Service:
         return self.serve(now_ns, client, canonical(body.get("key")), body)
 
     def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
-        """The reply to a sound request; here, that of a linearizable store."""
+        """Execute a valid request and return its reply."""
         reply, written = _applied(body, self.values.get(key))
         if written is not None:
             self.put(key, written)
         return reply
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Keep a value, and count what it takes."""
+        """Store a value, and update the memory accounting."""
         old = self.values.get(key)
         self.held_bytes += len(value) + (len(key) + OVERHEAD_BYTES if old is None else -len(old))
         self.values[key] = value
 
 
 class Sequential(Service):
-    """A request that changes nothing may be served by any recent state since its client's last one."""
+    """seq-kv: a request that changes nothing may see any recent state no older than its client's last request
+    saw.
+    """
 
     def __init__(self, stream: SeededRng) -> None:
         super().__init__(stream)
         self.version = 0
         self.seen: dict[str, int] = {}
         self.replaced: deque[tuple[int, bytes, bytes | None]] = deque(maxlen=RECENT_WRITES)
-        """A version, the key that it changed, and the value before."""
+        """The undo log of recent writes, as (version, key, previous value)."""
 
     def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
         oldest = max(self.seen.get(client, 0), self.version - len(self.replaced))
@@ -99,14 +107,16 @@ class Sequential(Service):
 
 
 class LastWriteWins(Service):
-    """Any replica answers, alone. Writes spread after a while, and that with the later stamp stays."""
+    """lww-kv: a random replica serves each request. Writes replicate after a delay, and the later timestamp
+    wins.
+    """
 
     def __init__(self, stream: SeededRng) -> None:
         super().__init__(stream)
         self.ahead_ns = [stream.below(SPREAD_NS) for _ in range(REPLICAS)]
         self.stamps: dict[bytes, int] = {}
         self.spreading: deque[tuple[int, int, bytes, bytes]] = deque()
-        """Time, replica, key and value of the writes that only one replica has."""
+        """The writes not yet replicated, as (time, replica, key, value)."""
 
     def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
         spreading = self.spreading
@@ -124,7 +134,7 @@ class LastWriteWins(Service):
 
 
 class Timestamps(Service):
-    """Each number is higher than all before it."""
+    """lin-tso: a timestamp oracle that returns strictly increasing integers."""
 
     def __init__(self, stream: SeededRng) -> None:
         super().__init__(stream)

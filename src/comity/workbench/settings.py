@@ -1,4 +1,4 @@
-"""What may be chosen about a run."""
+"""The settings of a workbench run."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from comity.replica import SeededRng
 from comity.workbench.topologies import TOPOLOGIES
 
 FAULTS = {"partition": "heal", "kill": "restart", "pause": "resume"}
-"""A kind of fault -> what ends it."""
+"""Maps each kind of fault to the name of the event that ends it."""
 CLOCKS = ("real", "virtual")
 DISTRIBUTIONS: dict[str, Callable[[SeededRng], float]] = {
     "constant": lambda _: 1.0,
     "uniform": lambda stream: 2 * stream.unit(),
     "exponential": lambda stream: -log(1 - stream.unit()),
 }
-"""Name -> draws a number whose mean is 1."""
+"""Latency distributions by name. Each function draws a factor with mean 1."""
 RANGES = {
     "nodes": (1, 100),
     "clients": (0, 1000),
@@ -36,61 +36,61 @@ NEVER = 1 << 62
 
 
 class Unusable(ValueError):
-    """A run cannot begin: its settings, its program or its folder are wrong."""
+    """A run cannot start because its settings, program or output directory are invalid."""
 
 
 def nanoseconds(seconds: float) -> int:
-    """Settings are in seconds, and a run counts nanoseconds."""
+    """Convert seconds to whole nanoseconds."""
     return round(seconds * 1e9)
 
 
 def require_among(what: str, name: str, names: Collection[str]) -> None:
-    """Raise `Unusable` unless the name is one of those."""
+    """Raise `Unusable` unless `name` is in `names`. `what` names the setting in the message."""
     if name not in names:
         raise Unusable(f"unknown {what} {name!r}: choose from {', '.join(names)}")
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """Something that happens to nodes for a while. Its times count from when all nodes have started."""
+    """A partition, kill or pause of some nodes. Times are measured from when all nodes have started."""
 
     kind: str
     begin_seconds: float
     end_seconds: float
     nodes: tuple[str, ...]
     others: tuple[str, ...] = ()
-    """Of a partition, the nodes that `nodes` cannot reach; by default all the rest."""
+    """For a partition, the nodes that `nodes` cannot reach. The default is all other nodes."""
     one_way: bool = False
-    """Of a partition, whether `nodes` still hear the others."""
+    """For a partition, True if `nodes` can still receive messages from the others."""
 
 
 class Bounds(msgspec.Struct, frozen=True, kw_only=True):
-    """What a program can make the workbench hold."""
+    """Limits on the resources that a program can make the workbench use."""
 
     line_bytes: int = 4 << 20
-    """A longer line ends the run."""
+    """Maximum length of an output line. A longer line ends the run."""
     waiting_bytes: int = 64 << 20
-    """Of messages on their way or not yet read. More is a flood, and ends the run."""
+    """Maximum size of the messages in flight, and separately of those unread. Exceeding it ends the run."""
     service_bytes: int = 64 << 20
-    """Of keys and values in one service. More ends the run."""
+    """Maximum size of the keys and values in one service. Exceeding it ends the run."""
     history_bytes: int = 64 << 20
-    """Of operations. With more the clients stop early."""
+    """Maximum size of the history. Beyond it, the clients stop early."""
     journal_bytes: int = 32 << 20
-    """Of messages that are kept for the report. Later ones are only counted."""
+    """Maximum size of the messages kept for the report. Later messages are only counted."""
     log_bytes: int = 8 << 20
-    """Of a node's standard error. Beyond that only its end is kept."""
+    """Maximum size of a node's standard error log. Beyond it, only the tail is kept."""
     real_seconds: float = 600
-    """How long a run by the virtual clock may really take."""
+    """Maximum wall-clock duration of a run that uses the virtual clock."""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of `comity workbench run`, by the same names. Wrong ones raise `Unusable`."""
+    """The options of `comity workbench run`, under the same names. Invalid values raise `Unusable`."""
 
     nodes: int = 3
     clients: int = 0
-    """0 for two a node."""
+    """Number of clients; 0 means two per node."""
     seconds: float = 10
     rate: float = 50
-    """Requests a second, of all clients together."""
+    """Requests per second, across all clients."""
     seed: int = 0
     clock: str = "real"
     topology: str = "grid"
@@ -100,7 +100,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     faults: tuple[str, ...] = ()
     fault_seconds: float = 2
     schedule: tuple[Fault, ...] = ()
-    """Faults in place of those that the seed would choose, one after the other."""
+    """An explicit sequence of non-overlapping faults, used instead of randomly generated ones."""
     timeout_seconds: float = 2
     settle_seconds: float = 10
     start_seconds: float = 10
@@ -133,5 +133,5 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def names(self) -> list[str]:
-        """Of the nodes."""
+        """Return the node names: n0, n1, and so on."""
         return [f"n{number}" for number in range(self.nodes)]

@@ -1,4 +1,6 @@
-"""Drives a bench with real processes, by the real clock or by a virtual one (decision 034)."""
+"""The I/O driver that connects a `Harness` to real processes, on the real or a virtual clock
+(decision 034).
+"""
 
 from __future__ import annotations
 
@@ -31,11 +33,11 @@ def run(
     folder: str | Path | None = None,
     others: Mapping[str, Program] | None = None,
 ) -> Result:
-    """Run a program as every node, and judge what its clients saw.
+    """Run `program` as every node under `workload`, and check the resulting history.
 
-    folder: a new or empty one, for the report, the history, the messages and the logs; without it nothing is
-    kept. others: nodes that run another program. Raises `Unusable` where the run cannot begin, and `OSError`
-    where this machine fails it. A program that misbehaves raises nothing: the result says so.
+    `folder` is a new or empty directory for the report, history, messages and logs; without it nothing is
+    saved. `others` maps nodes to different programs. Raises `Unusable` if the run cannot start, and `OSError`
+    on a local system failure. A misbehaving program is reported in the result and raises nothing.
     """
     settings = settings or Settings()
     if isinstance(workload, str):
@@ -64,7 +66,9 @@ def run(
 
 
 class Shell:
-    """The processes of one run. Each node works in a folder of its own, which outlives kills."""
+    """Manages the node processes of one run. Each node has its own working directory, which
+    survives kills.
+    """
 
     def __init__(self, bench: Bench, commands: Mapping[str, list[str]], folder: Path) -> None:
         self.bench, self.commands, self.folder = bench, commands, folder
@@ -75,7 +79,7 @@ class Shell:
         self.processes: dict[str, Process] = {}
 
     def close(self) -> None:
-        """Leave no process behind."""
+        """Kill all node processes and close the logs."""
         for process in self.processes.values():
             process.kill()
         self.selector.close()
@@ -83,7 +87,7 @@ class Shell:
             log.close()
 
     def by_real_clock(self) -> None:
-        """A turn is at most one write and one read a node, however many messages there are."""
+        """Run in real time. Each iteration batches all of a node's messages into one write and one read."""
         bench, began_ns = self.bench, time.monotonic_ns()
         while not bench.done:
             self._obey()
@@ -96,7 +100,9 @@ class Shell:
             bench.advance(now_ns)
 
     def by_virtual_clock(self) -> None:
-        """One node works at a time, while time stands still; then time jumps to whatever is next."""
+        """Run in virtual time: nodes execute one at a time with the clock stopped, then it jumps to the next
+        deadline.
+        """
         bench = self.bench
         end = time.monotonic() + bench.settings.bounds.real_seconds
         bench.advance(0)
@@ -110,7 +116,9 @@ class Shell:
             bench.advance(max(next_ns, bench.now_ns + GRAIN_NS))
 
     def _tick(self, process: Process, end: float) -> None:
-        """A tick before its messages tells a node the time; its answer to one after them says it is done."""
+        """Deliver a node's inbox between two ticks. The first tells it the time; its reply to the second
+        means it is done.
+        """
         bench, node, settings = self.bench, process.node, self.bench.settings
         inbox, answers = bench.network.inboxes[node], bench.network.to_clock
         tick = line_of(CLOCK, node, {"type": "tick", "msg_id": 1, "now_ns": bench.now_ns}) + b"\n"

@@ -1,4 +1,4 @@
-"""The neighbours that nodes are told of. They are advice: the network carries messages between any two."""
+"""The neighbour topologies sent to nodes. They are advisory: the network connects every pair of nodes."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ TOPOLOGIES: dict[str, Callable[[int, int, int], bool]] = {
     "tree3": lambda low, high, _: (high - 1) // 3 == low,
     "tree4": lambda low, high, _: (high - 1) // 4 == low,
 }
-"""Name -> whether the nodes at two places, of so many nodes, are neighbours."""
+"""Adjacency predicates by topology name. The arguments are the lower index, the higher index and the node
+count.
+"""
 
 
 def neighbours(topology: str, nodes: Sequence[str]) -> dict[str, list[str]]:
-    """Each node's neighbours."""
+    """Return each node's neighbours in the named topology."""
     joined = TOPOLOGIES[topology]
     return {
         node: [other for b, other in enumerate(nodes) if a != b and joined(min(a, b), max(a, b), len(nodes))]

@@ -1,9 +1,8 @@
-"""One function called on many tasks: over processes here, or over a Dask or Ray cluster.
+"""A fault-tolerant parallel map over local processes or a Dask or Ray cluster.
 
-A worker may die at any time: the system takes its memory, its machine is switched off, somebody kills it.
-The call it had is made again, a few times, and what the others found is not touched. joblib's pools were
-given up for that: one dead process fails every call of such a pool, and its Ray backend hands out nothing
-before all calls have ended.
+A worker may die at any time (OOM kill, machine failure, signal). Its tasks are retried a few times, and other
+results are unaffected. joblib does not offer this: one dead process fails every call in its pool, and its Ray
+backend returns no result until all calls have finished.
 """
 
 from __future__ import annotations
@@ -37,14 +36,14 @@ __all__ = [
 
 BACKENDS = ("loky", "dask", "ray")
 TRIES = 3
-"""Times a call is made whose worker dies each time."""
+"""Maximum attempts for a task whose worker keeps dying."""
 PATIENCE_S = 60.0
-"""How long a cluster without any worker is waited for."""
+"""How long to wait for a worker when a cluster has none."""
 TICK_S = 1.0
-"""How often a cluster is asked for its workers."""
+"""Interval at which a cluster's capacity is polled."""
 LARGEST_BATCH = 1_000
 REMEMBERED = 100
-"""By the times of so many tasks the next batch is sized."""
+"""Number of recent task durations used to size the next batch."""
 
 Task = TypeVar("Task")
 Found = TypeVar("Found")
@@ -59,8 +58,11 @@ def spread(
     tell: Tell = silent,
     patience_s: float = PATIENCE_S,
 ) -> Iterator[Found]:
-    """`spread_over` workers that are there for these tasks alone. jobs: processes on this machine. Closing
-    the iterator ends every call. Raises `BackendMissing` before anything runs."""
+    """Start workers, run `spread_over` on them, and shut them down.
+
+    `jobs` is the number of local processes. Closing the iterator cancels all calls. Raises `BackendMissing`
+    if the backend is unavailable.
+    """
     workers = workers_of(backend, jobs, tell)
     try:
         yield from spread_over(workers, function, tasks, tell=tell, patience_s=patience_s)
@@ -78,12 +80,14 @@ def spread_over(
     largest_batch: int = LARGEST_BATCH,
     load: Callable[[Task], Any] = lambda task: task,
 ) -> Iterator[Found]:
-    """What the function returns for every task, as it comes, in no particular order.
+    """Yield `function`'s result for every task, in completion order.
 
-    Tasks travel in batches of about `Workers.batch_s`. load: makes what the function is given of a task,
-    only when that leaves, so that large ones are not all in memory.
-    tell: is given a sentence when a worker dies and when none is left. Raises `Unfinished` after the last
-    result, where a call raised, its worker died `TRIES` times, or there was none for patience_s.
+    Tasks are sent in batches that take about `Workers.batch_s`. `load` converts a task to the function's
+    argument just before it is sent, so that large arguments are not all in memory at once. `notify` receives
+    a message when a worker dies or none is left.
+
+    After the last result, raises `Unfinished` if a task raised, if its worker died `MAX_ATTEMPTS` times, or
+    if no worker was available for `worker_timeout_s`.
     """
     attendance = _Attendance(workers, tell, patience_s)
     waiting = deque(range(len(tasks)))
@@ -100,10 +104,10 @@ def spread_over(
             break
         while waiting and len(calls) < room:
             fitting = int(workers.batch_s * len(times) / (sum(times) or 1))
-            # Smaller towards the end, so that all workers end together.
+            # Shrink the batches towards the end, so that all workers finish together.
             size = min(fitting, largest_batch, len(waiting) // (2 * room))
             batch = [waiting.popleft()]
-            # What was with a worker that died goes alone: it may be the cause.
+            # A task whose worker died is retried alone, because it may have been the cause.
             while len(batch) < size and not deaths[batch[0]] and not deaths[waiting[0]]:
                 batch.append(waiting.popleft())
             calls[workers.submit(run, [load(tasks[place]) for place in batch])] = batch
@@ -138,7 +142,10 @@ def spread_over(
 def _run_batch(
     function: Callable[[Any], Any], longest_s: float, batch: list[Any]
 ) -> list[tuple[Any, str, float]]:
-    """(result, what it raised, seconds) of the first tasks; none but the first is begun after longest_s."""
+    """Run tasks in order and return (result, traceback or "", seconds) for each one that ran.
+
+    The first task always runs. No further task starts after `longest_s`.
+    """
     done: list[tuple[Any, str, float]] = []
     deadline = time.monotonic() + longest_s
     for task in batch:
@@ -147,7 +154,7 @@ def _run_batch(
             break
         try:
             found, raised = function(task), ""
-        except Exception:  # noqa: BLE001 - it is told, and costs the others of the batch nothing
+        except Exception:  # noqa: BLE001  # Report the failure without losing the rest of the batch.
             found, raised = None, traceback.format_exc().strip()
         done.append((found, raised, time.monotonic() - before))
     return done
@@ -158,13 +165,13 @@ def _error_of(call: Future[Any]) -> BaseException | None:
 
 
 def _signal(error: BaseException) -> str:
-    """What ended a process here, as far as it is told."""
+    """Return the signal or exit code named in a worker's error as " (SIGKILL)", or "" if there is none."""
     found = re.search(r"SIG[A-Z]+|EXIT\(\d+\)", str(error))
     return f" ({found[0]})" if found else ""
 
 
 class _Attendance:
-    """How many calls the workers take, asked now and then; notices that there is no worker any more."""
+    """Polls the workers' capacity, and gives up when no worker has been available for too long."""
 
     def __init__(self, workers: Workers, tell: Tell, patience_s: float) -> None:
         self.workers = workers
@@ -176,7 +183,9 @@ class _Attendance:
         self._nobody_since_s: float | None = None
 
     def room(self, left: int) -> int:
-        """left: calls without a result."""
+        """Return how many calls may be in flight. `left`, the number of unfinished tasks, is used in
+        messages.
+        """
         now_s = time.monotonic()
         if now_s - self._asked_s < TICK_S:
             return self._room
@@ -198,7 +207,9 @@ class _Attendance:
 
 
 def backend_at(backend: str, address: str) -> str:
-    """One word for a backend and its scheduler, if any: dask@tcp://host:8786. Raises `ValueError`."""
+    """Combine a backend and its scheduler address, if any, as in dask@tcp://host:8786. Raises
+    `ValueError`.
+    """
     if backend not in BACKENDS:
         raise ValueError(f"unknown backend {backend!r}: choose from {', '.join(BACKENDS)}")
     if address and backend != "dask":
@@ -209,10 +220,10 @@ def backend_at(backend: str, address: str) -> str:
 
 
 def workers_of(backend: str, jobs: int, tell: Tell = silent) -> Workers:
-    """Processes here (loky), or those of a Dask or Ray cluster.
+    """Start or connect to the workers of `backend`: local processes (loky), Dask or Ray.
 
-    Dask: the cluster that `backend_at` names, else one on this machine. Ray: the cluster at
-    RAY_ADDRESS, else one on this machine. Raises `BackendMissing`, or `ValueError` for another name.
+    Dask uses the address encoded by `backend_at`, and Ray uses RAY_ADDRESS; without one, each starts a local
+    cluster. Raises `BackendMissing`, or `ValueError` for an unknown backend.
     """
     name, _, address = backend_at(*backend.partition("@")[::2]).partition("@")
     if name == "dask":

@@ -1,4 +1,4 @@
-"""What a backend is, and how it fails."""
+"""The interface and errors of a worker backend."""
 
 from __future__ import annotations
 
@@ -10,19 +10,21 @@ Tell = Callable[[str], None]
 
 
 def silent(sentence: str) -> None:
-    """Tells nobody."""
+    """Discard a progress message."""
 
 
 class BackendMissing(Exception):
-    """The backend is not installed, not reached, or has other code; the text says what to do."""
+    """The backend is not installed, is unreachable, or runs a different version of comity."""
 
 
 class Declined(Exception):
-    """A worker did not begin a call; another may."""
+    """A call was not started, and can be resubmitted to another worker."""
 
 
 class Unfinished(Exception):
-    """Some calls have no result; those of all others have been handed out. lost: (task, why) of each."""
+    """Some tasks have no result; all other results have been yielded. `lost` holds (task, reason)
+    for each.
+    """
 
     def __init__(self, lost: Sequence[tuple[Any, str]]) -> None:
         super().__init__(f"{len(lost)} tasks have no result; first error: {lost[0][1]}")
@@ -30,19 +32,19 @@ class Unfinished(Exception):
 
 
 class Workers(Protocol):
-    """Processes somewhere."""
+    """A pool of local or remote worker processes."""
 
     died: tuple[type[BaseException], ...]
-    """What a call ends with whose worker died."""
+    """The exception types with which a call fails when its worker dies."""
 
     batch_s: float
-    """How long a call should take, to be worth its way; 0 where every task is a call of its own."""
+    """Target duration of a batch, to amortize the overhead of a call; 0 disables batching."""
 
     def room(self) -> int:
-        """How many calls may be under way; 0 where there is no worker at the moment."""
+        """Return how many calls may be in flight, or 0 if no worker is currently available."""
 
     def submit(self, function: Callable[[Any], Any], task: Any) -> Future[Any]:
-        """Begin a call."""
+        """Start `function(task)` on a worker."""
 
     def close(self) -> None:
-        """End what was started here for the calls, whatever it does."""
+        """Release the workers, stopping any that this object started even if they are busy."""

@@ -1,4 +1,4 @@
-"""The workers of a Dask cluster, as far as they have the same code as this process."""
+"""The Dask backend. It uses only workers that run exactly the same code as this process."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ from comity.version import __version__
 from comity.workers.contract import BackendMissing, Declined, Tell
 
 OWN_CLUSTER: dict[str, Any] = {
-    # The death of a process here is seen at once, so no silence is taken for one: the machine may be busy.
+    # A local process's death is noticed at once, so disable liveness timeouts: the machine may just be busy.
     "distributed.scheduler.worker-ttl": None,
     "distributed.comm.timeouts.connect": "1h",
     "distributed.comm.timeouts.tcp": "1h",
     "distributed.deploy.lost-worker-timeout": "24h",
-    # `spread_over` tries again, and says so.
+    # `spread_over` does the retrying, and reports it.
     "distributed.scheduler.allowed-failures": 0,
-    # What Dask samples for its dashboard takes the interpreter from the work, a thousand times a second.
+    # Dask's dashboard sampling would otherwise take the GIL from the tasks a thousand times per second.
     "distributed.worker.profile.enabled": False,
     "distributed.admin.system-monitor.gil.enabled": False,
     "distributed.admin.system-monitor.interval": "10s",
     "distributed.admin.tick.interval": "1s",
     "distributed.nanny.pre-spawn-environ": {},
 }
-"""Settings of a cluster that is started here."""
+"""Dask configuration for a locally started cluster."""
 ONE_AT_A_TIME = threading.Lock()
-"""In a worker, however many threads it has: a mutant replaces methods of classes while it runs."""
+"""Serializes tasks within a worker, because a mutant monkeypatches classes while it runs."""
 
 
 @cache
 def code_here() -> str:
-    """The version and a digest of the sources: a seed is another case after any change, released or not."""
+    """Return the version and a digest of the sources, since any code change alters what a seed reproduces."""
     root, digest = Path(__file__).parents[1], hashlib.sha256()
     for file in sorted(root.rglob("*.py")):
         digest.update(file.relative_to(root).as_posix().encode() + b"\0" + file.read_bytes() + b"\0")
@@ -47,8 +47,11 @@ def code_here() -> str:
 
 
 def _guard(wanted: str) -> Callable[[bytes], tuple[str, str, Any]]:
-    """What a worker runs: (its address, its code, the result if that is the wanted one). An inner function
-    travels whole, and the call as bytes: so the scheduler needs no comity, and a worker may lack it."""
+    """Return a wrapper that runs a pickled call only if the worker's `code_version` equals `wanted`.
+
+    The wrapper returns (worker address, code version, result or None). It is a closure, so it is pickled by
+    value, and the call is opaque bytes, so neither the scheduler nor a worker needs comity to unpickle it.
+    """
 
     def comity(call: bytes) -> tuple[str, str, Any]:
         import cloudpickle
@@ -68,7 +71,9 @@ def _guard(wanted: str) -> Callable[[bytes], tuple[str, str, Any]]:
 
 
 class Dask:
-    """Those of the scheduler at an address; without one, `jobs` here, each started again when it dies."""
+    """The workers of the Dask scheduler at `address`, or else `jobs` local workers that restart when they
+    die.
+    """
 
     batch_s = 20.0
 
@@ -83,11 +88,11 @@ class Dask:
         self.tell = tell
         self.code = code_here()
         self.unfit: dict[str, str] = {}
-        """What each worker has that has other code."""
+        """Maps each worker that runs different code to its code version."""
         self.served = False
         self.cluster: Any = None
         with ExitStack() as stack:
-            # Parts of a history travel within their calls, so that they outlive a worker.
+            # History parts are embedded in their calls, so that they survive a worker's death.
             stack.enter_context(dask.config.set({"distributed.admin.large-graph-warning-threshold": "1TB"}))
             if not address:
                 stack.enter_context(dask.config.set(OWN_CLUSTER))
@@ -132,7 +137,7 @@ class Dask:
                 "version on the workers and restart them"
             )
         if not self.present and self.cluster is not None:
-            # However long it takes, one is being started.
+            # A running nanny is starting a replacement worker, however long that takes.
             return int(any(nanny.status.name == "running" for nanny in self.cluster.workers.values()))
         return len(self._fit())
 
@@ -143,7 +148,7 @@ class Dask:
         if self.client.status != "running":
             call.set_exception(Declined())
             return call
-        # Only a wish: a call that is bound to workers would wait for ever once they are gone.
+        # Only a preference: a call restricted to certain workers would wait forever once they are gone.
         wish = {"workers": self._fit(), "allow_other_workers": True} if self.unfit and self._fit() else {}
         executor = self.client.get_executor(pure=False, **wish)
         guarded = executor.submit(_guard(self.code), cloudpickle.dumps(partial(function, task)))

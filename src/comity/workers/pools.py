@@ -1,4 +1,4 @@
-"""Processes on this machine, and those of Ray."""
+"""The local-process and Ray backends."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from joblib.externals.loky import ProcessPoolExecutor
 from comity.workers.contract import BackendMissing
 
 AHEAD = 2
-"""Calls under way for each thread of a cluster, so that none waits for its next."""
+"""Calls kept in flight per CPU of a Ray cluster, so that no CPU idles between calls."""
 
 
 class Here:
-    """A pool of one process for every job, so that a process that dies takes one call with it."""
+    """Local workers, each in its own single-process pool so that a dying process fails only one call."""
 
     died: tuple[type[BaseException], ...] = (BrokenExecutor,)
     batch_s = 0.0

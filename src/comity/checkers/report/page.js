@@ -36,7 +36,7 @@ const brief=i=>{const t=label(i);return t.length>48?t.slice(0,22)+"…"+t.slice(
 const short=(text,most)=>text.length>most?text.slice(0,most/2-1)+"…"+text.slice(-most/2):text;
 const OUTCOME={o:"ok",f:"failed",i:"unknown outcome: may take effect later, or never"};
 
-// What each row holds, and where each operation begins and ends on the axis that is chosen.
+// The operations of each row, and the start and end of each operation on the selected axis.
 const rows=D.processes.map(()=>[]);
 for(let i=0;i<N;i++)rows[O.row[i]].push(i);
 const S=new Float64Array(N),E=new Float64Array(N),NEXT=new Int32Array(N).fill(-1);
@@ -55,7 +55,7 @@ function lay(){
 lay();
 function search(row,isPast){let a=0,b=row.length;while(a<b){const m=a+b>>1;isPast(row[m])?b=m:a=m+1}return a}
 
-// Words ----------------------------------------------------------------------------------------------------------
+// Summary text ------------------------------------------------------------------------------------------------
 document.title=D.headline.map(p=>p[0]).join("")+" · comity check";
 el("file").textContent=D.name;
 for(const [text,tone] of D.headline)make("span",tone,text,el("verdict"));
@@ -72,7 +72,7 @@ function facts(){
   const read=make("span","","read as ",el("facts"));make("b","",D.type,read);
  say(D.seconds<.001?"under 1 ms":D.seconds<1?Math.round(D.seconds*1000)+" ms":+D.seconds.toFixed(2)+" s","to check")}
 facts();
-// The one to look at first: the first that can be drawn.
+// Select the first verdict that can be drawn.
 const FIRST=D.verdicts.find(v=>v.cycle.length||v.order.length)??D.verdicts[0]??null;
 const NOT={violation:"not ",unknown:"undecided: "};
 function lead(){
@@ -88,7 +88,7 @@ function lead(){
  else box.textContent=v.explanation.split("\n")[0]}
 lead();
 
-// The lattice ----------------------------------------------------------------------------------------------------
+// Model lattice -----------------------------------------------------------------------------------------------
 const PLACES={
  linearizable:[400,0],sequential:[400,1],causal:[320,2],"causal-convergence":[575,2],pram:[222,3],
  "writes-follow-reads":[440,3],"read-your-writes":[72,4],"monotonic-reads":[222,4],"monotonic-writes":[370,4],
@@ -101,7 +101,7 @@ function lattice(){
  const box=el("lattice");box.textContent="";
  const levels=[...new Set(D.models.map(m=>PLACES[m[0]][1]))].sort((a,b)=>a-b),room=box.clientWidth;
  const status=new Map(D.models.map(m=>[m[0],m[1]])),spot=new Map;
- // Where there is little room, names go over several lines and each level is dealt out evenly.
+ // On a narrow screen, wrap the names and space each level evenly.
  const narrow=D.models.length>3&&room>0&&room<520,words=new Map;
  for(const [n] of D.models){
   const share=room/D.models.filter(m=>PLACES[m[0]][1]===PLACES[n][1]).length,most=narrow?(share-21)/7.1:99;
@@ -137,7 +137,7 @@ function lattice(){
  if(D.models.some(m=>m[1]==="violation"))say({borderColor:"var(--bad)"},"violated");
  if(D.models.some(m=>m[1]!=="valid"&&m[2].some(w=>status.get(w)==="valid")))
   say({height:0,width:"26px",borderRadius:0,border:0,borderTop:"2px dashed var(--bad)",verticalAlign:"3px"},"boundary of satisfied models");
- // Next to it, in words: the strongest that hold, and the weakest that do not.
+ // Beside the lattice, list the strongest models that hold and the weakest that do not.
  const list=el("models");list.textContent="";
  const told=D.models.filter(([n,own,weaker])=>strongest.has(n)||own!=="valid"&&weaker.every(w=>status.get(w)!==own));
  for(const [n,own,,meaning] of told.reverse().sort((a,b)=>strongest.has(b[0])-strongest.has(a[0])).slice(0,5)){
@@ -146,7 +146,7 @@ function lattice(){
 }
 lattice();
 
-// What was found -------------------------------------------------------------------------------------------------
+// Findings ----------------------------------------------------------------------------------------------------
 let chosen=null,witness=[],stuck=new Set,marked=new Set,order=[],rank=new Map,points=[],inRow=new Map,picked=-1,hover=-1;
 D.verdicts.forEach((v,n)=>{
  const b=make("button","verdict "+v.status,undefined,el("verdicts"));b.type="button";b.dataset.verdict=n;
@@ -155,7 +155,7 @@ D.verdicts.forEach((v,n)=>{
  const told=v.meaning||(v.order.length?number(v.order_begins-1+v.order.length)+" of "+many(v.witness_operations,"operation")+
   " can be ordered; no other operation can follow":v.explanation.split("\n")[0]);make("span","meaning",told.length>200?told.slice(0,200)+"…":told,b);
  b.onclick=()=>choose(v)});
-// The first ones, and the others for who asks.
+// Show the first findings, and the rest on request.
 const SOME=6,others=[...el("verdicts").children].slice(SOME);
 if(others.length>2&&D.verdicts.indexOf(FIRST)<SOME){
  for(const b of others)b.hidden=true;
@@ -176,7 +176,7 @@ function choose(v){
  for(const e of [el("focus"),...document.querySelectorAll(".mine")])e.hidden=!witness.length;
  linearize();picture();legend();focus()}
 
-// The picture: a cycle as a ring, an order as a line, or the operations that show it.
+// The diagram of a finding: a cycle as a ring, a partial order as a line, or else the witness operations.
 function card(i,keys,kind,parent){
  const b=make("button","card"+(kind?" "+kind:""),undefined,parent);b.type="button";b.dataset.operation=indexOf(i);
  const who=make("div","who",undefined,b);make("b","",nameOf(i),who);who.append(process(i));

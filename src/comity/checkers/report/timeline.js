@@ -25,7 +25,7 @@ function show(a,b){
 function draw(){if(!queued){queued=true;requestAnimationFrame(()=>{queued=false;paint();paintMap()})}}
 
 function linearize(){
- // A point for each operation of the order, inside it and after the point before: drawn as a line.
+ // Give each ordered operation a linearization point inside its bar and after the previous point.
  points=[];if(!order.length)return;
  let end=0;for(const i of order)end=Math.max(end,S[i],O.outcomes[i]==="o"?E[i]:0);
  const latest=[];let bound=end;
@@ -67,7 +67,7 @@ function bar(i,y){
  if(w>22){
   if(n&&!above){g.beginPath();g.roundRect(x-3,y+3,size*2-2,h-6,8);
    g.fillStyle=colour("accent");g.fill();g.fillStyle=colour("paper");g.fillText(n,x-3+size-1-g.measureText(n).width/2,y+h/2+4.5);x+=size*2}
-  // Inside, a little closer where that helps; else behind the bar, if there is room for all; else its beginning.
+  // Fit the label inside the bar, condensed if necessary; else put it after the bar; else truncate it.
   let text=(bad?"✕ ":"")+label(i),room=Math.min(right,width)-x-5,all=g.measureText(text).width;
   if(all*.86>room){
    const next=NEXT[i]<0?width:Math.min(X(S[NEXT[i]]),width);
@@ -93,7 +93,7 @@ function paint(){
   while(j<row.length&&S[row[j]]<=to){
    const i=row[j];
    if(E[i]-S[i]<1.5*perPixel&&j+1<row.length&&S[row[j+1]]-S[i]<2*perPixel){
-    // Too narrow to tell apart: one block up to the next pixel, and on behind it.
+    // Bars narrower than a pixel: draw one block, and skip to the first operation after it.
     const until=S[i]+2*perPixel,k=Math.max(j+1,search(row,o=>S[o]>=until)),x=X(S[i]);
     g.globalAlpha=hits?.2:chosen&&marked.size?.6:1;g.fillStyle=colour("edge");
     g.fillRect(Math.max(x,LEFT),y,Math.max(1.5,Math.min(X(E[row[k-1]])-x,2.2)),BAR);g.globalAlpha=1;j=k;continue}
@@ -126,7 +126,7 @@ const middleOf=i=>TOP+rowAt.get(O.row[i])*ROW-scrolled+ROW/2;
 function lineOfOrder(){
  if(!order.length)return;
  const y=i=>middleOf(i)+BAR/2;let pen=false;
- // Points only go forward: those in view, and one on either side for the line to come from and go to.
+ // Points are sorted: draw the visible ones, plus one on each side to connect the line.
  const first=Math.max(0,search(points,p=>p>=from)-1),end=Math.min(order.length,search(points,p=>p>to)+1);
  g.strokeStyle=g.fillStyle=colour("accent");g.lineWidth=1.6;g.globalAlpha=.85;g.lineJoin="round";
  if(!crowded){
@@ -146,7 +146,7 @@ function lineOfOrder(){
 
 function arrows(){
  if(!chosen||chosen.cycle.length>12)return;
- // The lines first: no label may lie on the line of another.
+ // Lay out all lines first, so that no label is placed on another arrow's line.
  const labels=[];
  chosen.cycle.forEach((e,n)=>{
   const a=at(e[0]),b=at(e[1]);if(a===undefined||b===undefined||!rowAt.has(O.row[a])||!rowAt.has(O.row[b]))return;
@@ -191,7 +191,7 @@ function paintMap(){
  m.globalAlpha=.16;m.fillStyle=colour("accent");m.fillRect(a,0,Math.max(3,b-a),h);m.globalAlpha=1;
  m.strokeStyle=colour("accent");m.lineWidth=1.5;m.strokeRect(a+.75,.75,Math.max(3,b-a-1.5),h-1.5)}
 
-// What is under the pointer: the row by division, the operation by search.
+// Find the operation under the pointer: the row by division, the operation by binary search.
 function under(x,y){
  if(x<LEFT||y<TOP)return -1;
  const r=shownRows[Math.floor((y-TOP+scrolled)/ROW)];if(r===undefined)return -1;
@@ -305,7 +305,7 @@ el("theme").onclick=()=>{
 matchMedia("(prefers-color-scheme:dark)").addEventListener("change",repaint);
 let wide=innerWidth;
 addEventListener("resize",()=>{resize();if(innerWidth!==wide){wide=innerWidth;lattice();picture()}});
-// For scripts and tests: where an operation is on the screen.
+// For scripts and tests: the screen position of an operation.
 window.comityPage={placeOf:index=>placeOf(at(index))};
 choose(FIRST);
 })();

@@ -1,4 +1,4 @@
-"""What clients ask and what they are promised: a file and a line for each workload."""
+"""The built-in workloads, each of which generates client requests and checks a guarantee."""
 
 from __future__ import annotations
 

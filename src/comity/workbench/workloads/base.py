@@ -1,4 +1,4 @@
-"""The contract of a workload."""
+"""The `Workload` interface, and helpers for workload checkers."""
 
 from __future__ import annotations
 
@@ -15,31 +15,37 @@ from comity.workbench.messages import Body
 from comity.workbench.settings import Settings, Unusable, require_among
 
 FINAL = "final"
-"""The note in a history after which the final requests come."""
+"""The name of the nemesis event that marks the start of the final requests."""
 FINDINGS = 10
 
 
 class Request(msgspec.Struct, frozen=True):
-    """What a client sends. The history has it as an operation that is named by its type."""
+    """A client request. It is recorded in the history as an operation named after `body["type"]`."""
 
     body: Body
     key: Any = None
     value: Any = None
-    """The key and the argument of that operation."""
+    """`key` and `value` are the key and argument of the recorded operation."""
     result: Callable[[Body], Any] | None = None
-    """Takes the result from a reply, or raises `ValueError`. Without it the result is the argument."""
+    """Extracts the result from a reply body, or raises `ValueError`. If None, the result is `value`."""
     nothing: int | None = None
-    """The code of an error that is a result: None."""
+    """An error code that counts as success with the result None, such as "key does not exist"."""
 
 
 Script = Generator[Request, Any, None]
-"""A client: `result = yield request`. The result is None where the request did not succeed."""
+"""A client's program, written as `result = yield request`. The result is None if the request did
+not succeed.
+"""
 Finding = tuple[str, str, tuple[Operation, ...]]
-"""The name of an anomaly, a sentence, and the operations that show it, the guilty one last."""
+"""A violation: the anomaly's name, an explanation, and the witness operations, ending with the
+offending one.
+"""
 
 
 def field(name: str, shape: Any = Any) -> Callable[[Body], Any]:
-    """For `Request.result`: that field of the reply, which must have this type."""
+    """Return a `Request.result` function that extracts the reply's field `name` and validates it as type
+    `shape`.
+    """
 
     def taken(body: Body) -> Any:
         if name not in body:
@@ -53,44 +59,44 @@ def field(name: str, shape: Any = Any) -> Callable[[Body], Any]:
 
 
 class Judgement(msgspec.Struct, frozen=True):
-    """What a workload says of a history."""
+    """A workload's verdict on a history."""
 
     verdicts: tuple[Verdict, ...] = ()
-    """What is wrong or undecided, the worst first."""
+    """The violations and undecided checks, most severe first."""
     figures: dict[str, float] = {}
     analysis: Analysis | None = None
-    """Where a consistency model was checked."""
+    """The full analysis, if a consistency model was checked."""
 
     @property
     def status(self) -> Status:
-        """Valid where nothing was found."""
+        """Return the overall status, which is valid if nothing was found."""
         if self.analysis:
             return self.analysis.status
         return self.verdicts[0].status if self.verdicts else Status.VALID
 
     @property
     def explanation(self) -> str:
-        """The words of the first verdict."""
+        """Return the explanation of the analysis or of the first verdict."""
         if self.analysis:
             return self.analysis.explanation
         return self.verdicts[0].explanation if self.verdicts else ""
 
 
 class Workload(ABC):
-    """One object serves one run, and all its clients."""
+    """A request generator and its checker. One instance is shared by all clients of one run."""
 
     name: str
     promise: str
-    """What holds where a run is valid, as a sentence."""
+    """The guarantee that a valid run demonstrates, as a sentence."""
     settles = False
-    """Whether faults end, nodes get time to agree, and `final` is then asked of each."""
+    """True if the run ends with a fault-free convergence period, followed by `final` on each node."""
     models: tuple[str, ...] = ()
-    """The consistency models that may be asked for, the default first."""
+    """The consistency models that can be selected; the first is the default."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.numbers = count(1)
-        """For values that are used once, so that a read tells which write it saw."""
+        """A source of unique values, so that each read identifies the write that it observed."""
         if settings.model:
             if not self.models:
                 raise Unusable(f"{self.name} has no consistency models to choose from: omit --model")
@@ -98,23 +104,25 @@ class Workload(ABC):
             self.promise = f"The history is {settings.model}."
 
     def greetings(self, node: str) -> list[Body]:
-        """What a node must acknowledge after init, each time it starts."""
+        """Return the requests that a node must acknowledge after `init`, on every start."""
         return []
 
     @abstractmethod
     def requests(self, node: str, stream: SeededRng) -> Script:
-        """One client of that node. It may end before the run does."""
+        """Generate the requests of one client of `node`. The script may finish before the run does."""
 
     def final(self, node: str) -> Script:
-        """The last client of that node. Its requests are repeated where they fail, so they must only read."""
+        """Generate the final requests to `node`. Failed ones are retried, so they must be read-only."""
         yield from ()
 
     @abstractmethod
     def judge(self, history: History) -> Judgement:
-        """Whether the promise was kept: mostly `self.found(...)` or `self.analysed(...)`."""
+        """Check the history against the guarantee, usually through `self.found(...)` or
+        `self.analysed(...)`.
+        """
 
     def found(self, history: History, findings: Iterable[Finding], **figures: float) -> Judgement:
-        """The judgement of a checker of one's own."""
+        """Build a `Judgement` from the findings and statistics of a custom checker."""
         verdicts = (
             Verdict(
                 status=Status.VIOLATION,
@@ -131,27 +139,27 @@ class Workload(ABC):
         return Judgement(tuple(islice(verdicts, FINDINGS)), figures)
 
     def analysed(self, history: History, data_type: str) -> Judgement:
-        """The judgement of `comity.checkers`, by the model that was chosen."""
+        """Check the history with `comity.checkers` against the selected consistency model."""
         analysis = analyse(history, data_type, models=[self.settings.model or self.models[0]])
         return Judgement(analysis.verdicts[:FINDINGS], analysis=analysis)
 
 
 def succeeded(history: History, f: str) -> list[Operation]:
-    """The ok operations of that name."""
+    """Return the ok operations named `f`."""
     return [each for each in history.operations if each.f == f and each.outcome is Outcome.OK]
 
 
 def finals(history: History, f: str) -> list[Operation]:
-    """Those of them that were asked after the nodes had time to agree."""
+    """Return the ok operations named `f` that were invoked in the final phase."""
     began = next((place for place, event in history.faults if event.f == FINAL), history.event_count)
     return [each for each in succeeded(history, f) if each.invoked > began]
 
 
 def may_see(read: Operation, write: Operation) -> bool:
-    """Whether the write can have happened before the read was answered."""
+    """Return True if `write` could have taken effect before `read` completed."""
     return write.outcome is not Outcome.FAIL and write.invoked < (read.completed or 0)
 
 
 def node_of(operation: Operation) -> str:
-    """The node that was asked."""
+    """Return the node to which the operation was sent."""
     return str(operation.process).partition("/")[0]

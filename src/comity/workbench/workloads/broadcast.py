@@ -1,4 +1,4 @@
-"""broadcast: a set that only grows, by other names, whose nodes are told their neighbours."""
+"""The broadcast workload: g-set with different message names, plus a topology message at startup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""echo: the first program, which shows that the protocol is understood."""
+"""The echo workload: a first exercise that checks that a program speaks the protocol."""
 
 from __future__ import annotations
 

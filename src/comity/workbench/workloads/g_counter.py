@@ -1,4 +1,4 @@
-"""g-counter: a counter that only grows. Only the final reads are judged."""
+"""The g-counter workload: a grow-only counter. Only the final reads are checked."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def _findings(history: History) -> Iterator[Finding]:
     certain = sum(add.value for add in succeeded(history, "add"))
     unknown = [each.value for each in history.operations if each.f == "add" and each.outcome is Outcome.INFO]
     least = certain + sum(delta for delta in unknown if delta < 0)
-    sums = 1  # Bit n says that some of the unknown additions make the sum least + n.
+    sums = 1  # Subset sums: bit n is set if some subset of the indeterminate adds gives the total least + n.
     for delta in unknown:
         sums |= sums << abs(delta)
     reads = finals(history, "read")

@@ -1,4 +1,4 @@
-"""g-set: a set that only grows. Reads may be stale until the nodes have had time to agree."""
+"""The g-set workload: a grow-only set. Reads may be stale until the final phase."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class GrowingSet(Workload):
     promise = "Every element reaches every node, and no node returns an element that was never added."
     settles = True
     add, element, elements = "add", "element", "value"
-    """The type of the request that adds, its field, and the field of a read's reply."""
+    """The type of an add request, the name of its field, and the name of the field in a read reply."""
 
     def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
@@ -69,7 +69,7 @@ class GrowingSet(Workload):
 
 
 def _spread(adds: dict[int, Operation], reads: list[Operation]) -> dict[str, float]:
-    """How long after an element was sent the last read began that lacked it."""
+    """Return convergence statistics: the time from each add to the start of the last read that missed it."""
     took_ms = dict.fromkeys(adds, 0.0)
     everywhere = set(adds)
     for read in reversed(reads):

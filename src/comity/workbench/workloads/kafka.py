@@ -1,7 +1,7 @@
-"""kafka: a log for each key. Offsets may have gaps, and polls may be behind.
+"""The kafka workload: one log per key. Offsets may have gaps, and polls may be stale.
 
-The data type of that name in `comity.checkers` asks for an order in real time, which is not promised here,
-and does not know from which offset a poll was to begin.
+It has its own checker because the kafka type in `comity.checkers` requires real-time order, which this
+workload does not guarantee, and ignores the offset at which a poll starts.
 """
 
 from __future__ import annotations
@@ -76,7 +76,9 @@ def _poll(offsets: dict[str, int]) -> Request:
 
 
 def _moved_on(offsets: dict[str, int], polled: dict[str, Any] | None) -> dict[str, int]:
-    """Move the offsets behind what was polled, and return the last offset of each key that had news."""
+    """Advance `offsets` past the polled messages, and return the last offset of each key that had
+    new ones.
+    """
     last = {key: max(pairs)[0] for key, pairs in (polled or {}).items() if pairs and key in offsets}
     reached = {key: offset for key, offset in last.items() if offset >= offsets[key]}
     offsets.update({key: offset + 1 for key, offset in reached.items()})
@@ -84,7 +86,7 @@ def _moved_on(offsets: dict[str, int], polled: dict[str, Any] | None) -> dict[st
 
 
 def _entries(operations: list[Operation]) -> Iterator[tuple[str, int, int, Operation]]:
-    """Key, offset and message, wherever a send or a poll tells them."""
+    """Yield (key, offset, message, operation) for every log entry that a send or poll reveals."""
     for each in operations:
         if each.f == "send":
             yield each.key, each.result, each.value, each
@@ -149,7 +151,9 @@ def _of_sends(history: History) -> Iterator[Finding]:
 
 
 def _of_commits(history: History) -> Iterator[Finding]:
-    """A committed offset may be behind. One that is ahead would have a consumer miss messages."""
+    """Find committed offsets ahead of every commit, which would make a consumer miss messages. Stale ones are
+    fine.
+    """
     commits: dict[str, list[tuple[int, Operation]]] = defaultdict(list)
     for each in history.operations:
         if each.f == "commit_offsets":

@@ -1,4 +1,4 @@
-"""lin-kv: registers with read, write and compare-and-set."""
+"""The lin-kv workload: registers with read, write and compare-and-set."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from comity.workbench.workloads.base import (
 )
 
 OPERATIONS_A_KEY = 40
-"""Two keys are busy at a time, and then left: the search for an order is exponential in the worst case."""
+"""Requests before the two active keys advance by one. Short per-key histories keep the exponential search
+cheap.
+"""
 
 
 class KeyValue(Workload):
@@ -26,7 +28,7 @@ class KeyValue(Workload):
     def __init__(self, settings: Settings) -> None:
         super().__init__(settings)
         self.latest: dict[int, int] = {}
-        """By key the value that was last acknowledged, with which a compare-and-set has a chance."""
+        """The last acknowledged value of each key, used so that compare-and-sets often succeed."""
 
     def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
@@ -34,7 +36,7 @@ class KeyValue(Workload):
             key = new // OPERATIONS_A_KEY + stream.below(2)
             if stream.chance(0.5):
                 if stream.chance(0.2):
-                    key = stream.below(key + 1)  # An old key shows what a fault has wiped out.
+                    key = stream.below(key + 1)  # Reading an old key reveals data that a fault has lost.
                 yield Request(
                     {"type": "read", "key": key}, key, None, field("value", int | None), NO_SUCH_KEY
                 )

@@ -1,4 +1,6 @@
-"""pn-counter: a counter that also shrinks, so that the higher of two values is not the newer one."""
+"""The pn-counter workload: a counter that can also decrease, so the larger of two values need not
+be newer.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""txn-list-append: transactions on lists, whose reads tell the order of all appends before them."""
+"""The txn-list-append workload: transactions on lists, whose reads reveal the order of earlier appends."""
 
 from __future__ import annotations
 

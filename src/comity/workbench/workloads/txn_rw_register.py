@@ -1,4 +1,6 @@
-"""txn-rw-register: transactions on registers. Reads tell less here, so a verdict may be unknown."""
+"""The txn-rw-register workload: transactions on registers. Reads reveal less, so the verdict may be
+unknown.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""unique-ids: an id is any JSON value, and the history has its text."""
+"""The unique-ids workload. An ID may be any JSON value; the history records its canonical encoding."""
 
 from __future__ import annotations
 
