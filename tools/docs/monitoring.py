@@ -13,7 +13,7 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
-from comity.node import Host, HostConfig, WriteAheadLog
+from comity.node import DriverHooks, Host, HostConfig, WriteAheadLog
 from comity.node.runtime.alert_rules import RULES
 from comity.node.status.alert_manager import LEADERLESS
 from comity.node.status.cluster import Resources
@@ -77,10 +77,9 @@ def page() -> str:
 
 def metrics() -> str:
     """The page of metrics, with the table as nodes have them."""
-    host = Host(
-        HostConfig(node=1, members=(Member(1, ""),)), WriteAheadLog.recover([]), MemoryEngine(), load(), 1
-    )
-    host.sights.resources = lambda: Resources(certificate_ends_s=1)
+    config = HostConfig(node=1, members=(Member(1, ""),))
+    hooks = DriverHooks(resources=lambda: Resources(certificate_ends_s=1))
+    host = Host(config, WriteAheadLog.recover([]), MemoryEngine(), load(), 1, hooks=hooks)
     rows = [
         f"| `{name}` | {kind} | {', '.join(f'`{label}`' for label in labels)} | {text} |"
         for name, kind, labels, text in described(host)

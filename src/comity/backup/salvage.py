@@ -15,7 +15,7 @@ from comity.backup.errors import BackupError
 from comity.backup.image import FLUSH_BYTES, NOBODY, Image, apply, carry_out, flush
 from comity.keyspaces.catalogue import DEFAULT, FIRST_NUMBER
 from comity.keyspaces.migrations import SEALED
-from comity.node import Host
+from comity.node import DriverHooks, Host
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.replica import Committed
@@ -45,10 +45,9 @@ def opened(settings: ServerConfig) -> Iterator[Host]:
     """A node with all of its logs applied, in memory only. Raises `StartError`, `StoreError`."""
     node = Node(settings, lambda *_, **__: None)
     try:
-        host = node.read()
+        host = node.read(DriverHooks(on_replica_created=_apply_all))
         host.at(0, time.time_ns() // 1_000_000)
         _apply_all(host.default)
-        host.holdings.watch = _apply_all
         for served in host.directory.replicas.values():
             _apply_all(served)
         host.start()

@@ -84,7 +84,7 @@ class Line:
             self.life = process.life
             self.reader = hiredis.Reader(encoding="utf-8", errors="surrogateescape")
             process.stimulus(
-                process.life, process.host.clients.connected, self.connection, f"probe{self.node}"
+                process.life, process.host.client_input.connected, self.connection, f"probe{self.node}"
             )
             self._skip = 0
             if self.level:

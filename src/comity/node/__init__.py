@@ -1,20 +1,25 @@
-"""One node without I/O, between a shell and the replication protocols. A newcomer reads this page first.
+"""One node without I/O, between an I/O driver and the replication protocols.
 
-A shell (`server/`, `simulator/`) tells the `Host` what happened and, once a turn, carries out the `Turn` it
-gets back.
+An I/O driver (`server/`, `simulator/`) reports events to the `Host` and carries out each `Turn`.
+Each layer imports only from those below it, which `make lint` checks:
 
-`host.py`: the turn; and which part is given which. `context.py`: time, numbers, links, notes, metrics.
-`clients/`: connections, the gate that looks at each command once, and who waits. `commands/`: what the node
-answers itself, and scripts. `served/`: who carries the others out: a log, registers, or other nodes.
-`control/`: which keyspaces there are. `disk/`: the log of the node, and the jobs of the state engine.
-`peers.py`: the other nodes. `events.py`, `sight.py`: what has happened, and how all nodes are, for people;
-`alerts/`: who is told of what is wrong. `backup/`: what a back-up is given.
+    host.py      the event loop
+    assemble.py  construction of all components, and the tables of commands and peer messages
+    commands/    handlers of the commands that the node answers itself
+    status/      cluster status, alerts, trace collection
+    control/     catalogue reconciliation, controller, rebalancer, migration
+    txn/         MULTI, two-phase commit, scripts
+    dispatch/    client input, admission, dispatcher, scatter-gather, blocking commands, proxying
+    auth/        ACLs
+    groups/      replicas, key router, peers
+    clients/     connections, replies, limits
+    storage/     write-ahead log, disk health
+    runtime/     context, configuration, messages, timers, metrics
 
-A part is given the context and the parts it works with, never the host: so modules do not import each other
-in a circle, which `make lint` checks. Who is told something that it must not know gets a callable from the
-host.
+A component receives its collaborators as constructor arguments, and never the host.
 """
 
+from comity.node.assemble import DriverHooks
 from comity.node.host import Host
 from comity.node.runtime.config import ConfigError, HostConfig, KeyspaceConfig, NodeLimits
 from comity.node.runtime.turn import Envelope, Job, JournalWrite, Turn
@@ -22,6 +27,7 @@ from comity.node.storage.wal import WriteAheadLog
 
 __all__ = [
     "ConfigError",
+    "DriverHooks",
     "Envelope",
     "Host",
     "HostConfig",

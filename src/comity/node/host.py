@@ -7,74 +7,17 @@ gating on durability, routing, sessions, deadlines. So all of it is simulated as
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
-from heapq import heappop, heappush
 from operator import attrgetter
-
-import msgspec
 
 from comity.formats.frames import MAX_MESSAGES
 from comity.keyspaces.options import AnyProtocol
-from comity.node.auth.acl import AccessControl
-from comity.node.clients.audit import AuditTrail
-from comity.node.clients.drain import ClientDrain
-from comity.node.clients.manager import ClientManager
-from comity.node.commands.authentication import Authenticator
-from comity.node.commands.backup import BackupCommands
-from comity.node.commands.caching import CachingCommands
-from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.commands.clients import ClientCommands
-from comity.node.commands.clock import ClockCommands
-from comity.node.commands.cluster import ClusterCommands
-from comity.node.commands.config import ConfigCommands
-from comity.node.commands.connection import ConnectionCommands
-from comity.node.commands.diagnostics import DiagnosticCommands
-from comity.node.commands.functions import FunctionCommands
-from comity.node.commands.info import InfoCommand
-from comity.node.commands.keyspaces import KeyspaceCommands
-from comity.node.commands.node import NodeCommands
-from comity.node.commands.pubsub import PubSub
-from comity.node.commands.routes import RouteCommands
-from comity.node.commands.sentinel import SentinelCommands
-from comity.node.commands.server import ServerCommands
-from comity.node.commands.sessions import SessionCommands
-from comity.node.commands.signed import SignedCommands
-from comity.node.commands.tracing import TraceCommands
-from comity.node.commands.upgrade import UpgradeCommands
-from comity.node.commands.users import UserCommands
-from comity.node.control.clock import ClusterClock
-from comity.node.control.cluster_slots import SlotMap
-from comity.node.control.metadata_group import ControlGroup
-from comity.node.control.reconciler import CatalogueReconciler
-from comity.node.control.topology import NodeLocator
-from comity.node.dispatch.blocking import BlockedClients
-from comity.node.dispatch.dispatcher import Dispatcher
-from comity.node.dispatch.local import LocalCommands
-from comity.node.dispatch.proxy_server import ProxyServer
-from comity.node.dispatch.scatter_gather import ScatterGather, in_parts
-from comity.node.dispatch.tracking import TrackingTable
-from comity.node.groups.base import ActiveGroup
-from comity.node.groups.disk_jobs import StorageJobs
-from comity.node.groups.factory import ReplicaFactory
-from comity.node.groups.local import LocalReplica, LogReplicaBase, Replica
-from comity.node.groups.peers import Peers
-from comity.node.groups.router import KeyRouter
-from comity.node.groups.space_reclaimer import Reclaimer
+from comity.node.assemble import Components, DriverHooks
+from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.turn import Envelope, Turn
-from comity.node.status.alert_manager import AlertManager
-from comity.node.status.cluster import ClusterStatus
-from comity.node.status.local import LocalStatus
-from comity.node.status.trace_collector import TraceCollector
-from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
-from comity.node.txn.coordinator import TxnCoordinator
-from comity.node.txn.cross_shard import CrossShardExecutor
-from comity.node.txn.multi import MultiExec
-from comity.node.txn.read_only import ReadOnlyTxns
-from comity.node.txn.scripts import ScriptExecutor
 from comity.replica import NEVER, REASON_INVALID, Operation, Outcome, Record, Refused, TransferLeadership
 from comity.store.engines import Engine
 from comity.store.errors import StateError
@@ -90,8 +33,8 @@ MANAGED = "the metadata group manages the replicas of this keyspace; use KEYSPAC
 STOP_GRACE_NS = 3_000_000_000
 
 
-class Host:
-    """One node. See the module; `server/` and `simulator/` are its shells."""
+class Host(Components):
+    """The event loop of one node over its `Components`. `server/` and `simulator/` hold its I/O drivers."""
 
     def __init__(
         self,
@@ -102,105 +45,30 @@ class Host:
         seed: int,
         note: Callable[..., None] | None = None,
         limits: StoreLimits | None = None,
+        hooks: DriverHooks | None = None,
     ) -> None:
         journal.format = journal.format or config.formats.oldest
         if objection := config.formats.objection(journal.format, "the log"):
             raise StateError(objection)
         journal.begin()
-        self.config = config
-        self.journal = journal
-        self.protocols = protocols
-        self.context = context = NodeContext(config, journal.incarnation, note or (lambda *_, **__: None))
-        context.format = journal.format
+        context = NodeContext(config, journal.incarnation, journal.format, note or (lambda *_, **__: None))
+        super().__init__(
+            context, config, journal, engine, protocols, seed, limits or StoreLimits(), hooks or DriverHooks()
+        )
         self.metrics = context.metrics
         self.incarnation = context.incarnation
-        self.fatal: str | None = None
-        """Why this node must not go on."""
         self.stopped = False
         self.deadline_ns = 0
-        """When `wake` wants to be called at the latest."""
-        self._deadlines: list[tuple[int, int]] = []
+        """The latest time at which the I/O driver must call `wake`."""
         self._behind = 0
-        """How many groups had more to apply than they did in the last turn."""
+        """How many groups had entries left to apply at the end of the last turn."""
         self._stop_deadline_ns = NEVER
-        self.directory = directory = KeyRouter()
-        self.audit = AuditTrail(context, config.audit, lambda: sorted(self.peers.up))
-        self.clients = clients = ClientManager(context, self.audit)
-        self.farewell = ClientDrain(context, clients)
-        self.disk = DiskHealth(context, journal, directory.hand_over)
-        self.jobs = StorageJobs(context, self.disk, journal, engine, directory.replicas, self._fail)
-        self.disk.room_found = self.jobs.try_now
-        self.reclaimer = Reclaimer(self.jobs)
-        self.jobs.flush_begins = self.reclaimer.flush_begins
-        self.peers = peers = Peers(context, config, directory, self.jobs)
-        self.clock = ClusterClock(context, peers)
         self._system_ms = 0
-        self.access = access = AccessControl(context, clients, directory, config.users)
-        self.gate = gate = Dispatcher(context, clients, directory, self.disk, access)
-        clients.admit, clients.find = gate.admit, gate.routes.find
-        clients.traced.keys.weigh = lambda key: directory.of_key(key).weight(key)
-        limits = msgspec.structs.replace(limits or StoreLimits(), turn_bytes=2 * config.bounds.register_bytes)
-        self.holdings = ReplicaFactory(
-            context, config, protocols, directory, clients, peers, self.jobs, journal, engine, limits, seed
-        )
-        logs = [self.holdings.hold_from_settings(keyspace) for keyspace in config.keyspaces]
-        self.default = directory.default = next(log for log in logs if not log.number)
-        self.chartered = [self.holdings.hold_from_charter(charter) for charter in config.charters]
-        self.control = ControlGroup(context, directory, config.users)
-        self.control.refusal = partial(gate.refusal, self.default, write=True)
-        self.keyspaces = CatalogueReconciler(
-            context,
-            config,
-            protocols,
-            self.control,
-            self.holdings,
-            peers,
-            self.disk,
-            access,
-            seed,
-            self._fail,
-        )
-        self.slots = SlotMap(context, config, self.control, peers)
-        access.elsewhere = self.slots.denial
-        peers.stirred, peers.members_told = self.stirred, self.keyspaces.members_changed
-        gate.scattered = scattered = ScatterGather(context, clients, directory, gate)
-        gate.in_parts, gate.at_once = in_parts, scattered.at_once
-        self.waiting = gate.waiting = BlockedClients(context, clients, directory, gate)
-        peers.handlers[messages.KIND_RELAY] = ProxyServer(context, clients, directory, gate).on_relay
-        peers.handlers[messages.KIND_AUDIT] = self.audit.on_head
-        peers.handlers[messages.KIND_REPORT] = self.keyspaces.governor.on_report
-        self.caches = TrackingTable(context, clients, directory)
-        clients.keep = self.caches.answered
-        inside = LocalStatus(
-            context,
-            config,
-            journal,
-            directory,
-            clients,
-            peers,
-            self.disk,
-            access,
-            self.audit,
-            self.keyspaces,
-            lambda: self.fatal,
-        )
-        self.health, self.status = inside.health, inside.status
-        self.sights = sights = ClusterStatus(
-            context, config.version, directory, clients, peers, self.control, self.health
-        )
-        peers.handlers[messages.KIND_TIME] = context.events.on_time
-        peers.handlers[messages.KIND_LOOK] = sights.on_look
-        peers.handlers[messages.KIND_SIGHT] = sights.on_sight
-        self.together = TraceCollector(context, peers.up)
-        peers.handlers[messages.KIND_SPANS_ASKED] = self.together.on_asked
-        peers.handlers[messages.KIND_SPANS_TOLD] = self.together.on_told
-        self._answer_commands()
-        self.alarm = AlertManager(context, self.control, sights)
         self._timed = (
             self.keyspaces,
             self.sentinel,
             self.waiting,
-            clients,
+            self.clients,
             self.logins,
             self.audit,
             self.across,
@@ -210,69 +78,12 @@ class Host:
             self.backup.barrier,
             self.reclaimer,
         )
-        """Parts that want to be called at a time of theirs."""
+        """The components that have deadlines."""
 
-    def _answer_commands(self) -> None:
-        """Bring together what this node answers itself."""
-        given = (self.context, self.clients, self.directory, self.gate)
-        self.gate.own = own = LocalCommands(self.clients)
-        self.gate.transactions = transactions = MultiExec(*given, own.reply)
-        config, peers, keyspaces = self.config, self.peers, self.keyspaces
-        self.gate.scripts = transactions.scripts = self.scripts = scripts = ScriptExecutor(
-            *given, peers, own.reply
-        )
-        self.across = across = transactions.across = TxnCoordinator(*given, self.control.was_dropped)
-        transactions.collects = collects = ReadOnlyTxns(*given, across)
-        self.gate.gathering = transactions.gathering = scripts.gathering = CrossShardExecutor(
-            *given, across, collects, scripts.publish
-        )
-        self.gate.together = lambda: across.possible
-        peers.handlers[messages.KIND_SCRIPT] = scripts.on_script
-        keyspaces.recalled = scripts.recall
-        self.gate.listening = publishing = PubSub(*given, peers, own.take)
-        peers.handlers[messages.KIND_PUBLICATION] = publishing.on_publication
-        places = NodeLocator(self.context, self.directory, peers, self.control)
-        self.sentinel = SentinelCommands(*given, places, self.slots, publishing)
-        decisions = CatalogueUpdates(*given, self.control)
-        self.logins = logins = Authenticator(self.context, self.clients, self.gate, self.access, self.control)
-        users = UserCommands(*given, decisions, logins)
-        clients = ClientCommands(*given, self.waiting)
-        self.access.denials.describe = clients.describe
-        self.backup = BackupCommands(*given, self.control, self.jobs, self.peers)
-        self.sights.backup = self.backup.progress
-        for commands in (
-            self.backup,
-            transactions,
-            ConnectionCommands(*given, config.version, logins),
-            users,
-            clients,
-            CachingCommands(*given, self.caches),
-            DiagnosticCommands(*given),
-            ConfigCommands(*given, decisions, users.require),
-            UpgradeCommands(*given, decisions, keyspaces.format),
-            FunctionCommands(*given, decisions, scripts),
-            ClockCommands(*given, self.clock),
-            SessionCommands(*given),
-            publishing,
-            scripts,
-            KeyspaceCommands(
-                *given, peers, self.control, decisions, keyspaces, self.protocols, config.keyspaces
-            ),
-            InfoCommand(
-                *given, config, peers, self.disk, self.waiting, self.caches, publishing, scripts, self.health
-            ),
-            NodeCommands(*given, self.status, self.sights),
-            TraceCommands(*given, self.together),
-            ServerCommands(*given, peers),
-            ClusterCommands(*given, self.slots),
-            self.sentinel,
-            RouteCommands(*given, places),
-            SignedCommands(*given, self.chartered),
-        ):
-            own.handlers.update(commands.handlers)
-
-    def _fail(self, reason: str) -> None:
-        self.fatal = reason
+    @property
+    def fatal(self) -> str | None:
+        """Why this node must stop at once, or None."""
+        return self.context.fatal
 
     # -- time
 
@@ -291,18 +102,7 @@ class Host:
         """Time has passed; due deadlines are handled. False where that leaves nothing for a turn to do:
         deadlines are kept loosely, and a wake that came early costs no turn."""
         now = self.context.now_ns
-        heap = self._deadlines
-        while heap and heap[0][0] <= now:
-            due, key = heappop(heap)
-            served = self.directory.planned(key)
-            if served is None or due != served.scheduled_ns:
-                continue  # an earlier deadline took its place
-            served.scheduled_ns = NEVER
-            if served.deadline_ns() <= now:
-                served.wake(now)
-                self.context.stirred[key] = None
-            else:
-                self._schedule(served)
+        self.scheduler.on_timer()
         self.jobs.consider()
         for part in self._timed:
             if now >= part.due_ns:
@@ -325,28 +125,11 @@ class Host:
             or context.errands
             or self.audit.lines
             or (self.journal.due and not self.disk.behind)
-            or self.fatal is not None
+            or context.fatal is not None
         ):
             return True
         self.deadline_ns = self._next_deadline()
         return False
-
-    def stirred(self, served: Replica) -> None:
-        """A peer or the disk told a core something: often that leads to nothing."""
-        if served.key in self.context.stirred:
-            return
-        core = served.core
-        if core.busy or (served.machine.full if served.keyed else served.core.leader != served.leader):
-            self.context.stirred[served.key] = None
-        elif core.deadline_ns < served.scheduled_ns:
-            self._schedule(served)
-
-    def _schedule(self, served: ActiveGroup) -> None:
-        """Keep the heap's entry of a group at or before its deadline; entries too early are harmless."""
-        due = served.deadline_ns()
-        if due < served.scheduled_ns:
-            served.scheduled_ns = due
-            heappush(self._deadlines, (due, served.key))
 
     # -- life
 
@@ -366,6 +149,14 @@ class Host:
         self.peers.members_changed()
         self.clock.start()
         self.context.note("host started", incarnation=self.incarnation)
+
+    def begin_bootstrap(self) -> None:
+        """Answer client commands with LOADING until `end_bootstrap` is called."""
+        self.context.bootstrapping = True
+
+    def end_bootstrap(self) -> None:
+        """Accept client commands again after `begin_bootstrap`."""
+        self.context.bootstrapping = False
 
     def stop(self) -> None:
         """Hand over leadership, make the state durable, then be `stopped`."""
@@ -408,7 +199,7 @@ class Host:
             served = self.directory.replicas.get(number)
             if served is not None:
                 served.core.persisted(context.now_ns, count)
-                self.stirred(served)
+                self.scheduler.on_input(served)
         self.jobs.logged()
 
     def journal_failed(self, sequence: int, reason: str) -> None:
@@ -416,6 +207,11 @@ class Host:
         self.metrics.journal_failures += 1
         self.context.note("journal write failed", sequence=sequence, reason=reason)
         self.disk.failed(reason)
+
+    def disk_has_room(self) -> None:
+        """Accept writes again and retry the postponed storage job, now that the disk reserve is restored."""
+        if self.disk.has_room():
+            self.jobs.try_now()
 
     def job_done(self, number: int, error: str | None = None) -> None:
         """A background job finished."""
@@ -450,7 +246,7 @@ class Host:
         share = APPLY_BYTES_PER_TURN // (self._behind or 1)
         for _ in range(PASSES_PER_TURN):
             if clients.resumable:
-                clients.resume()
+                self.client_input.resume()
             if across.waits:
                 across.consider()
             stirred, context.stirred = context.stirred, {}
@@ -468,7 +264,7 @@ class Host:
                         again[key] = None
                     elif served.apply(now, share):
                         again[key] = None
-                self._schedule(served)
+                self.scheduler.schedule(served)
             self.jobs.consider()
             self.keyspaces.consider()
             if self.scripts.waits:
@@ -512,7 +308,8 @@ class Host:
         if self.context.stopping and self.context.now_ns < self._stop_deadline_ns:
             # Once it has passed, only jobs are waited for.
             deadline = min(deadline, self._stop_deadline_ns, self.farewell.due_ns)
-        return min(deadline, self._deadlines[0][0]) if self._deadlines else deadline
+        heap = self.scheduler.heap
+        return min(deadline, heap[0][0]) if heap else deadline
 
     def _carry_out(self, served: LocalReplica, now: int) -> None:
         """The effects of one core, under the duties of their lanes."""

@@ -67,7 +67,7 @@ class _Collector:
         yield latency
         yield from self._by_keyspace()
         calls = CounterMetricFamily("comity_commands", "Commands received.", labels=["command"])
-        for route in self.host.gate.routes.by_name.values():
+        for route in self.host.admission.routes.by_name.values():
             if route.calls:
                 calls.add_metric([route.name], route.calls)
         yield calls

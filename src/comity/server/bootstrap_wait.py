@@ -21,7 +21,7 @@ def hold_until_members_are_known(host: Host) -> asyncio.Task[None] | None:
     members = {member.node for member in config.members}
     if config.joining or not config.directory or host.journal.directories or len(members) < 2:
         return None
-    host.context.bootstrapping = True
+    host.begin_bootstrap()
     return asyncio.get_running_loop().create_task(_release(host, members))
 
 
@@ -30,4 +30,4 @@ async def _release(host: Host, members: set[int]) -> None:
     deadline = loop.time() + TIMEOUT_S
     while not members <= host.peers.read.keys() and loop.time() < deadline:
         await asyncio.sleep(POLL_S)
-    host.context.bootstrapping = False
+    host.end_bootstrap()

@@ -51,7 +51,7 @@ class Client(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Bytes of a client. The loop would read megabytes more before the next turn."""
         shell = self.port.shell
-        if shell.tell(shell.host.clients.data, self.number, data) and self.transport is not None:
+        if shell.tell(shell.host.client_input.data, self.number, data) and self.transport is not None:
             self.transport.pause_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -108,7 +108,7 @@ class Loopback:
             self._held.append(data)
             return
         shell = self.port.shell
-        if shell.tell(shell.host.clients.data, self.number, data):
+        if shell.tell(shell.host.client_input.data, self.number, data):
             self.pause_reading()
 
     def pause_reading(self) -> None:
@@ -192,7 +192,7 @@ class ClientPort:
         number = self._next
         self._next += 1
         client = self.clients[number] = Loopback(self, number, receive)
-        self.shell.tell(self.shell.host.clients.connected, number, "", user)
+        self.shell.tell(self.shell.host.client_input.connected, number, "", user)
         return client
 
     def connected(self, client: Client) -> None:
@@ -206,13 +206,13 @@ class ClientPort:
         address = client.transport.get_extra_info("peername")
         name = f"{address[0]}:{address[1]}" if address else ""
         user = self.tls.user(client.transport) if self.tls is not None else b""
-        self.shell.tell(self.shell.host.clients.connected, client.number, name, user, client.clustered)
+        self.shell.tell(self.shell.host.client_input.connected, client.number, name, user, client.clustered)
 
     def lost(self, client: Client | Loopback) -> None:
         """A client's socket is closed."""
         self.paces.pop(client.number, None)
         if self.clients.pop(client.number, None) is not None:
-            self.shell.enter(self.shell.host.clients.disconnected, client.number)
+            self.shell.enter(self.shell.host.client_input.disconnected, client.number)
 
     # -- answers
 
@@ -235,12 +235,12 @@ class ClientPort:
             self._look = self.shell.loop.call_later(LOOK_S, self._look_again)
         assert client.transport is not None
         client.transport.pause_reading()
-        self.shell.tell(self.shell.host.clients.writable, client.number, False)
+        self.shell.tell(self.shell.host.client_input.writable, client.number, False)
 
     def quick(self, client: Client) -> None:
         """A client has taken what waited."""
         self.paces.pop(client.number, None)
-        self.shell.tell(self.shell.host.clients.writable, client.number, True)
+        self.shell.tell(self.shell.host.client_input.writable, client.number, True)
 
     def _look_again(self) -> None:
         self._look = None

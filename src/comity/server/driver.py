@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 
 from comity.node import Host, Job, JournalWrite, Turn
@@ -44,13 +44,15 @@ class AsyncioDriver(HostLoop):
         secret: ClusterKeyFile | None = None,
         tls: Tls | None = None,
         audit: AuditLog | None = None,
+        headroom: Headroom | None = None,
+        peer_addresses: Mapping[int, str] | None = None,
     ) -> None:
         super().__init__(host, note)
         self.files = files
-        self.headroom: Headroom | None = None
+        self.headroom = headroom
         self.clients = ClientPort(self)
         self._secret = secret or ClusterKeyFile()
-        self.peers = PeerPort(self, self._secret, advertised, tls)
+        self.peers = PeerPort(self, self._secret, advertised, tls, peer_addresses)
         self.settled = False
         """Whether, once closed, no thread uses the engine or the log's files any more."""
         self._journal = Worker(self.loop, "comity-journal")
@@ -192,7 +194,7 @@ class AsyncioDriver(HostLoop):
         if reason:
             self._ran_low(reason)
         elif was_low:
-            self.tell(self.host.disk.has_room)
+            self.tell(self.host.disk_has_room)
 
     def _audited(self, audit: AuditLog, count: int, error: BaseException | None) -> None:
         self.tell(self.host.audit.written, count, audit.head, "" if error is None else str(error))

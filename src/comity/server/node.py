@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from comity.formats.errors import CorruptLog, CutLog
-from comity.node import Host, HostConfig, WriteAheadLog
+from comity.node import DriverHooks, Host, HostConfig, WriteAheadLog
 from comity.protocols.plugins import with_outside
 from comity.replica import ReplicaError, UnusableRecord
 from comity.security.ciphers import Cipher
@@ -68,6 +68,7 @@ class Node:
         self._directory: DataDirectory | None = None
         self._engine: Engine | None = None
         self._tables: RocksEngine | None = None
+        self._notifier: AlertNotifier | None = None
         self._admin: Any = None
         self._open_tables = MOST_TABLES
         self._tls: Tls | None = None
@@ -114,22 +115,23 @@ class Node:
             self.note(
                 "insecure: whoever reaches a port of this node may do everything, unless there are users"
             )
-        host = self._build(config, journal, files)
-        host.keyspaces.effort.spent_ns = time.process_time_ns
         path = self._directory.path if self._directory is not None else ""
-        host.sights.resources = resources_of(path, lambda: self._tls.ends_s if self._tls is not None else 0)
-        shell = self.shell = AsyncioDriver(
-            host, files, host.context.note, settings.peer, secret, self._tls, audit
+        hooks = DriverHooks(
+            cpu_time_ns=time.process_time_ns,
+            resources=resources_of(path, lambda: self._tls.ends_s if self._tls is not None else 0),
+            send_alert=self._send_alert,
         )
+        host = self._build(config, journal, files, hooks)
+        headroom = None
         if (tables := self._tables) is not None:
-            shell.headroom = Headroom(path, lambda: tables.headroom_bytes() + host.jobs.pending_bytes)
+            headroom = Headroom(path, lambda: tables.headroom_bytes() + host.jobs.pending_bytes)
+        addresses = {each.node: each.peer for each in settings.membership() if each.peer}
+        shell = self.shell = AsyncioDriver(
+            host, files, host.context.note, settings.peer, secret, self._tls, audit, headroom, addresses
+        )
         if listen:
-            host.alarm.tell = AlertNotifier(config.cluster, shell).tell
+            self._notifier = AlertNotifier(config.cluster, shell)
             Exporter(config.cluster, shell).start()
-        shell.peers.introductions.told = {
-            each.node: each.peer for each in self.settings.membership() if each.peer
-        }
-        if listen:
             self.peer_port = shell.peers.listen(settings.peer)
             self.redis_port = shell.clients.listen(settings.redis, self._tls)
             if settings.cluster_address:
@@ -144,7 +146,14 @@ class Node:
             self._watching = asyncio.get_running_loop().create_task(self._keys.watch(self.note))
         return shell
 
-    def _build(self, config: HostConfig, journal: WriteAheadLog, files: WalFiles | NoFiles) -> Host:
+    def _send_alert(self, urls: str, body: bytes, done: Callable[[bool], None]) -> None:
+        """Send an alert notification, unless this node is embedded and so has no notifier."""
+        if self._notifier is not None:
+            self._notifier.tell(urls, body, done)
+
+    def _build(
+        self, config: HostConfig, journal: WriteAheadLog, files: WalFiles | NoFiles, hooks: DriverHooks | None
+    ) -> Host:
         settings = self.settings
         self._engine = self._open_engine(files)
         protocols, troubles = with_outside(settings.protocol)
@@ -160,6 +169,7 @@ class Node:
                 int.from_bytes(os.urandom(16), "big"),
                 self.note,
                 StoreLimits(cache_bytes=settings.cache_bytes),
+                hooks,
             )
         except StoreError as error:
             raise CorruptDataError(str(error)) from error
@@ -172,13 +182,13 @@ class Node:
         self.building = False
         return host
 
-    def read(self) -> Host:
+    def read(self, hooks: DriverHooks | None = None) -> Host:
         """What the directory holds, in a host that no shell runs. Raises `StartError`; `close` it, too."""
         settings = self.settings.since(beginning(self.settings.data, self.settings.node))
         config = settings.host_config(__version__)
         files, journal = self._recover(config, settings.beginning(), 0)
         try:
-            return self._build(config, journal, files)
+            return self._build(config, journal, files, hooks)
         finally:
             files.close()
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import msgspec
 
 from comity.formats.errors import FrameError
@@ -15,7 +17,14 @@ from comity.server.tls import Tls
 class PeerAuthenticator:
     """Both ends of every link share them."""
 
-    def __init__(self, shell: HostLoop, secret: ClusterKeyFile, advertised: str, tls: Tls | None) -> None:
+    def __init__(
+        self,
+        shell: HostLoop,
+        secret: ClusterKeyFile,
+        advertised: str,
+        tls: Tls | None,
+        addresses: Mapping[int, str],
+    ) -> None:
         self.shell = shell
         self.tls = tls
         self.secret = secret
@@ -33,7 +42,7 @@ class PeerAuthenticator:
             directory=config.directory,
             invitation=config.invitation,
         )
-        self.told: dict[int, str] = {}
+        self.told = dict(addresses)
         """Where each node listens by the settings of this start: dialled too where the cluster knows another
         address, at which the node is not."""
         self.shown: dict[int, str] = {}

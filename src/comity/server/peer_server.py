@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import cast
 
 from comity.formats.errors import FrameError
@@ -193,9 +193,10 @@ class Inbound(asyncio.Protocol):
             self.transport.resume_reading()
 
     def _pass_on(self, frames: list[list[Message]]) -> None:
-        peers = self.port.shell.host.peers
+        host = self.port.shell.host
+        peers = host.peers
         for frame in frames:
-            peers.frame(self.peer, frame)
+            host.peer_input.frame(self.peer, frame)
         if self.peer in peers.rejected and self.transport is not None and not self.transport.is_closing():
             self._refuse(peers.rejected[self.peer])
 
@@ -204,11 +205,16 @@ class PeerPort:
     """All links of a shell."""
 
     def __init__(
-        self, shell: HostLoop, secret: ClusterKeyFile, advertised: str, tls: Tls | None = None
+        self,
+        shell: HostLoop,
+        secret: ClusterKeyFile,
+        advertised: str,
+        tls: Tls | None = None,
+        addresses: Mapping[int, str] | None = None,
     ) -> None:
         self.shell = shell
         self.tls = tls
-        self.introductions = PeerAuthenticator(shell, secret, advertised, tls)
+        self.introductions = PeerAuthenticator(shell, secret, advertised, tls, addresses or {})
         if tls is not None:
             tls.changed.append(self._close_revoked)
         self.links: dict[int, PeerLink] = {}

@@ -226,7 +226,7 @@ class Busy(Cluster):
         for sender, peer, envelopes in flying:
             if peer in self.hosts:
                 self.hosts[peer].at(self.now_ns, self.wall_ms)
-                self.hosts[peer].peers.frame(sender, envelopes)
+                self.hosts[peer].peer_input.frame(sender, envelopes)
                 self.turn(peer)
         if reply := self.received(1, self.counter):
             self.acknowledged_ms += [self.wall_ms] * (reply == b"+OK\r\n")

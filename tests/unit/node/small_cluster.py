@@ -157,7 +157,7 @@ class Cluster:
             for peer, envelopes in turn.frames:
                 if peer in self.hosts and (at, peer) not in self.cut:
                     self.hosts[peer].at(self.now_ns, self.wall_ms)
-                    self.hosts[peer].peers.frame(at, envelopes)
+                    self.hosts[peer].peer_input.frame(at, envelopes)
                     pending.append(peer)
 
     def errand(self, node: int, errand: EngineCall) -> None:
@@ -206,14 +206,14 @@ class Cluster:
         """A new client connection of a node, at its cluster port or the other."""
         self.connections += 1
         self.hosts[node].at(self.now_ns, self.wall_ms)
-        self.hosts[node].clients.connected(self.connections, "test", clustered=clustered)
+        self.hosts[node].client_input.connected(self.connections, "test", clustered=clustered)
         return self.connections
 
     def send(self, node: int, connection: int, *commands: tuple[bytes | str | int, ...]) -> None:
         """Commands of a client, pipelined."""
         data = b"".join(encode(command) for command in commands)
         self.hosts[node].at(self.now_ns, self.wall_ms)
-        self.hosts[node].clients.data(connection, data)
+        self.hosts[node].client_input.data(connection, data)
         self.turn(node)
 
     def received(self, node: int, connection: int) -> bytes:

@@ -126,7 +126,7 @@ def test_a_batch_that_went_ahead_of_a_refused_one_is_sent_again_behind_it() -> N
     cluster.cut |= {(leader, node) for node in (1, 2, 3)}
     first, large, small = (cluster.connect(leader) for _ in range(3))
     cluster.send(leader, first, ("SET", "key", "x" * 1500))
-    host.clients.data(large, encode(("SET", "key", "x" * 2000)))
+    host.client_input.data(large, encode(("SET", "key", "x" * 2000)))
     cluster.send(leader, small, ("SET", "key", "x" * 100))
     assert [pending.exposed for pending in host.default.writes.pending.values()] == [True, False, True]
     last = core.log.last

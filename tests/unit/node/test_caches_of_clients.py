@@ -67,8 +67,8 @@ def test_who_has_read_a_key_is_told_once_when_it_changes_anywhere(
 def test_what_is_read_in_the_entry_that_changes_it_is_not_missed(cluster: Cluster) -> None:
     client, other = tracking(cluster, 1), cluster.connect(1)
     host = cluster.hosts[1]
-    host.clients.data(client, encode(("INCR", "n")) + encode(("GET", "k")) + encode(("INCR", "n")))
-    host.clients.data(other, encode(("SET", "k", "new")))
+    host.client_input.data(client, encode(("INCR", "n")) + encode(("GET", "k")) + encode(("INCR", "n")))
+    host.client_input.data(other, encode(("SET", "k", "new")))
     cluster.turn(1)
     cluster.run(50)
     answers = cluster.received(1, client)

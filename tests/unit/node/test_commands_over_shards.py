@@ -115,7 +115,7 @@ def test_answers_that_are_too_long_together_are_not_gathered() -> None:
     said = cluster.call(1, ("MGET", *keys(0, 20)), within_ms=500)
     assert said.startswith(b"-ERR the combined reply of all shards is too large")
     assert ask(cluster, "EXISTS", *keys(0, 20)) == 20
-    assert cluster.hosts[1].gate.scattered.kept_bytes == 0  # type: ignore[attr-defined]
+    assert cluster.hosts[1].scatter_gather.kept_bytes == 0
 
 
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])

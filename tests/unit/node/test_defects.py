@@ -25,9 +25,10 @@ def cluster_with_notes() -> tuple[Cluster, list[str]]:
 def test_a_command_that_cannot_be_judged_is_an_error_and_its_client_is_closed() -> None:
     cluster, noted = cluster_with_notes()
     clients, connection = cluster.hosts[1].clients, cluster.connect(1)
-    admit, clients.admit = clients.admit, fails
+    dispatcher: Any = cluster.hosts[1].client_input.dispatcher
+    admit, dispatcher.admit = dispatcher.admit, fails
     cluster.send(1, connection, ("GET", "a"), ("GET", "b"))
-    clients.admit = admit
+    dispatcher.admit = admit
     assert cluster.received(1, connection).startswith(b"-ERR internal error: nothing was done")
     assert clients.connections[connection].closing
     assert (len(noted), cluster.hosts[1].context.metrics.defects) == (1, 1)
@@ -39,7 +40,7 @@ def test_a_command_that_fails_at_the_node_itself_is_an_error_and_its_client_goes
     cluster, noted = cluster_with_notes()
     connection = cluster.connect(1)
     host = cluster.hosts[1]
-    own: Any = host.gate.own
+    own: Any = host.local_commands
     own.handlers["echo"] = fails
     cluster.send(1, connection, ("ECHO", "a"), ("PING",))
     assert cluster.received(1, connection).endswith(b"+PONG\r\n")

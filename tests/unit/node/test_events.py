@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.node.runtime.event_log import AHEAD, KEPT, MOST_CHARACTERS, EventRecorder
-from comity.node.runtime.messages import KIND_TIME, EventTime, encode
+from comity.node.runtime.messages import KIND_TIME, EventTime, decode, encode
 from comity.node.runtime.turn import Envelope
 
 SECOND_MS = 1000
@@ -28,7 +28,7 @@ def send(sender: EventRecorder, receiver: EventRecorder) -> None:
         sender.announce(frames, [receiver.node])
     for _, kind, body in frames[receiver.node]:
         if kind == KIND_TIME:
-            receiver.on_time(sender.node, 0, body)
+            receiver.on_time(sender.node, 0, decode(EventTime, body))
 
 
 @given(st.lists(st.tuples(st.sampled_from("nms"), st.integers(0, 2), st.integers(0, 2)), max_size=40))
@@ -108,5 +108,5 @@ def test_an_older_time_changes_nothing() -> None:
     events, _ = node(1, 10_000)
     events.note("something")
     newest = events.newest
-    events.on_time(2, 0, encode(EventTime(newest - 1)))
+    events.on_time(2, 0, EventTime(newest - 1))
     assert events.newest == newest

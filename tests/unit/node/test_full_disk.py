@@ -91,7 +91,7 @@ def test_a_node_that_has_only_its_reserve_takes_no_writes_and_serves_every_read(
             b"-MISCONF this node cannot write to its disk (No sp"
         )
         assert cluster.call(1, ("GET", key)) == b"$1\r\n1\r\n"
-    disk.has_room()
+    cluster.hosts[1].disk_has_room()
     for key in ("a", "k:a"):
         assert cluster.call(1, ("SET", key, "2")) == b"+OK\r\n"
 

@@ -38,7 +38,7 @@ def test_each_command_of_a_pipeline_is_looked_at_once(commands: list[tuple[str, 
     node = cluster.elect()
     cluster.run(1000)
     assert cluster.call(node, ("PING",)) == b"+PONG\r\n"
-    routes = cluster.hosts[node].gate.routes
+    routes = cluster.hosts[node].admission.routes
     routes.spelled = looks = Looks(routes.spelled)
     connection = cluster.connect(node)
     cluster.send(node, connection, *commands)

@@ -9,7 +9,8 @@ import pytest
 from tests.unit.node.small_cluster import Cluster, encode
 
 from comity.node import Host, NodeLimits
-from comity.node.clients.manager import QUEUE_BYTES, READ_BYTES_PER_TURN
+from comity.node.clients.manager import READ_BYTES_PER_TURN
+from comity.node.dispatch.client_input import QUEUE_BYTES
 from comity.node.runtime.errors import OVERLOADED
 
 LARGE_NUMBER = b"9" * 5000
@@ -28,7 +29,7 @@ def send_in_pieces(cluster: Cluster, node: int, connection: int, data: bytes, pi
     host = cluster.hosts[node]
     for start in range(0, len(data), piece):
         host.at(cluster.now_ns, cluster.wall_ms)
-        host.clients.data(connection, data[start : start + piece])
+        host.client_input.data(connection, data[start : start + piece])
     cluster.turn(node)
 
 
@@ -71,10 +72,10 @@ def test_a_client_is_not_read_from_while_much_of_it_waits() -> None:
     host = cluster.hosts[leader]
     cluster.cut |= {(leader, node) for node in (1, 2, 3)} | {(node, leader) for node in (1, 2, 3)}
     connection = cluster.connect(leader)
-    host.clients.data(connection, encode(("GET", "key")))
+    host.client_input.data(connection, encode(("GET", "key")))
     paused = False
     for _ in range(64):
-        paused = host.clients.data(connection, encode(("SET", "key", b"x" * 100_000)))
+        paused = host.client_input.data(connection, encode(("SET", "key", b"x" * 100_000)))
         host.turn()
         if paused:
             break
@@ -89,7 +90,7 @@ def test_answered_commands_do_not_count_as_waiting() -> None:
     for _ in range(100):
         cluster.send(1, connection, ("ECHO", b"x" * 10_000))
     host = cluster.hosts[1]
-    host.clients.data(connection, encode(("ECHO", b"y")) + encode(("SET", "key", "value")))
+    host.client_input.data(connection, encode(("ECHO", b"y")) + encode(("SET", "key", "value")))
     assert host.default.writes.waiting_bytes < 1000
 
 
@@ -112,8 +113,8 @@ def test_what_many_clients_have_sent_that_nothing_is_done_with_is_bounded(waits:
     request = encode(("SET", "k", b"x" * 900_000))
     for client in clients:
         if waits == "behind a read":
-            host.clients.data(client, encode(("GET", "k")))
-        host.clients.data(client, request[: -100 if waits == "half a request" else None])
+            host.client_input.data(client, encode(("GET", "k")))
+        host.client_input.data(client, request[: -100 if waits == "half a request" else None])
         assert sum(connection.held_bytes for connection in host.clients.connections.values()) < 5 << 20
     cluster.cut = set()
     cluster.run(1000)
@@ -140,7 +141,7 @@ def test_long_answers_about_the_node_are_made_a_few_at_a_time() -> None:
     cluster = Cluster(1)
     host = cluster.hosts[cluster.elect()]
     client = cluster.connect(1)
-    host.clients.data(client, encode(("COMMAND", "DOCS")) * 600 + encode(("ECHO", "last")))
+    host.client_input.data(client, encode(("COMMAND", "DOCS")) * 600 + encode(("ECHO", "last")))
     received = b""
     while not received.endswith(b"$4\r\nlast\r\n"):
         answers = b"".join(data for _, data in host.turn().replies)
@@ -159,7 +160,7 @@ def test_what_many_clients_ask_for_at_once_is_not_all_read_in_one_turn(level: st
         cluster.send(1, client, ("COMITY.CONSISTENCY", level))
         assert cluster.received(1, client) == b"+OK\r\n"
     for client in clients:
-        host.clients.data(client, encode(("MGET", *["k"] * 10)))
+        host.client_input.data(client, encode(("MGET", *["k"] * 10)))
     most = 0
     while len(cluster.replies) < len(clients):
         host.at(cluster.now_ns, cluster.wall_ms)

@@ -47,7 +47,7 @@ def test_a_membership_that_is_not_text_does_not_stop_the_node() -> None:
     payload = encode_members(members).replace(b"name", b"\xff\xfe\xff\xfe")
     term = host.default.core.status()["term"]
     append = Append(term, 0, 0, 0, [Entry(term, int(EntryKind.MEMBERS), payload)])
-    host.peers.frame(leader, [(0, KIND_CORE, host.default.protocol.codec.encode(append))])
+    host.peer_input.frame(leader, [(0, KIND_CORE, host.default.protocol.codec.encode(append))])
     host.turn()
     host.check()
 
@@ -66,7 +66,7 @@ def test_a_snapshot_that_comes_faster_than_the_disk_takes_it_is_held_up_and_goes
         for number in range(first, first + count):
             cursor, next_cursor = b"%d" % number if number else b"", b"%d" % (number + 1)
             chunk = InstallSnapshot(term, 1000, term, b"", cursor, next_cursor, b"\x90" * 10)
-            host.peers.frame(leader, [(0, KIND_CORE, codec.encode(chunk))])
+            host.peer_input.frame(leader, [(0, KIND_CORE, codec.encode(chunk))])
             cursors += answers(host.turn())
         return cursors
 
@@ -97,7 +97,7 @@ def test_a_snapshot_that_cannot_be_read_is_refused_and_a_good_one_taken_later() 
     for next_cursor in (b"next", b""):
         term = core.elections.term
         chunk = InstallSnapshot(term, 1000, term, b"", b"", next_cursor, b"\x09 of the future")
-        host.peers.frame(leader, [(0, KIND_CORE, codec.encode(chunk))])
+        host.peer_input.frame(leader, [(0, KIND_CORE, codec.encode(chunk))])
         cluster.turn(late)
         (note,) = [fields for node, event, fields in cluster.notes if event == "snapshot refused"]
         cluster.notes.clear()
@@ -113,7 +113,7 @@ def test_nobody_can_say_that_another_node_has_started_a_million_times() -> None:
     leader = cluster.elect()
     liar, other = (node for node in cluster.hosts if node != leader)
     lie = encode_batch(other, 1 << 62, 1, 0, 2, [[b"SET", b"k", b"lie"]])
-    cluster.hosts[leader].peers.frame(liar, [(0, KIND_FORWARD, encode(Forward([lie])))])
+    cluster.hosts[leader].peer_input.frame(liar, [(0, KIND_FORWARD, encode(Forward([lie])))])
     cluster.turn(leader)
     cluster.run(10)
     for node in (other, liar):
@@ -130,7 +130,7 @@ def test_replica_that_is_asked_to_discard_committed_entries_stops_and_keeps_them
     term = host.default.core.status()["term"] + 1
     lie = Append(term, 1, term, 0, []) if previous_index else Append(term, 0, 0, 0, [Entry(term, 0, b"")])
     last = cast("RaftCore", host.default.core).log.last
-    host.peers.frame(liar, [(0, KIND_CORE, host.default.protocol.codec.encode(lie))])
+    host.peer_input.frame(liar, [(0, KIND_CORE, host.default.protocol.codec.encode(lie))])
     assert "committed" in host.peers.contradicted
     assert f"node {liar} contradicts entries that this node has committed" in (host.fatal or "")
     cluster.turn(other)
@@ -163,7 +163,7 @@ def test_a_member_that_claimed_to_hold_what_it_never_got_is_sent_it_again(kind: 
         "primary-backup": primary_backup.AppendReply(term, last),
     }[kind]
     body = group.protocol.codec.encode(claim)
-    cluster.hosts[leader].peers.frame(follower, [(group.number, KIND_CORE, body)])
+    cluster.hosts[leader].peer_input.frame(follower, [(group.number, KIND_CORE, body)])
     cluster.turn(leader)
     cluster.cut.clear()
     cluster.run(3000)
@@ -190,7 +190,7 @@ def test_keys_that_are_brought_by_commands_that_there_are_not_are_refused(
     host = cluster.hosts[1]
     before = host.context.metrics.peer_messages_refused
     relay = Relay(1 << 40, 1, 2, "eventual", b"", commands, importing=True)
-    host.peers.frame(2, [(number, KIND_RELAY, encode(relay))])
+    host.peer_input.frame(2, [(number, KIND_RELAY, encode(relay))])
     cluster.turn(1)
     assert host.context.metrics.peer_messages_refused == before + 1
     assert cluster.call(1, ("SET", "o:1", "b"), within_ms=500) == b"+OK\r\n"
@@ -199,7 +199,7 @@ def test_keys_that_are_brought_by_commands_that_there_are_not_are_refused(
 def test_who_asks_for_keys_that_do_not_leave_has_nothing_remembered() -> None:
     cluster, number = _with_keyspace("gossip")
     host = cluster.hosts[1]
-    host.peers.frame(2, [(number, KIND_LEAVING_ASKED, encode(DirtyKeysRequest(7, 1, 0)))])
+    host.peer_input.frame(2, [(number, KIND_LEAVING_ASKED, encode(DirtyKeysRequest(7, 1, 0)))])
     cluster.turn(1)
     assert cluster.call(1, ("SET", "o:1", "b"), within_ms=500) == b"+OK\r\n"
     assert host.directory.replicas[number].machine.written is None

@@ -208,11 +208,11 @@ def test_a_member_that_lags_behind_tells_nobody_that_he_is_removed() -> None:
     ahead = messages.encode(messages.NotAMember(host.default.machine.applied + 1))
     level = messages.encode(messages.NotAMember(host.default.machine.applied))
     for body in (level, ahead):  # While a leader is heard, nobody else is believed.
-        host.peers.frame(1, [(0, messages.KIND_STRANGER, body)])
+        host.peer_input.frame(1, [(0, messages.KIND_STRANGER, body)])
         assert host.health() == (True, "ready")
     for node in (1, 2):
         cluster.kill(node)
     cluster.run(3000)
-    host.peers.frame(4, [(0, messages.KIND_STRANGER, ahead)])
-    host.peers.frame(1, [(0, messages.KIND_STRANGER, level)])
+    host.peer_input.frame(4, [(0, messages.KIND_STRANGER, ahead)])
+    host.peer_input.frame(1, [(0, messages.KIND_STRANGER, level)])
     assert "no leader" in host.health()[1]

@@ -67,7 +67,9 @@ def test_a_command_done_on_some_keys_is_not_reported_as_not_done() -> None:
     group = _group(cluster)
     connection = cluster.connect(1)
     host = cluster.hosts[1]
-    host.clients.data(connection, b"*5\r\n$4\r\nMSET\r\n$3\r\nk:a\r\n$1\r\n1\r\n$3\r\nk:b\r\n$1\r\n2\r\n")
+    host.client_input.data(
+        connection, b"*5\r\n$4\r\nMSET\r\n$3\r\nk:a\r\n$1\r\n1\r\n$3\r\nk:b\r\n$1\r\n2\r\n"
+    )
     (run,) = group.runs.values()
     first, second = run.asked.values()
     group._answer(first, NO_QUORUM)
@@ -120,7 +122,7 @@ def test_a_read_put_back_keeps_the_level_it_was_asked_at(monkeypatch: pytest.Mon
         cluster.received(node, connection)
     host = cluster.hosts[node]
     for connection in connections:
-        host.clients.data(connection, encode(("COMITY.AT", "linearizable", "GET", "a")))
+        host.client_input.data(connection, encode(("COMITY.AT", "linearizable", "GET", "a")))
     cluster.turn(node)
     cluster.run(100)
     assert all(len(cluster.received(node, connection)) == 2009 for connection in connections)

@@ -55,7 +55,7 @@ def test_reads_behind_a_write_are_in_no_log_and_their_answers_are_made_one_turn_
     host = cluster.hosts[leader]
     logged = host.journal.bytes_written
     connection = cluster.connect(leader)
-    host.clients.data(connection, encode(("SET", "n", 1)) + encode(("GET", "k")) * 100)
+    host.client_input.data(connection, encode(("SET", "n", 1)) + encode(("GET", "k")) * 100)
     most = received = 0
     for _ in range(400):
         host.at(cluster.now_ns, cluster.wall_ms)

@@ -33,7 +33,7 @@ def test_messages_reach_every_node_in_order(cluster: Cluster) -> None:
     expected = b"".join(encode(("message", "news", number)) for number in range(5))
     assert [cluster.received(node, client) for node, client in clients.items()] == [expected] * 3
     for node, client in clients.items():
-        cluster.hosts[node].clients.disconnected(client)
+        cluster.hosts[node].client_input.disconnected(client)
     assert cluster.call(2, ("PUBLISH", "news", "x")) == b":0\r\n"
     assert cluster.call(2, ("PUBSUB", "CHANNELS")) == b"*0\r\n"
 
@@ -117,7 +117,7 @@ def test_every_node_tells_its_clients_what_happens_to_keys(
     for node, client in clients.items():
         said = cluster.received(node, client).split(b"__keyevent@0__:")[1:]
         assert [part.partition(b"\r\n")[0].decode() for part in said] == events
-        cluster.hosts[node].clients.disconnected(client)
+        cluster.hosts[node].client_input.disconnected(client)
     assert cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", "")) == b"+OK\r\n"
 
 

@@ -40,7 +40,7 @@ class Deceived(Cluster):
                 for lie in self.random.sample(versions, len(versions) // EACH + 1):
                     self.hosts[peer].at(self.now_ns, self.wall_ms)
                     envelope: Envelope = (number, kind, msgspec.msgpack.encode(lie))
-                    self.hosts[peer].peers.frame(3, [envelope])
+                    self.hosts[peer].peer_input.frame(3, [envelope])
 
 
 def lies(value: Any) -> Iterator[Any]:

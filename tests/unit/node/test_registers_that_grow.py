@@ -99,7 +99,7 @@ def test_many_clients_at_once_are_served_in_turn() -> None:
     cluster = cluster_with("paxos")
     connections = [cluster.connect(1) for _ in range(COUNT)]
     for number, connection in enumerate(connections):
-        cluster.hosts[1].clients.data(connection, encode(("SETRANGE", f"k:{number}", VALUE - 1, "x")))
+        cluster.hosts[1].client_input.data(connection, encode(("SETRANGE", f"k:{number}", VALUE - 1, "x")))
     cluster.turn(1)
     for connection in connections:
         assert answers(cluster, 1, connection, 1) == [VALUE]
@@ -132,7 +132,7 @@ def test_copies_of_a_turn_that_are_too_much_for_one_message_leave_in_several() -
     cluster = cluster_with("quorum", bounds=bounds)
     connections = [cluster.connect(1) for _ in range(8)]
     for number, connection in enumerate(connections):
-        cluster.hosts[1].clients.data(connection, encode(("SET", f"k:{number}", b"x" * 900_000)))
+        cluster.hosts[1].client_input.data(connection, encode(("SET", f"k:{number}", b"x" * 900_000)))
     cluster.turn(1)
     for connection in connections:
         assert answers(cluster, 1, connection, 1) == [len("OK")]

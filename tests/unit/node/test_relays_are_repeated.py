@@ -83,7 +83,7 @@ def test_a_refusal_of_what_another_node_was_given_before_says_nothing_of_that() 
     host = cluster.hosts[1]
     connection = host.clients.connections[cluster.connect(1)]
     once = [b"CLIENT", b"ONCE", b"somebody", b"1", b"INCR", b"a"]
-    commands, routes = [[b"INCR", b"a"], [b"GET", b"a"], once], host.gate.routes.by_name
+    commands, routes = [[b"INCR", b"a"], [b"GET", b"a"], once], host.admission.routes.by_name
     looked = [(routes[args[0]], args, [b"a"]) for args in commands]
     run = CommandGroup(connection, host.default, looked[0][0], LOG, "", commands, 0, count=3, looked=looked)
     asked = InflightRequest(run, 2, commands, repeatable=True)

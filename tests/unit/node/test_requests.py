@@ -24,9 +24,9 @@ def _asked(*commands: tuple[str | int, ...]) -> list[Any]:
     cluster.replied = lambda connection, data: reader.feed(data)  # type: ignore[method-assign]
     process = cluster.processes[1]
     assert process.host is not None
-    process.stimulus(process.life, process.host.clients.connected, 77, "test")
+    process.stimulus(process.life, process.host.client_input.connected, 77, "test")
     for command in commands:
-        process.stimulus(process.life, process.host.clients.data, 77, encode(*command))
+        process.stimulus(process.life, process.host.client_input.data, 77, encode(*command))
         for _ in range(100):
             cluster.world.run_until(cluster.world.now_ns + SECOND_NS // 10)
             answer = reader.gets()

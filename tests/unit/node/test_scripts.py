@@ -267,7 +267,7 @@ def test_what_was_ended_has_done_nothing_and_a_script_writes_no_more_than_a_tran
     clients = [cluster.connect(1) for _ in range(3)]
     texts = ("redis.call('SET', 'a', 1) while true do end", "return redis.call('EXISTS', 'a')")
     for client, text in zip(clients, (*texts, texts[1]), strict=True):
-        cluster.hosts[1].clients.data(client, encode(("EVAL", text, 0)))
+        cluster.hosts[1].client_input.data(client, encode(("EVAL", text, 0)))
     cluster.turn(1)
     cluster.run(50)
     assert [cluster.received(1, client)[:4] for client in clients] == [b"-ERR", b":0\r\n", b":0\r\n"]

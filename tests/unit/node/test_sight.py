@@ -98,6 +98,6 @@ def test_a_peer_that_counts_in_other_buckets_is_not_believed(cluster: Cluster) -
     for wrong in ({"sync": (1, 2)}, {"latency": {"get": ()}}):
         body = messages.encode(msgspec.structs.replace(sight, **wrong))
         cluster.call(1, ("PING",))
-        host.peers.frame(2, [(0, messages.KIND_SIGHT, body)])
+        host.peer_input.frame(2, [(0, messages.KIND_SIGHT, body)])
         assert cluster.notes[-1][1] == "peer message refused"
     assert host.sights.fresh().keys() == {1}

@@ -34,7 +34,7 @@ def test_clients_get_all_their_answers_and_then_a_closed_connection_in_place_of_
     follower = cluster.elect() % 3 + 1
     host = cluster.hosts[follower]
     idle, busy = cluster.connect(follower), cluster.connect(follower)
-    host.clients.data(busy, encode(("INCR", "n")) + encode(("PING",)) + encode(("INCR", "n")))
+    host.client_input.data(busy, encode(("INCR", "n")) + encode(("PING",)) + encode(("INCR", "n")))
     host.stop()
     late = cluster.connect(follower)
     cluster.send(follower, late, ("INCR", "n"))
@@ -49,13 +49,13 @@ def test_a_client_that_never_ends_its_request_holds_up_a_stop_for_a_moment_only(
     cluster = Cluster(1)
     cluster.elect()
     host, connection, request = cluster.hosts[1], cluster.connect(1), encode(("SET", "key", "value"))
-    host.clients.data(connection, request[:-3])
+    host.client_input.data(connection, request[:-3])
     host.stop()
     cluster.turn(1)
     assert not host.context.refusing
     cluster.run(PATIENCE_NS // MILLISECOND_NS + 1)
     assert host.stopped
-    host.clients.data(connection, request[-3:])
+    host.client_input.data(connection, request[-3:])
     cluster.turn(1)
     assert cluster.received(1, connection) == STOPPING
 

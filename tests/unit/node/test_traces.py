@@ -185,7 +185,7 @@ def test_nothing_stays_open_of_a_client_that_is_gone(cluster: Cluster) -> None:
     cluster.cut = {(leader, peer) for peer in cluster.hosts} | {(peer, leader) for peer in cluster.hosts}
     connection = cluster.connect(leader)
     cluster.send(leader, connection, ("COMITY.TRACE", PARENT), ("SET", "b", "1"))
-    cluster.hosts[leader].clients.disconnected(connection)
+    cluster.hosts[leader].client_input.disconnected(connection)
     cluster.run(300)
     cluster.cut = set()
     cluster.run(8000)

@@ -106,7 +106,7 @@ def test_one_element_goes_to_one_of_all_who_wait_anywhere(cluster: Cluster) -> N
 
 def test_nothing_is_taken_for_a_client_that_is_gone(cluster: Cluster) -> None:
     client = waiting(cluster, 1, "BLPOP", "l", 0)
-    cluster.hosts[1].clients.disconnected(client)
+    cluster.hosts[1].client_input.disconnected(client)
     cluster.call(2, ("RPUSH", "l", "a"))
     cluster.run(20)
     assert cluster.call(2, ("LLEN", "l")) == b":1\r\n"
@@ -256,15 +256,15 @@ def test_who_waits_in_a_keyspace_that_is_dropped_is_told_and_the_node_goes_on() 
     client = waiting(cluster, 1, "BLPOP", "q:l", 0)
     assert cluster.call(1, ("KEYSPACE", "DROP", "q", "DELETE"), within_ms=3000) == b"+OK\r\n"
     cluster.run(500)
-    cluster.hosts[1].clients.disconnected(client)
+    cluster.hosts[1].client_input.disconnected(client)
     assert not cluster.hosts[1].waiting.waiters
     assert cluster.call(1, ("SET", "k", "v")) == b"+OK\r\n"
 
 
 def test_what_comes_right_behind_a_client_that_begins_to_wait_wakes_it(cluster: Cluster) -> None:
     host, client, other = cluster.hosts[1], cluster.connect(1), cluster.connect(1)
-    host.clients.data(client, encode(("BLPOP", "l", "0")))
-    host.clients.data(other, encode(("RPUSH", "l", "a")))  # In the same entry of the log.
+    host.client_input.data(client, encode(("BLPOP", "l", "0")))
+    host.client_input.data(other, encode(("RPUSH", "l", "a")))  # In the same entry of the log.
     cluster.turn(1)
     cluster.run(50)
     assert cluster.received(1, client) == reply("l", "a")
@@ -272,9 +272,9 @@ def test_what_comes_right_behind_a_client_that_begins_to_wait_wakes_it(cluster: 
 
 def test_who_is_gone_before_there_was_nothing_for_it_never_gets_anything(cluster: Cluster) -> None:
     host, client = cluster.hosts[2], cluster.connect(2)
-    host.clients.data(client, encode(("BLPOP", "l", "0")))
+    host.client_input.data(client, encode(("BLPOP", "l", "0")))
     cluster.turn(2)
-    host.clients.disconnected(client)
+    host.client_input.disconnected(client)
     cluster.run(50)
     cluster.call(1, ("RPUSH", "l", "a"))
     cluster.run(50)

@@ -110,12 +110,12 @@ def redis(draw: random.Random, inputs: int) -> None:
     for _ in range(inputs // ROUND):
         connections = [cluster.connect(1) for _ in range(4)]
         for _ in range(ROUND):
-            host.clients.data(draw.choice(connections), changed(draw, draw.choice(known), known))
+            host.client_input.data(draw.choice(connections), changed(draw, draw.choice(known), known))
         cluster.turn(1)
         held = sum(each.held_bytes for each in host.clients.connections.values())
         assert held <= BOUNDS.waiting_bytes + 4 * BOUNDS.request_bytes
         for connection in connections:
-            host.clients.disconnected(connection)
+            host.client_input.disconnected(connection)
         cluster.replies.clear()
     assert cluster.call(1, ("PING",)) == b"+PONG\r\n"
 

@@ -42,7 +42,7 @@ def test_commands_before_a_login(closed: Guarded) -> None:
 def test_large_requests_before_a_login(closed: Guarded, sent: bytes) -> None:
     """An unauthenticated client announces or sends a large request to consume memory."""
     connection = closed.connect(1)
-    closed.hosts[1].clients.data(connection, sent)
+    closed.hosts[1].client_input.data(connection, sent)
     closed.turn(1)
     assert b"unauthenticated" in closed.received(1, connection)
     assert closed.is_closed(1, connection)

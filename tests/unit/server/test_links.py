@@ -105,7 +105,7 @@ class Node:
         shell = SimpleNamespace(
             loop=asyncio.get_running_loop(),
             note=lambda event, **fields: self.noted.append((event, fields)),
-            host=SimpleNamespace(config=config, incarnation=1, peers=self.peers),
+            host=SimpleNamespace(config=config, incarnation=1, peers=self.peers, peer_input=self.peers),
             tell=lambda stimulus, *told: stimulus(*told),
         )
         secret = ClusterKeyFile()

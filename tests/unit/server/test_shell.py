@@ -39,11 +39,13 @@ class StandIn:
         self.turns: list[Turn] = []
         self.told: list[tuple[Any, ...]] = []
         self.jobs = SimpleNamespace(lacks_room=False)
-        self.clients = self
+        self.client_input = self
         self.disk = SimpleNamespace(
             ran_low=lambda reason: self.told.append(("low", reason)),
-            has_room=lambda: self.told.append(("room",)),
         )
+
+    def disk_has_room(self) -> None:
+        self.told.append(("room",))
 
     def at(self, now_ns: int, wall_ms: int) -> None:
         self.context.now_ns = now_ns

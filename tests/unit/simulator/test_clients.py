@@ -20,7 +20,7 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
     numbers = iter(range(100))
     node = SimpleNamespace(
         listening=True,
-        host=SimpleNamespace(clients=SimpleNamespace(connected=None)),
+        host=SimpleNamespace(client_input=SimpleNamespace(connected=None)),
         life=1,
         stimulus=lambda *_: None,
     )
@@ -36,7 +36,7 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
         send_bytes=lambda *_: None,
         forget=lambda _: None,
     )
-    node.host.clients.disconnected = None
+    node.host.client_input.disconnected = None
     client = SimulatedClient(cluster, Client(number=1, node=1))
     client.connect()
     client.ask(Operation(at_ms=0, client=1, kind=kind, key="t:r1", value="v"))

@@ -41,16 +41,21 @@ STRANGER_BYTES, STRANGER_ARGUMENTS = 16 << 10, 10
 class AccessControl:
     """The users as this node knows them, and who of them its clients are."""
 
-    elsewhere: Callable[[Connection, CommandInfo, list[bytes]], Denial | None]
-    """Why a client on the cluster port has to give a command to another node: `Slots.denial`."""
-
     def __init__(
-        self, context: NodeContext, clients: ClientManager, directory: KeyRouter, first: Mapping[bytes, bytes]
+        self,
+        context: NodeContext,
+        clients: ClientManager,
+        directory: KeyRouter,
+        first: Mapping[bytes, bytes],
+        redirect: Callable[[Connection, CommandInfo, list[bytes]], Denial | None],
+        denials: AclLog,
     ) -> None:
+        self.redirect = redirect
+        """Returns the redirection for a command on the cluster port whose slot another node owns."""
         self.context = context
         self.clients = clients
         self.directory = directory
-        self.denials = AclLog(context)
+        self.denials = denials
         self.until_ns = NEVER
         self._lease_was_held = False
         """So long it is certain that no rights were taken away unheard."""
@@ -61,7 +66,6 @@ class AccessControl:
         self._texts: Mapping[bytes, bytes] = {}
         self.users: dict[bytes, Rights] = {}
         self.adopt({})
-        clients.greet = self.greet
 
     # -- users
 
@@ -141,7 +145,7 @@ class AccessControl:
         if denied is None and self.doubtful and not self._goes_on(route, args):
             return DOUBTFUL
         if denied is None and connection.clustered:
-            return self.elsewhere(connection, route, args)
+            return self.redirect(connection, route, args)
         return denied
 
     def _goes_on(self, route: CommandInfo, args: list[bytes]) -> bool:

@@ -44,10 +44,9 @@ class Entry(msgspec.Struct, eq=False):
 class AclLog:
     """The newest first."""
 
-    describe: Callable[[Connection], str]
-    """A line of CLIENT LIST."""
-
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, describe: Callable[[Connection], str]) -> None:
+        self.describe = describe
+        """Returns a connection's line of CLIENT LIST."""
         self.context = context
         self.entries: deque[Entry] = deque()
         self.counts = dict.fromkeys(KINDS, 0)

@@ -190,9 +190,8 @@ class AuditTrail:
             for peer in self.peers():
                 self.context.send(peer, 0, messages.KIND_AUDIT, said)
 
-    def on_head(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_head(self, peer: int, number: int, said: messages.AuditHead) -> None:
         """Another node tells how far its lines are."""
-        said = messages.decode(messages.AuditHead, body)
         self.note(HEAD, b"", f"node {peer}", f"{said.number} {said.digest[:64]}")
 
 

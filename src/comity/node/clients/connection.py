@@ -254,3 +254,12 @@ class CommandGroup(msgspec.Struct, eq=False):
     def trace(self) -> ActiveSpan | None:
         """Of what it is a part, where that is traced."""
         return None if self.behind else self.connection.trace
+
+
+class _NoExecutor:
+    def take(self, run: CommandGroup) -> None:
+        raise AssertionError("a command group that only awaits its reply was dispatched")
+
+
+NO_EXECUTOR: Executor = _NoExecutor()
+"""The executor of a `CommandGroup` that is never dispatched and only carries a delayed reply."""

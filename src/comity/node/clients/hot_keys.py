@@ -29,10 +29,9 @@ SHOWN = 200
 class HotKeys:
     """Those of one node's clients."""
 
-    weigh: Callable[[bytes], int]
-    """About how many bytes a key takes that this node has; 0 for any other."""
-
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, key_size: Callable[[bytes], int]) -> None:
+        self.key_size = key_size
+        """Returns the approximate size of a key in bytes, or 0 if this node does not store the key."""
         self.context = context
         self.large: dict[bytes, tuple[int, int]] = {}
         """The largest that were seen: how many bytes they took, and when that was."""
@@ -60,7 +59,7 @@ class HotKeys:
             # that was seen often is missed.
             rarest = min(counts, key=counts.__getitem__)
             counts[key] = counts.pop(rarest) + 1
-        size = self.weigh(key)
+        size = self.key_size(key)
         if size >= LARGE_BYTES:
             self.large[key] = size, self.context.now_ns
             if len(self.large) > MOST_TOLD:

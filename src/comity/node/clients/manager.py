@@ -1,12 +1,14 @@
-"""The clients of a node: what is read of them and when no more is, and how answers get back, in order."""
+"""The table of a node's client connections, and the delivery of their replies in request order.
+
+Groups and command handlers reply through it. The other direction is `comity.node.dispatch.client_input`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from comity.formats import resp
 from comity.node.clients.audit import AuditTrail
-from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.command_info import LOG, CommandIndex, CommandInfo
 from comity.node.clients.connection import IDLE, NO_MORE, NOBODY, CommandGroup, Connection, Session
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
@@ -16,13 +18,8 @@ from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.clients.wording import reworded, reworded_within
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import DEFECT, HELD, MOVED, OVERLOADED
+from comity.node.runtime.errors import HELD, MOVED
 from comity.node.runtime.turn import Turn
-
-TOO_MANY_CLIENTS = b"-ERR max number of clients reached\r\n"
-
-QUEUE_BYTES = 1 << 20
-"""So much of a connection may wait behind its unanswered commands before no more is read of it."""
 
 READ_BYTES_PER_TURN = 8 << 20
 """Answers to reads made at one go: a client that asks for much and takes nothing holds little more."""
@@ -34,16 +31,17 @@ HELD_BYTES_FREE = 64 << 10
 class ClientManager:
     """All connections of one node."""
 
-    admit: Callable[[Connection], CommandGroup | None]
-    """Takes from a connection's queue what can be carried out now: `Gate.admit`."""
-    find: Callable[[bytes], CommandInfo | None]
-    """The route of a command."""
-    greet: Callable[[Connection, bytes], None]
-    """Finds out who has connected: `Access.greet`."""
-    keep: Callable[[Connection, list[list[bytes]], int], None]
-    """Told what clients have read that track it, and how many commands wrote: `Caches.answered`."""
-
-    def __init__(self, context: NodeContext, audit: AuditTrail) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        audit: AuditTrail,
+        routes: CommandIndex,
+        key_size: Callable[[bytes], int],
+        on_tracked_reply: Callable[[Connection, list[list[bytes]], int], None],
+    ) -> None:
+        self.routes = routes
+        self.on_tracked_reply = on_tracked_reply
+        """Called when a client with CLIENT TRACKING is answered, with its commands and how many wrote."""
         self.context = context
         self.audit = audit
         self.bounds = context.bounds
@@ -62,67 +60,15 @@ class ClientManager:
         """Those that held much when it was last looked."""
         self._touched: list[Connection] = []
         self.held = ParkedClients(context, self._resumes, self.answer)
-        self.traced = TraceSampler(context, self.held.since_ns)
+        self.traced = TraceSampler(context, self.held.since_ns, key_size)
         self._after_much = False
         """Whether the last turn read as much as one should, and somebody wants more."""
         self._unpause: list[int] = []
 
-    def dispatch(self, connection: Connection) -> None:
-        """Have commands carried out until one has to wait for earlier answers, or for the next turn. What
-        waits in the queue has time: the deadline of a command begins when it is taken."""
-        most, traced = self.bounds.connection_commands, self.traced
-        while connection.queue and not connection.deferred and connection.outstanding < most:
-            if self.pause.until_ns and self.pause.holds(connection, self.find):
-                break
-            try:
-                run = self.admit(connection)
-            except Exception as error:  # noqa: BLE001 - it concerns who has sent it, and nobody else
-                self.context.defect(error, command=connection.queue[0][0][:128], address=connection.address)
-                connection.refused = DEFECT
-                connection.forget()
-                self.resumable[connection.number] = connection
-                break
-            if run is None:
-                break
-            connection.command = run.route.name
-            traced.left -= run.count
-            if traced.left <= 0 or connection.trace is not None or connection.wanted is not None:
-                traced.look(run)
-            if self.onlookers.monitors and not connection.part:
-                self.onlookers.show(run)
-            if self.audit.wanted and not connection.part:
-                self.audit.look(run)
-            run.served.take(run)
-
     # -- connections
 
-    def connected(self, number: int, address: str, certified: bytes = b"", clustered: bool = False) -> None:
-        """A client connected; the shell chooses a number that it never uses again. certified: the user that
-        its certificate names. clustered: whether it came to the cluster port."""
-        bounds = self.bounds
-        parser = resp.RequestParser(bounds.request_bytes, bounds.request_arguments)
-        now_ns = self.context.now_ns
-        connection = Connection(number, address, parser, now_ns, now_ns, clustered=clustered)
-        metrics = self.context.metrics
-        metrics.connections += 1
-        self.connections[number] = connection
-        self.greet(connection, certified)
-        refusal = self.limits.admit(address)
-        if connection.rights is None:
-            self.silence.begin(connection)
-        if refusal is not None:
-            metrics.connections_refused += 1
-            self.answer(connection, refusal)
-            self.close(connection)
-        elif self.context.stopping and address:
-            self.close(connection)
-        elif len(self.connections) > bounds.connections and not self.silence.make_room(connection):
-            metrics.connections_refused += 1
-            self.answer(connection, TOO_MANY_CLIENTS)
-            self.close(connection)
-
-    def disconnected(self, number: int) -> None:
-        """A client is gone."""
+    def remove(self, number: int) -> None:
+        """Release everything that is held for a closed connection."""
         connection = self.connections.pop(number, None)
         if connection is not None:
             connection.closed = True
@@ -145,60 +91,6 @@ class ClientManager:
         if not connection.outstanding:
             self._touch(connection)
 
-    def data(self, number: int, data: bytes) -> bool:
-        """Bytes of a client. Whether no more is to be read of it until a turn says so."""
-        connection = self.connections.get(number)
-        if connection is None or connection.closing or connection.refused is not None:
-            return False
-        parser, queue = connection.parser, connection.queue
-        before = connection.partial_bytes
-        commands = parser.feed(data)
-        partial = connection.partial_bytes = parser.pending_bytes
-        connection.last_ns = self.context.now_ns
-        connection.received_bytes += len(data)
-        if commands:
-            if not queue:
-                connection.queue_bytes = 0
-                connection.in_turn = False
-            queue.extend(commands)
-            connection.queue_bytes += before + len(data) - partial
-            self._go_on(connection)
-        holds = partial or queue or connection.queued_bytes
-        if parser.error is not None or (holds and connection.held_bytes > HELD_BYTES_FREE):
-            self._awkward(connection)
-        if self.limits.rated and commands and self.limits.pace(connection, len(commands), len(data)):
-            connection.paced = connection.paused = True
-        crowded = queue or connection.outstanding > self.bounds.connection_commands
-        if crowded and not self._takes_more(connection):
-            connection.paused = True
-        return connection.paused
-
-    def _takes_more(self, connection: Connection) -> bool:
-        """Whether so little of a connection waits that more of it should be read."""
-        queue = connection.queue
-        return len(queue) + connection.outstanding <= self.bounds.connection_commands and (
-            not queue or connection.queue_bytes <= QUEUE_BYTES
-        )
-
-    def _awkward(self, connection: Connection) -> None:
-        """A malformed request, or so much held that the total must be looked at."""
-        if connection.parser.error is not None:
-            connection.refused = resp.error(f"ERR {connection.parser.error}")
-            self.context.metrics.protocol_errors += 1
-            self.context.note(
-                "client closed: malformed request",
-                connection=connection.number,
-                address=connection.address,
-                reason=str(connection.parser.error),
-            )
-        elif self.holds_too_much(connection):
-            connection.refused = OVERLOADED
-            connection.forget()
-        else:
-            return
-        if not connection.outstanding and not connection.queue:
-            self._refuse(connection)
-
     def holds_too_much(self, connection: Connection) -> bool:
         """Whether what is held for all clients is more than may wait, now that this one has sent more."""
         self._holding[connection.number] = connection
@@ -207,56 +99,20 @@ class ClientManager:
         }
         return sum(each.held_bytes for each in self._holding.values()) > self.bounds.waiting_bytes
 
-    def _refuse(self, connection: Connection) -> None:
-        """Say why, after everything before it was answered, and close."""
-        assert connection.refused is not None
-        self.answer(connection, connection.refused)
-        self.close(connection)
-
-    def writable(self, number: int, ok: bool) -> None:
-        """A client takes its answers (again), or has let too many pile up: then it is not read from."""
-        connection = self.connections.get(number)
-        if connection is None:
-            return
-        connection.writable = ok
-        if not ok:
-            connection.paused = True
-        else:
-            self.resumable[number] = connection
-
-    def _go_on(self, connection: Connection) -> None:
-        """Dispatch what waits in its queue: in the next turn where enough was read in this one."""
-        if self.read_bytes < READ_BYTES_PER_TURN:
-            self.dispatch(connection)
-        else:
-            self.defer(connection)
-
     def defer(self, connection: Connection) -> None:
         """Go on with a connection in the next turn: then it is known whether it takes what it got."""
         connection.deferred = True
         self._deferred[connection.number] = connection
 
-    def resume(self) -> None:
-        """Go on with the connections whose earlier commands were answered."""
-        if self._after_much and self._touched:
-            return  # Whoever got an answer meanwhile gets it before the next long turn.
-        while self.resumable:
-            resumable, self.resumable = self.resumable, {}
-            for connection in resumable.values():
-                if connection.queue and connection.writable:
-                    self._go_on(connection)
-                if connection.refused is not None and not connection.outstanding and not connection.queue:
-                    self._refuse(connection)
-                if (
-                    connection.paused
-                    and connection.writable
-                    and not connection.paced
-                    and len(connection.queue) + connection.outstanding
-                    < self.bounds.connection_commands // 2 + 1
-                    and self._takes_more(connection)
-                ):
-                    connection.paused = False
-                    self._unpause.append(connection.number)
+    def resume_reading(self, connection: Connection) -> None:
+        """Tell the I/O driver, in the next turn, to read from a paused connection again."""
+        connection.paused = False
+        self._unpause.append(connection.number)
+
+    @property
+    def must_reply_first(self) -> bool:
+        """Whether pending replies must be sent before another turn with many reads begins."""
+        return self._after_much and bool(self._touched)
 
     # -- answers
 
@@ -273,7 +129,7 @@ class ClientManager:
             self.traced.failed(connection, name, self.context.now_ns, reply)
             if refused:
                 refused.rejected += 1
-            elif route := self.find(connection.command.encode()):
+            elif route := self.routes.find(connection.command.encode()):
                 route.failed += 1
             if connection.number in self.connections:
                 reply = reworded(reply)
@@ -384,7 +240,7 @@ class ClientManager:
                 if connection.behind:
                     self._catch_up(connection)
                 if connection.tracking is not None:
-                    self.keep(connection, run.commands, run.count if run.mode == LOG else 0)
+                    self.on_tracked_reply(connection, run.commands, run.count if run.mode == LOG else 0)
                 self._answered(connection)
 
     def deliver_error(self, runs: Sequence[CommandGroup], error: bytes) -> None:
@@ -404,7 +260,7 @@ class ClientManager:
             replies = list(map(reworded, replies))
         connection.output += replies if not connection.silent else _heard(connection, replies)
         if connection.tracking is not None:
-            self.keep(connection, commands[: len(replies)], 0)
+            self.on_tracked_reply(connection, commands[: len(replies)], 0)
         self._touch(connection)
         if len(replies) < len(commands):
             self._put_back(connection, commands[len(replies) :])

@@ -18,12 +18,14 @@ LOOK_AT = 251
 class TraceSampler:
     """The traced requests of one node's clients."""
 
-    def __init__(self, context: NodeContext, held_since: Callable[[Connection], int]) -> None:
+    def __init__(
+        self, context: NodeContext, held_since: Callable[[Connection], int], key_size: Callable[[bytes], int]
+    ) -> None:
         self.context = context
         self.spans = context.spans
         self.held_since = held_since
         """Since when a client's command had to wait before it could be begun; 0 where it had not."""
-        self.keys = HotKeys(context)
+        self.keys = HotKeys(context, key_size)
         self.left = 0
         """So many commands may pass before one is looked at."""
         self._credit = 0

@@ -17,10 +17,10 @@ from comity.node.auth.acl import DEFAULT, AccessControl
 from comity.node.auth.acl_log import AUTH
 from comity.node.clients.audit import LOGIN
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import ControlGroup
-from comity.node.dispatch.dispatcher import Dispatcher
+from comity.node.dispatch.admission import Admission
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
@@ -69,7 +69,7 @@ class Authenticator:
 
     context: NodeContext
     clients: ClientManager
-    gate: Dispatcher
+    gate: Admission
     access: AccessControl
     control: ControlGroup
     _failures: dict[tuple[str, bytes], Failures] = field(default_factory=dict)
@@ -167,7 +167,7 @@ class Authenticator:
         connection.begin(LOG, NOBODY)
         route = self.gate.routes.by_name[connection.command.upper().encode()]
         run = CommandGroup(
-            connection, self.gate.own, route, LOG, "", [[route.command.name]], self.context.now_ns
+            connection, NO_EXECUTOR, route, LOG, "", [[route.command.name]], self.context.now_ns
         )
 
         def done(right: bool) -> None:

@@ -11,7 +11,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.dispatch.local import Commands, Handler
@@ -121,7 +121,7 @@ class BackupCommands(Commands):
         connection.begin(LOG, NOBODY)
         route = self.gate.routes.by_name[b"COMITY.BACKUP"]
         run = CommandGroup(
-            connection, self.gate.own, route, LOG, "", [[route.command.name]], self.context.now_ns
+            connection, NO_EXECUTOR, route, LOG, "", [[route.command.name]], self.context.now_ns
         )
         return lambda answer: self.clients.deliver([run], [resp.bulk(backup_messages.encode(answer))])
 

@@ -10,10 +10,10 @@ from comity.formats.versions import FIRST
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.creation import Edit
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import ControlGroup
-from comity.node.dispatch.dispatcher import Dispatcher
+from comity.node.dispatch.admission import Admission
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import TOO_OLD
@@ -26,7 +26,7 @@ class CatalogueUpdates:
     context: NodeContext
     clients: ClientManager
     directory: KeyRouter
-    gate: Dispatcher
+    gate: Admission
     control: ControlGroup
 
     def change(
@@ -77,7 +77,7 @@ class CatalogueUpdates:
         connection.begin(LOG, NOBODY)
         route = self.gate.routes.by_name[connection.command.upper().encode()]
         run = CommandGroup(
-            connection, self.gate.own, route, LOG, "", [[route.command.name]], self.context.now_ns
+            connection, NO_EXECUTOR, route, LOG, "", [[route.command.name]], self.context.now_ns
         )
         begin(lambda reply: self.clients.deliver([run], [reply]))
         return None

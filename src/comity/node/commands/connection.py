@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import Authenticator
-from comity.node.dispatch.dispatcher import check_once
+from comity.node.dispatch.admission import check_once
 from comity.node.dispatch.local import Commands, Handler, shown
 from comity.store import replies
 from comity.store.commands.arguments import (

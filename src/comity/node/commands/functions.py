@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.formats.errors import FormatError
@@ -17,7 +16,7 @@ from comity.store import replies
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.scripts.libraries import ENGINE, Library, LibraryError, name_of, read, written
-from comity.store.scripts.lua import Program, ScriptError
+from comity.store.scripts.lua import ScriptError
 
 MOST_BYTES = 1 << 20
 """Of all libraries: they are part of the catalogue, which is written as a whole."""
@@ -32,11 +31,8 @@ class FunctionCommands(Commands):
 
     decisions: CatalogueUpdates
     scripts: ScriptExecutor
-    _libraries: dict[str, Library] = field(default_factory=dict)
-    _codes: Mapping[str, bytes] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.scripts.function = self.find
         self.handlers: dict[str, Handler] = {
             "function|load": self._load,
             "function|delete": self._delete,
@@ -47,36 +43,6 @@ class FunctionCommands(Commands):
             "function|stats": self._stats,
             "function|kill": always(lambda: NOT_BUSY),
         }
-
-    @property
-    def libraries(self) -> dict[str, Library]:
-        """All that are in force, by name."""
-        codes = self.decisions.control.catalogue.libraries
-        if codes is not self._codes:
-            if codes != self._codes:
-                self.scripts.lua.retain(codes.values())
-                known, self._libraries = self._libraries, {}
-                for name, code in codes.items():
-                    held = known.get(name)
-                    self._libraries[name] = held if held and held.code == code else self._loaded(name, code)
-            self._codes = codes
-        return self._libraries
-
-    def _loaded(self, name: str, code: bytes) -> Library:
-        try:
-            return Library(name, code, self.scripts.lua.load(code, known=True))
-        except ScriptError as error:  # It has worked where it came from.
-            self.context.note("library cannot be loaded", library=name, reason=str(error))
-            return Library(name, code, {})
-
-    def find(self, name: bytes) -> Program | None:
-        """The function of that name."""
-        wanted = name.decode("latin-1").lower()
-        for library in self.libraries.values():
-            for known, function in library.functions.items():
-                if known.lower() == wanted:
-                    return Program(known.encode(), library.code, True, function.flags, declares=True)
-        return None
 
     # -- changing
 
@@ -120,7 +86,7 @@ class FunctionCommands(Commands):
         answer: bytes = resp.OK,
     ) -> bytes | None:
         """Have all nodes keep these beside those that there are, or in place of them."""
-        staying = {} if flushes else dict(self.libraries)
+        staying = {} if flushes else dict(self.scripts.functions.libraries)
         for library in libraries:
             if library.name in staying and not replaces:
                 return resp.error(f"ERR Library '{library.name}' already exists")
@@ -150,7 +116,7 @@ class FunctionCommands(Commands):
 
     def _delete(self, connection: Connection, args: list[bytes]) -> bytes | None:
         name = shown(args[2])
-        if name not in self.libraries:
+        if name not in self.scripts.functions.libraries:
             return resp.error("ERR Library not found")
 
         def edit(catalogue: Catalogue) -> Catalogue:
@@ -175,7 +141,9 @@ class FunctionCommands(Commands):
     # -- in files
 
     def _dump(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.bulk(written({name: library.code for name, library in self.libraries.items()}))
+        return resp.bulk(
+            written({name: library.code for name, library in self.scripts.functions.libraries.items()})
+        )
 
     def _restore(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if len(args) > 4:
@@ -211,11 +179,13 @@ class FunctionCommands(Commands):
             else:
                 return resp.error(f"ERR Unknown argument {shown(word)}")
         matches, protocol = matcher(pattern or b"*"), connection.protocol
-        chosen = [library for library in self.libraries.values() if matches(library.name.encode())]
+        chosen = [
+            library for library in self.scripts.functions.libraries.values() if matches(library.name.encode())
+        ]
         return resp.array([_described(library, with_code, protocol) for library in chosen])
 
     def _stats(self, connection: Connection, args: list[bytes]) -> bytes:
-        protocol, libraries = connection.protocol, self.libraries.values()
+        protocol, libraries = connection.protocol, self.scripts.functions.libraries.values()
         counts = [
             (resp.bulk(b"libraries_count"), resp.integer(len(libraries))),
             (resp.bulk(b"functions_count"), resp.integer(sum([len(each.functions) for each in libraries]))),

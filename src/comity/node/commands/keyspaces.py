@@ -125,7 +125,7 @@ class KeyspaceCommands(Commands):
         def learned(replies: list[bytes]) -> list[bytes] | None:
             if replies[0][:1] == b"-":
                 return replies
-            self.control.adopt()
+            self.control.refresh()
             connection.looked = True
             self.clients.return_to(connection, [args])
             return None

@@ -155,9 +155,8 @@ class PubSub(Commands):
             self.context.send(peer, 0, messages.KIND_PUBLICATION, publication)
         return resp.integer(self.deliver(args[1], args[2], sharded, connection))
 
-    def on_publication(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_publication(self, peer: int, number: int, said: messages.Publication) -> None:
         """A client of another node has published."""
-        said = messages.decode(messages.Publication, body)
         if self._is_new(peer, said):
             self.deliver(said.channel, said.message, said.sharded)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
@@ -36,6 +37,9 @@ class SiblingCore(Protocol):
 class SessionCommands(Commands):
     """The commands of comity about levels, quorums, sessions and siblings."""
 
+    dispatch: Callable[[Connection], None]
+    """Executes the commands in a connection's queue."""
+
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
             "comity.at": self._at,
@@ -64,7 +68,7 @@ class SessionCommands(Commands):
         waiting, connection.queue_bytes = connection.queue_bytes, sum(map(len, inner))
         connection.level, (connection.read_quorum, connection.write_quorum) = level, quorums
         try:
-            self.clients.dispatch(connection)
+            self.dispatch(connection)
         finally:
             left, connection.queue, connection.queue_bytes = connection.queue, rest, waiting
             connection.level, connection.read_quorum, connection.write_quorum = before

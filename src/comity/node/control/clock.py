@@ -79,9 +79,6 @@ class ClusterClock:
         self._steps = 0
         self._samples: dict[int, Sample] = {}
         self._asked_ns: dict[int, int] = {}
-        peers.handlers[messages.KIND_SYSTEM_CLOCK_REQUEST] = self._on_request
-        peers.handlers[messages.KIND_SYSTEM_CLOCK_REPLY] = self._on_reply
-        peers.linked = self._on_link
 
     def start(self) -> None:
         """Begin to check the clock. A node that serves only Byzantine keyspaces trusts no peer's clock."""
@@ -189,7 +186,7 @@ class ClusterClock:
         request = messages.SystemClockRequest(self.context.incarnation, self._steps, self.context.now_ns)
         self.context.send(peer, 0, messages.KIND_SYSTEM_CLOCK_REQUEST, messages.encode(request))
 
-    def _on_link(self, peer: int) -> None:
+    def on_link(self, peer: int) -> None:
         """Measure again, because the peer may have restarted with another clock."""
         if self._started:
             self._samples.pop(peer, None)
@@ -198,8 +195,9 @@ class ClusterClock:
                 self.context.clock_unchecked = True
             self.wake()
 
-    def _on_request(self, peer: int, number: int, body: bytes | memoryview) -> None:
-        request, context = messages.decode(messages.SystemClockRequest, body), self.context
+    def on_request(self, peer: int, number: int, request: messages.SystemClockRequest) -> None:
+        """Send this node's clock readings to a peer."""
+        context = self.context
         in_use_ms = context.wall_ms if self._confirmed else None
         reply = messages.SystemClockReply(request, self._steps, context.system_ms, in_use_ms)
         context.send(peer, 0, messages.KIND_SYSTEM_CLOCK_REPLY, messages.encode(reply))
@@ -209,8 +207,9 @@ class ClusterClock:
         if peer not in self._samples:
             self.wake()
 
-    def _on_reply(self, peer: int, number: int, body: bytes | memoryview) -> None:
-        reply, context = messages.decode(messages.SystemClockReply, body), self.context
+    def on_reply(self, peer: int, number: int, reply: messages.SystemClockReply) -> None:
+        """Record a sample of a peer's clock."""
+        context = self.context
         request = reply.request
         took_ns = context.now_ns - request.sent_ns
         current = (request.incarnation, request.steps) == (context.incarnation, self._steps)

@@ -13,7 +13,6 @@ tell it in their hello to nodes that join.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from comity.formats.versions import FIRST
@@ -39,8 +38,6 @@ class ClusterVersion:
     control: ControlGroup
     journal: WriteAheadLog
     peers: Peers
-    fail: Callable[[str], None]
-    """Called with the reason when this node cannot read what the cluster writes."""
     _again_ns: int = 0
     _settled: bool = False
     _late_ns: int = NEVER
@@ -52,9 +49,8 @@ class ClusterVersion:
         logs hold no entry of format 1."""
         self._format_1 = Format1Entries(self.context, self.control.directory, self.journal, self.peers.jobs)
         self._compacted = False
-        self.peers.unnumbered_told = self._keep_format_1
 
-    def _keep_format_1(self) -> None:
+    def keep_format_1(self) -> None:
         """Wait for `upgrade finalize` as the other members do, although this node is new."""
         if self.context.format == FIRST and not self.journal.unnumbered:
             self.journal.change_format(FIRST, unnumbered=True)
@@ -144,7 +140,7 @@ class ClusterVersion:
         if found <= self.context.format:
             return
         if objection := own.objection(found, "the cluster"):
-            self.fail(objection)
+            self.context.fail(objection)
         else:
             self.context.format = found
             self.journal.change_format(found)

@@ -35,7 +35,7 @@ from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.messages import NodeReport, Position, decode
+from comity.node.runtime.messages import NodeReport, Position
 from comity.placement import NOWHERE
 from comity.replica import NEVER, Members, SeededRng, View
 
@@ -110,9 +110,9 @@ class Controller:
         self._putting_ns = 0
         self.due_ns = self.context.now_ns
 
-    def on_report(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_report(self, peer: int, number: int, report: NodeReport) -> None:
         """A message with a node's report."""
-        self.heard(peer, decode(NodeReport, body))
+        self.heard(peer, report)
 
     def heard(self, node: int, report: NodeReport) -> None:
         """A node's report."""

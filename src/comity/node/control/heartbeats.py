@@ -82,4 +82,4 @@ class NodeHeartbeats:
         for served in self.directory.replicas.values():
             if served.logged:
                 served.core.node_changed(self.context.now_ns, peer)
-                self.peers.stirred(served)
+                self.peers.scheduler.on_input(served)

@@ -33,19 +33,17 @@ class DirectoryIdentities:
     """Whether this node may know a name that the catalogue lacks."""
     _retry_ns: int = 0
 
-    def __post_init__(self) -> None:
-        self.peers.directory_recorded = self._update_pending
-
     def adopt(self) -> None:
         """Take over the names in a new catalogue, and check the connected peers against it."""
         self.peers.adopt_directories(self.control.catalogue.directories)
-        self._update_pending()
+        self.update_pending()
 
     def _missing(self, catalogue: Catalogue) -> dict[int, str]:
         known = {**self.peers.jobs.journal.directories, self.context.node: self.peers.config.directory}
         return {node: name for node, name in known.items() if name and node not in catalogue.directories}
 
-    def _update_pending(self) -> None:
+    def update_pending(self) -> None:
+        """Recompute whether this node knows a directory name that the catalogue lacks."""
         # An older release would drop the field when it rewrites the catalogue. An embedded node has no peers.
         supported = self.context.format >= WITH_ENTRY_FORMATS and not self.peers.config.embedded
         self.pending = supported and bool(self._missing(self.control.catalogue))

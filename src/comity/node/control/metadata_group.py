@@ -55,14 +55,15 @@ class Change(msgspec.Struct, eq=False):
 class ControlGroup:
     """Holds the catalogue, and puts changes of it to the log."""
 
-    adopt: Callable[[], None]
-    """Takes over the catalogue that is applied here now."""
-    refusal: Callable[[], bytes | None]
-    """Why it takes no change now; None when it does."""
-    unconfirmed: Callable[[], list[int]]
-    """The members that have not confirmed the newest catalogue."""
-
-    def __init__(self, context: NodeContext, directory: KeyRouter, first_users: dict[bytes, bytes]) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        directory: KeyRouter,
+        first_users: dict[bytes, bytes],
+        refresh: Callable[[], None],
+    ) -> None:
+        self.refresh = refresh
+        """Brings `catalogue` up to date with the applied log. A change that conflicted is retried on it."""
         self.first_users = first_users
         """The users of a new cluster, as long as its catalogue has none."""
         self.context = context
@@ -161,7 +162,7 @@ class ControlGroup:
         if change not in self.waiting or reply == resp.OK:
             return
         if (reply.startswith(b"-CONFLICT") or reply == HELD) and change.attempts < ATTEMPTS:
-            self.adopt()
+            self.refresh()
             self._try(change)
             return
         self._end(change, reply)
@@ -185,8 +186,11 @@ class ControlGroup:
             default=NEVER,
         )
 
-    def answer_waiting(self) -> None:
-        """Tell those who wait for a change what has become of it."""
+    def answer_waiting(self, unconfirmed: Callable[[], list[int]]) -> None:
+        """Reply for each pending change that has taken effect, failed or timed out.
+
+        `unconfirmed` returns the members that have not confirmed the newest catalogue.
+        """
         for change in list(self.waiting):
             under_way = change.begun is not None and change.begun(self.catalogue)
             if change.seen and change.holds(self.catalogue):
@@ -196,7 +200,7 @@ class ControlGroup:
             elif under_way and self.context.now_ns >= change.soon_ns:
                 self._end(change, resp.OK)  # It goes on without anybody waiting for it.
             elif self.context.now_ns >= change.due_ns:
-                missing = self.unconfirmed()
+                missing = unconfirmed()
                 words = f"; not confirmed by nodes {', '.join(map(str, missing))}" if missing else ""
                 self._end(
                     change,

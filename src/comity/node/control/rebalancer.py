@@ -31,11 +31,11 @@ AT_ONCE = 2
 class LoadMeter:
     """What this node has to do."""
 
-    def __init__(self, context: NodeContext, directory: KeyRouter) -> None:
+    def __init__(self, context: NodeContext, directory: KeyRouter, spent_ns: Callable[[], int]) -> None:
         self.context = context
         self.directory = directory
-        self.spent_ns: Callable[[], int] = lambda: 0
-        """How long this process has had a processor: the shell knows."""
+        self.spent_ns = spent_ns
+        """Returns the CPU time that this process has used."""
         self._last_ns = self._spent_ns = 0
         self._commands: dict[int, int] = {}
 

@@ -24,7 +24,6 @@ from comity.node.control.cluster_version import ClusterVersion
 from comity.node.control.controller import Controller
 from comity.node.control.heartbeats import NodeHeartbeats
 from comity.node.control.identities import DirectoryIdentities
-from comity.node.control.join_tokens import JoinTokens
 from comity.node.control.memory_limits import MemoryLimits
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.control.migration.keyed_source import DirtyKeyFeeds
@@ -32,9 +31,11 @@ from comity.node.control.migration.worker import MigrationWorkers
 from comity.node.control.rebalancer import LoadMeter
 from comity.node.control.reconfiguration import follow
 from comity.node.control.static_keyspaces import StaticKeyspaces
-from comity.node.groups.base import ActiveGroup, GroupHandle, MigratingGroup, UnavailableGroup
+from comity.node.dispatch.admission import Admission
+from comity.node.groups.base import ActiveGroup, GroupHandle
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.peers import Peers
+from comity.node.groups.router import STARTING
 from comity.node.groups.sharded import ShardedKeyspace
 from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS, HostConfig
@@ -50,13 +51,6 @@ LOOK_AGAIN_NS = 5000 * MILLISECOND_NS
 ASK_AGAIN_NS = 100 * MILLISECOND_NS
 STEADY_NS = 10_000 * MILLISECOND_NS
 """Who has been there for so long can be given something to lead."""
-NO_NUMBERS = (0xFFFF_FFFE, 0xFFFF_FFFD, 0xFFFF_FFFC)
-"""No group has these."""
-SEVERAL = (
-    "CROSSSLOT Keys in request don't belong to the same keyspace or shard: nothing was done; use "
-    "one keyspace and a hash tag, as in o:{7}a and o:{7}b"
-)
-STARTING = "LOADING this node has not loaded the list of keyspaces yet"
 
 
 @dataclass(eq=False)
@@ -72,40 +66,31 @@ class CatalogueReconciler:
     disk: DiskHealth
     access: AccessControl
     seed: int
-    fail: Callable[[str], None]
-    """Called with the reason why this node must not go on."""
+    admission: Admission
+    cpu_time_ns: Callable[[], int]
+    """Returns the CPU time that this process has used."""
+    on_keys_moved: Callable[[int], None]
+    """Called with the number of each group whose keys may now belong to another group."""
 
     def __post_init__(self) -> None:
         context, control = self.context, self.control
         self.directory = directory = self.holdings.directory
         self.governor = Controller(context, control, self.protocols, directory, self.peers, self.seed)
-        self.effort = LoadMeter(context, directory)
+        self.effort = LoadMeter(context, directory, self.cpu_time_ns)
         self.givers = DirtyKeyFeeds(context, directory)
         self.memory = MemoryLimits(context, directory)
         self.drivers = MigrationWorkers(context, directory, self._report_now, self.givers)
-        self.peers.handlers[messages.KIND_LEAVING_ASKED] = self.givers.on_asked
-        self.peers.handlers[messages.KIND_LEAVING_TOLD] = self.drivers.on_told
         settings = {wish.name: wish for wish in self.config.wanted}
-        self.configured = StaticKeyspaces(context, control, self.protocols, settings, self.governor.nodes)
+        self.configured = StaticKeyspaces(
+            context, control, self.protocols, settings, self.governor.nodes, self.admission
+        )
         self.liveness = NodeHeartbeats(context, directory, self.peers)
         self.secret = ClusterKey(context, control, self.config.cluster_key)
-        self.peers.invited = JoinTokens(control).objection
         self.identities = DirectoryIdentities(context, control, self.peers)
-        self.peers.fail = self.fail
         self.trust = AclLease(context, control, self.access)
-        self.format = ClusterVersion(context, control, self.disk.journal, self.peers, self.fail)
+        self.format = ClusterVersion(context, control, self.disk.journal, self.peers)
         self.confirmed = 0
         """The newest catalogue under which everything is served here."""
-        control.adopt, control.unconfirmed = self._adopt, self.governor.unconfirmed
-        unknown, several, held = NO_NUMBERS
-        directory.unknown = UnavailableGroup(context, unknown, "?", directory.default.protocol)
-        directory.several = UnavailableGroup(context, several, "?", directory.default.protocol)
-        directory.held = MigratingGroup(context, held, "?", directory.default.protocol)
-        directory.rest = directory.default
-        directory.unknown.close(STARTING)
-        directory.several.close(SEVERAL)
-        self.recalled: Callable[[int], None] = lambda _: None
-        """Told of each group whose keys others may have now."""
         self._from_the_start = [served for served in directory.replicas.values() if served.number]
         self._adopted_ns = 0
         self._reader = definition.Reader()
@@ -128,7 +113,7 @@ class CatalogueReconciler:
         if self.config.charters_only:
             self.access.adopt({b"default": b"off"})  # Who the users are is in the catalogue: there are none.
             return
-        self._adopt()
+        self.adopt()
         self._ask()
 
     def _ask(self) -> None:
@@ -155,7 +140,7 @@ class CatalogueReconciler:
             return
         machine = self.directory.default.machine
         if machine.catalogue[0] != self.control.version:
-            self._adopt()
+            self.adopt()
         if not self.control.ready and 0 <= self._ready_at <= machine.applied:
             self.control.ready = True
             first = definition.FIRST_NUMBER
@@ -172,7 +157,7 @@ class CatalogueReconciler:
     def _go_on(self) -> None:
         """Whatever is not settled yet may be now."""
         if self.control.waiting:
-            self.control.answer_waiting()
+            self.control.answer_waiting(self.governor.unconfirmed)
         if not self.secret.told:
             self.secret.consider()
         if not self.format.latest:
@@ -235,14 +220,15 @@ class CatalogueReconciler:
             asked += self.directory.known_as(number)
         return all(served.oldest_ns() > self._adopted_ns for served in asked)
 
-    def _adopt(self) -> None:
+    def adopt(self) -> None:
+        """Reconcile this node with the catalogue that its metadata replica has applied, if that is new."""
         version, data = self.directory.default.machine.catalogue
         if version == self.control.version:
             return
         catalogue, changed = self._reader.read(data)
         for served in self.directory.chartered.values():
             if catalogue.names_group(served.number):
-                self.fail(
+                self.context.fail(
                     f"the metadata group tried to change the Byzantine keyspace {served.name}, which "
                     "only its charter may change"
                 )
@@ -312,7 +298,7 @@ class CatalogueReconciler:
             for served in self.directory.known_as(number):
                 served.recall()
                 served.close(served.closed)
-            self.recalled(number)
+            self.on_keys_moved(number)
 
     def _bring_in_line(self, keyspace: GroupSpec) -> None:
         if keyspace.replication not in self.protocols:

@@ -17,6 +17,7 @@ from comity.keyspaces.creation import Edit, KeyspaceSpec, contradiction, creatio
 from comity.keyspaces.migrations import Members, state_of
 from comity.keyspaces.options import AnyProtocol
 from comity.node.control.metadata_group import ControlGroup
+from comity.node.dispatch.admission import Admission
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
@@ -35,6 +36,7 @@ class StaticKeyspaces:
     settings: Mapping[str, KeyspaceSpec]
     nodes: Members
     """Where new groups may be."""
+    admission: Admission
 
     def __post_init__(self) -> None:
         self.missing: dict[bytes, None] = dict.fromkeys(name.encode() for name in self.settings)
@@ -87,7 +89,7 @@ class StaticKeyspaces:
                 return
             self._again_ns = self.context.now_ns + AGAIN_NS
             self._queue = [name.decode() for name in self.missing]
-        if self.control.refusal() is not None:
+        if self.admission.refusal(self.control.directory.default, write=True) is not None:
             self._queue.clear()
             return
         name = self._queue.pop(0)

@@ -20,7 +20,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
-from comity.node.dispatch.dispatcher import Dispatcher
+from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LogReplicaBase
@@ -72,7 +72,7 @@ class BlockedClients:
     context: NodeContext
     clients: ClientManager
     directory: KeyRouter
-    gate: Dispatcher
+    gate: Admission
     waiters: dict[int, Waiter] = field(default_factory=dict)
     """By the number of the connection."""
     _at: dict[Place, dict[int, Waiter]] = field(default_factory=dict)

@@ -1,72 +1,64 @@
-"""The gate: each command of a client is looked at here, once, before anybody carries it out.
+"""The dispatcher: checks each client command once and chooses its executor.
 
-What holds for a single command is judged here: whether there is such a command, which keyspace it belongs to,
-and whether its client may give it, and whether that keyspace takes it now and at this level. Limits of rate,
-audit and tracing belong here too.
+It checks the command's name and arity, the client's permissions, and that the command's group accepts it at
+the requested consistency level. Consecutive commands for one group are combined into one `CommandGroup`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.node.auth.acl import AccessControl
-from comity.node.clients.audit import REFUSED
-from comity.node.clients.command_info import ADDS, HERE, LOG, READ, REMOVES, CommandIndex, CommandInfo
+from comity.node.clients.command_info import ADDS, HERE, LOG, READ, REMOVES, CommandInfo
 from comity.node.clients.connection import APPLIED, NOBODY, CommandGroup, Connection, Executor
-from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.additions import adds_data
+from comity.node.dispatch.admission import Admission, count_bytes, no_such_level
 from comity.node.dispatch.removals import only_removes
-from comity.node.groups.base import PAST, GroupHandle
+from comity.node.dispatch.scatter_gather import ScatterGather, in_parts
+from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import was_sent
-from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD, INDETERMINATE, LOADING, MALFORMED_RELAY, MOVED, STOPPING
-from comity.node.storage.health import DiskHealth
+from comity.node.runtime.errors import HELD, INDETERMINATE, MALFORMED_RELAY, MOVED, STOPPING
 from comity.replica import EVENTUAL
 from comity.store.command_table import unknown_command, wrong_arity
 
 FEW = 4
 """So few commands are looked at one by one."""
 
-COUNTED_BYTES = 64 << 10
-"""Of so many waiting bytes it is counted which belong to a run; of fewer it is estimated."""
 
-SEQUENCE_DIGITS = 19
+@dataclass(frozen=True)
+class Executors:
+    """The executors of all commands that do not go straight to one group."""
+
+    local: Executor
+    """Runs the commands about the connection or this node."""
+    multi: Executor
+    """Queues the commands between MULTI and EXEC."""
+    subscribed: Executor
+    """Runs the commands of RESP2 clients that have subscribed to channels."""
+    scripts: Executor
+    blocking: Executor
+    """Runs the commands that may block, such as BLPOP."""
+    cross_shard: Executor
+    """Runs, atomically, a command whose keys are in several groups."""
+    can_commit_across_shards: Callable[[], bool]
+    """Whether the cluster's format supports two-phase commit."""
+    scatter_gather: ScatterGather
+    """Splits a command or a pipeline into independent parts, one for each group."""
 
 
-@dataclass(eq=False)
 class Dispatcher:
-    """Says of each command who carries it out, or why nobody does."""
+    """The router of client commands to their executors."""
 
-    context: NodeContext
-    clients: ClientManager
-    directory: KeyRouter
-    disk: DiskHealth
-    access: AccessControl
-    own: Executor = field(init=False)
-    """Carries out what is about the connection or this node."""
-    transactions: Executor = field(init=False)
-    """Takes the commands between MULTI and EXEC."""
-    listening: Executor = field(init=False)
-    """Takes the commands of clients that listen to channels, and can take nothing else meanwhile."""
-    scripts: Executor = field(init=False)
-    """Runs scripts."""
-    waiting: Executor = field(init=False)
-    """Takes the commands that wait until there is something for them."""
-    gathering: Executor = field(init=False)
-    """Takes commands that look at keys of several groups at once."""
-    together: Callable[[], bool] = field(init=False)
-    """Whether several groups can agree on something."""
-    scattered: GroupHandle = field(init=False)
-    """Takes the commands that several groups carry out, each its part."""
-    in_parts: Callable[[CommandInfo], bool] = field(init=False)
-    """Whether they can do that with a command."""
-    at_once: Callable[[Connection], CommandGroup | None] = field(init=False)
-    """Takes from a queue what several groups can carry out at the same time, if there is such."""
-    routes: CommandIndex = field(default_factory=CommandIndex)
+    def __init__(self, admission: Admission, directory: KeyRouter, executors: Executors) -> None:
+        self.admission = admission
+        self.directory = directory
+        self.executors = executors
+        self.context = admission.context
+        self.clients = admission.clients
+        self.access = admission.access
+        self.routes = admission.routes
 
     def admit(self, connection: Connection) -> CommandGroup | None:
         """Take from the queue what is carried out together; None where the first command has to wait, or none
@@ -92,20 +84,20 @@ class Dispatcher:
                 error = self.access.refuse(connection, route, args, denied, where)
                 connection.queued_error = connection.queued is not None
             elif connection.queued is not None:
-                return self._alone(connection, self.transactions, route)
+                return self._alone(connection, self.executors.multi, route)
             elif connection.listens and connection.protocol == 2:
-                return self._alone(connection, self.listening, route)
+                return self._alone(connection, self.executors.subscribed, route)
             elif route.scripted:
-                return self._alone(connection, self.scripts, route)
+                return self._alone(connection, self.executors.scripts, route)
             elif route.waits and connection.relayed == NOBODY and waits(route, args):
-                return self._alone(connection, self.waiting, route)
-            elif route.kind == HERE and not self.is_once(route, args):
+                return self._alone(connection, self.executors.blocking, route)
+            elif route.kind == HERE and not self.admission.is_once(route, args):
                 if connection.relayed == NOBODY:
-                    return self._alone(connection, self.own, route)
+                    return self._alone(connection, self.executors.local, route)
                 error = MALFORMED_RELAY
             else:
                 if len(queue) > 1 and self.directory.only is None and not connection.outstanding:
-                    run = self.at_once(connection)
+                    run = self.executors.scatter_gather.at_once(connection)
                     if run is not None:
                         return run
                 served = self.directory.only or self.serving(connection, route, args)
@@ -115,10 +107,14 @@ class Dispatcher:
                     or not served.joins(connection, route.kind)
                 ):
                     return None  # Answers leave in the order of the commands, refusals among them.
-                if served is self.directory.several and route.first_key and self.together():
-                    return self._alone(connection, self.gathering, route)
+                if (
+                    served is self.directory.several
+                    and route.first_key
+                    and self.executors.can_commit_across_shards()
+                ):
+                    return self._alone(connection, self.executors.cross_shard, route)
                 if served.moment != self.context.moment:
-                    self.look(served)
+                    self.admission.look(served)
                 error = served.refused[route.does]
                 if error:
                     if only_removes(args):
@@ -186,7 +182,7 @@ class Dispatcher:
         """
         connection, commands, route = run.connection, run.commands, run.route
         queue, most = connection.queue, self.context.bounds.batch_commands
-        if served.refused[ADDS] and (run.mode != READ or self.disk.troubles):
+        if served.refused[ADDS] and (run.mode != READ or self.admission.disk.troubles):
             most = 1  # At `maxmemory` or on a full disk, a rejected write must not join an accepted command.
         total = len(queue)
         alike = not (served.choosy or connection.restricted)
@@ -223,28 +219,17 @@ class Dispatcher:
     ) -> CommandInfo | None:
         """The route of a command that follows others of a keyspace, None where it does not belong to them, or
         may not be given."""
-        route = self.joining(connection, args)
+        route = self.admission.joining(connection, args)
         if route is None or (served.locking and served.blocks(args)):
             return None
         return route if self.directory.only or self.serving(connection, route, args) is served else None
-
-    def joining(self, connection: Connection, args: list[bytes]) -> CommandInfo | None:
-        """The route of a command that may be carried out together with others, None for any other."""
-        route = self.routes.spelled.get(args[0]) or self.routes.find(args[0])
-        if route is None or route.waits or route.scripted or not route.least <= len(args) <= route.most:
-            return None
-        if route.kind == HERE and not self.is_once(route, args):
-            return None
-        if connection.restricted and self.access.denial(connection, route, args) is not None:
-            return None
-        return route
 
     def _covered(self, connection: Connection) -> CommandGroup | None:
         """Reads behind a write that is applied here now."""
         count, connection.covered = connection.covered, 0
         served = self.directory.serving(connection.served)
         unsure = served.locking or connection.relayed not in (NOBODY, served.key)
-        if unsure or self.refusal(served, write=False) is not None:
+        if unsure or self.admission.refusal(served, write=False) is not None:
             return self.admit(connection)
         queue = connection.queue
         total = len(queue)
@@ -270,48 +255,14 @@ class Dispatcher:
         several = served is self.directory.several
         if served.apart and len(args) > 2:
             several = route.first_key > 0 and not route.ranged
-        if several and route.name == "mset" and self.together() and not served.apart:
-            return self.directory.several
-        return self.scattered if several and self.in_parts(route) else served
-
-    def refusal(self, served: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
-        """Why a command for this keyspace is not taken now; None when it is. removes: the write only removes
-        data."""
-        if served.moment != self.context.moment:
-            self.look(served)
-        return served.refused[(REMOVES if removes else LOG) if write else READ]
-
-    def look(self, served: GroupHandle) -> None:
-        """See what holds for all commands of a keyspace at this moment: many may come."""
-        context = self.context
-        error = None
-        if served.sealed:
-            served.refused, served.moment = (HELD,) * 5, PAST
-            return
-        if not context.serving or context.bootstrapping:
-            error = LOADING
-        elif context.refusing and not (
-            isinstance(served, LogReplicaBase) and served.leader == context.node and served.can_hand_over
+        if (
+            several
+            and route.name == "mset"
+            and self.executors.can_commit_across_shards()
+            and not served.apart
         ):
-            error = STOPPING
-        elif served.closed:
-            error = resp.error(served.closed)
-        write = read = error or served.refusal()
-        write = removal = write or served.unwritable()
-        if error is None and self.disk.troubles:
-            write = self.disk.refusal(True, served.keyed) or write
-            read = self.disk.refusal(False, served.keyed) or read
-            removal = write if self.disk.stuck else removal
-        if self.clients.audit.trouble and self.clients.audit.refuses:
-            write = read = removal = REFUSED
-        adds = write or served.overfull()
-        # CLIENT ONCE comes first, and may wrap a write that adds.
-        served.refused = (adds, write, read, adds, removal)
-        served.moment = context.moment if write is None else PAST
-
-    def is_once(self, route: CommandInfo, args: list[bytes]) -> bool:
-        """Whether this is a well-formed CLIENT ONCE: it carries a command that goes through the log."""
-        return route.name == "client" and is_once(args) and check_once(self.routes, args) is None
+            return self.directory.several
+        return self.executors.scatter_gather if several and in_parts(route) else served
 
     def _mistake(self, connection: Connection, route: CommandInfo | None, args: list[bytes]) -> bytes:
         """An unknown command or a wrong number of arguments, in Redis's words."""
@@ -333,53 +284,6 @@ class Dispatcher:
 def waits(route: CommandInfo, args: list[bytes]) -> bool:
     """Whether a command may wait, as far as can be seen at a glance."""
     return route.command.waits != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
-
-
-def is_once(args: list[bytes]) -> bool:
-    """Whether this is CLIENT ONCE, well-formed or not."""
-    return len(args) > 1 and args[1].upper() == b"ONCE"
-
-
-def check_once(routes: CommandIndex, args: list[bytes]) -> bytes | None:
-    """The error of a malformed CLIENT ONCE, None when it may go on."""
-    if len(args) < 5:
-        return resp.error("ERR wrong number of arguments for 'client|once' command")
-    client, sequence, inner = args[2], args[3], args[4:]
-    if not 1 <= len(client) <= 128:
-        return resp.error("ERR client id must be 1 to 128 bytes")
-    # int() refuses thousands of digits in its own way.
-    if len(sequence) > SEQUENCE_DIGITS or not sequence.isdigit() or not 1 <= int(sequence) < 1 << 63:
-        return resp.error("ERR sequence is not an integer or out of range")
-    route = routes.find(inner[0])
-    if route is None:
-        return unknown_command(inner)
-    if route.kind == HERE or route.scripted:
-        return resp.error(f"ERR '{route.name}' cannot be used with CLIENT ONCE")
-    return None if route.least <= len(inner) <= route.most else wrong_arity(route.command)
-
-
-def no_such_level(served: GroupHandle, level: str) -> bytes:
-    """The error where a keyspace is asked for a consistency that it does not give."""
-    reason = served.guarantees.unsupported_levels.get(
-        level, "its replication mode does not support this level"
-    )
-    given = ", ".join(served.guarantees.levels)
-    return resp.error(
-        f"ERR keyspace '{served.keyspace_name}' ({served.protocol.name}) is not {level}: {reason}; "
-        f"supported levels: {given}"
-    )
-
-
-def count_bytes(run: CommandGroup, total: int) -> None:
-    """Tell a run how many bytes it took from a queue that had so many commands."""
-    connection = run.connection
-    if not connection.queue:
-        run.size = connection.queue_bytes
-    elif connection.queue_bytes > COUNTED_BYTES:
-        run.size = sum([len(word) for command in run.commands for word in command])
-    else:
-        run.size = connection.queue_bytes * len(run.commands) // total
-    connection.queue_bytes -= min(run.size, connection.queue_bytes)
 
 
 def _alike(queue: Collection[list[bytes]], route: CommandInfo) -> bool:

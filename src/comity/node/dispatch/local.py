@@ -9,7 +9,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
-from comity.node.dispatch.dispatcher import Dispatcher
+from comity.node.dispatch.admission import Admission
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import DEFECT
@@ -29,15 +29,15 @@ class Commands:
     context: NodeContext
     clients: ClientManager
     directory: KeyRouter
-    gate: Dispatcher
+    gate: Admission
 
 
 class LocalCommands:
     """Finds who answers a command."""
 
-    def __init__(self, clients: ClientManager) -> None:
+    def __init__(self, clients: ClientManager, handlers: dict[str, Handler]) -> None:
         self.clients = clients
-        self.handlers: dict[str, Handler] = {}
+        self.handlers = handlers
         """By the name of the command, in lower case; of a sub-command as `client|list`."""
 
     def take(self, run: CommandGroup) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -14,7 +15,7 @@ from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.additions import adds_data
-from comity.node.dispatch.dispatcher import Dispatcher
+from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.oom_votes import reject_growth
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.internal_requests import are_known, bring
@@ -42,16 +43,17 @@ class ProxyServer:
     context: NodeContext
     clients: ClientManager
     directory: KeyRouter
-    gate: Dispatcher
+    gate: Admission
+    dispatch: Callable[[Connection], None]
+    """Executes the commands in a connection's queue."""
     kept_bytes: int = 0
     """Answers that wait for the others of their relay."""
     _seen: dict[int, DuplicateFilter] = field(default_factory=dict)
     _unfed: resp.RequestParser = field(default_factory=resp.RequestParser)
     """Their commands come parsed, and to make a parser takes longer than to carry one out."""
 
-    def on_relay(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_relay(self, peer: int, number: int, relay: messages.Relay) -> None:
         """Carry out commands for another node's client; the answers go back once all are there."""
-        relay = messages.decode(messages.Relay, body)
         if relay.importing and not are_known(relay.commands):
             raise msgspec.ValidationError("a migration cannot contain these commands")
         if not self._seen.setdefault(peer, DuplicateFilter()).is_new(relay):
@@ -73,7 +75,7 @@ class ProxyServer:
             bring(served, connection, relay.commands)
             return
         elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
-            self.clients.dispatch(connection)
+            self.dispatch(connection)
             return
         else:
             removes = bool(self.gate.disk.troubles) and only_removes(relay.commands[0])

@@ -25,7 +25,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import LEVELS, NOBODY, CommandGroup, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
-from comity.node.dispatch.dispatcher import Dispatcher, count_bytes, no_such_level
+from comity.node.dispatch.admission import Admission, count_bytes, no_such_level
 from comity.node.dispatch.proxy_server import TOO_MUCH as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupGuarantees, GroupHandle
@@ -83,13 +83,19 @@ class ScatterGather(GroupHandle):
     choosy = True
 
     def __init__(
-        self, context: NodeContext, clients: ClientManager, directory: KeyRouter, gate: Dispatcher
+        self,
+        context: NodeContext,
+        clients: ClientManager,
+        directory: KeyRouter,
+        gate: Admission,
+        dispatch: Callable[[Connection], None],
     ) -> None:
         super().__init__(context, directory.several.number, "?", directory.default.protocol)
         self.guarantees = GroupGuarantees(levels=LEVELS)
         self.clients = clients
         self.directory = directory
         self.gate = gate
+        self.dispatch = dispatch
         self.kept_bytes = 0
         """Answers that wait for those of other groups."""
 
@@ -241,7 +247,7 @@ class ScatterGather(GroupHandle):
             return
         connection = scatter.waiting.popleft().connection
         if self.clients.read_bytes < READ_BYTES_PER_TURN:
-            self.clients.dispatch(connection)
+            self.dispatch(connection)
         else:
             self.clients.defer(connection)  # One long answer in a turn is enough.
 

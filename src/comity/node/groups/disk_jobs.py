@@ -56,12 +56,10 @@ class StorageJobs:
     journal: WriteAheadLog
     engine: Engine
     replicas: Mapping[int, Replica]
-    fail: Callable[[str], None]
-    """Called with the reason when the engine cannot be trusted any more."""
+    on_flush_begin: Callable[[], None]
+    """Called when a flush has taken its copy of the changes."""
     lacks_room: bool = False
     """Whether the engine cannot write because the disk is full."""
-    flush_begins: Callable[[], None] = lambda: None
-    """Called when a flush has taken its copy of the changes."""
     _number: int = 0
     _waiting: deque[_Work] = field(default_factory=deque)
     _unhurried: deque[_Work] = field(default_factory=deque)
@@ -141,7 +139,7 @@ class StorageJobs:
         self._again_ns, self._retry_ns = 0, RETRY_NS
 
     def _fail(self, error: str) -> None:
-        self.fail(f"the storage engine failed: {error}")
+        self.context.fail(f"the storage engine failed: {error}")
         self.context.note("state engine failed", error=error)
 
     def _put_off(self, error: EngineError) -> None:
@@ -308,7 +306,7 @@ class StorageJobs:
                 self._synced()
 
         self.add("sync" if sync else "flush", run, then)
-        self.flush_begins()
+        self.on_flush_begin()
 
     def _synced(self) -> None:
         """Flushed state survives a crash now: logs may be compacted up to there."""

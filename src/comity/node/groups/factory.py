@@ -60,8 +60,8 @@ class ReplicaFactory:
     engine: Engine
     limits: StoreLimits
     seed: int
-    watch: Callable[[Replica], None] | None = None
-    """Told of each keyspace of the catalogue before it starts, by a shell that wants to look on."""
+    on_replica_created: Callable[[Replica], None]
+    """Called with each new replica of a group in the catalogue, before its core starts."""
 
     # -- from the start
 
@@ -126,8 +126,7 @@ class ReplicaFactory:
         else:
             served = self._registers(number, protocol, keyspace.options, surroundings, keyspace.space)
         self.directory.hold(served)
-        if self.watch is not None:
-            self.watch(served)
+        self.on_replica_created(served)
         served.core.start(self.context.now_ns)
         self.context.stirred[served.key] = None
         return served

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from typing import Protocol
 
 import msgspec
 
 from comity.formats.versions import UNNUMBERED, UNTOLD, Formats
-from comity.node.groups.base import REMOTE
 from comity.node.groups.disk_jobs import StorageJobs
-from comity.node.groups.local import Replica
 from comity.node.groups.router import KeyRouter
+from comity.node.groups.scheduler import GroupScheduler
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.placement import Machine, shared
 from comity.replica import Contradiction, Member, NodeId
-
-Handler = Callable[[NodeId, int, bytes | memoryview], None]
-"""Given who sent a message, the number of a keyspace, and the message."""
 
 INTRODUCED_PEERS = 128
 REFUSAL_FRESH_NS = 5_000_000_000
@@ -30,6 +27,22 @@ MOST_EARLY, EARLY_BYTES = 1000, 4096
 """So many messages, and none that is larger, are kept for groups that this node does not know yet."""
 
 
+class PeerListener(Protocol):
+    """The receiver of the events about peers that higher layers must handle before the next message."""
+
+    def on_link_up(self, peer: NodeId) -> None:
+        """Handle a link to a peer that has come up."""
+
+    def on_members_changed(self) -> None:
+        """Handle a possible change of the metadata group's members."""
+
+    def on_first_release_data(self) -> None:
+        """Handle a peer's report that the cluster has data of the first release, see `UNNUMBERED`."""
+
+    def on_directory_recorded(self) -> None:
+        """Handle a newly recorded name of a member's data directory."""
+
+
 @dataclass(eq=False)
 class Peers:
     """All other nodes, as far as this one knows them."""
@@ -38,28 +51,12 @@ class Peers:
     config: HostConfig
     directory: KeyRouter
     jobs: StorageJobs
-    stirred: Callable[[Replica], None] = field(init=False)
-    """Told of each keyspace whose core has heard something."""
-    invited: Callable[[int, str, str], str] = field(init=False)
-    """Why a node with that data directory and that invitation is not one that was invited, "" where it may
-    be."""
-    linked: Callable[[NodeId], None] = field(init=False)
-    """Called when the link to a peer comes up."""
-    members_told: Callable[[], None] = field(init=False)
-    """Told when the members of the control group may have changed."""
-    unnumbered_told: Callable[[], None] = field(init=False)
-    """Called when a peer says that the cluster has data of the first release, see `UNNUMBERED`."""
-    directory_recorded: Callable[[], None] = field(init=False)
-    """Called when this node has recorded the name of a member's data directory."""
-    fail: Callable[[str], None] = field(init=False)
-    """Stops this node, with the reason."""
+    scheduler: GroupScheduler
+    check_join_token: Callable[[int, str, str], str]
+    """Given a node, its data directory and its join token, returns why it may not join, or "" if it may."""
+    listener: PeerListener
 
     def __post_init__(self) -> None:
-        self.handlers: dict[int, Handler] = {
-            messages.KIND_STRANGER: self._told_stranger,
-            messages.KIND_ALIVE: _alive,
-        }
-        """By the kind of a message, who takes those that are for this node rather than for one keyspace."""
         self.read: dict[int, Formats] = {self.context.node: self.config.formats}
         """Which formats each node reads that has dialled, and this one."""
         self.links: dict[int, str] = {}
@@ -127,7 +124,7 @@ class Peers:
             self._count_voters()
         for served in self.directory.replicas.values():
             served.link_up(peer)
-        self.linked(peer)
+        self.listener.on_link_up(peer)
 
     def introduced(
         self,
@@ -145,7 +142,7 @@ class Peers:
         hear the leader and never answer. A node that comes back with another directory has lost what it
         had acknowledged and voted for: to count what it says from now on would undo what was decided.
         """
-        if (objection := self.invited(peer, directory, invitation)) and not self._chartered(peer):
+        if (objection := self.check_join_token(peer, directory, invitation)) and not self._chartered(peer):
             return objection
         if objection := self.objection(peer, incarnation, directory):
             self.forgetful[peer] = objection
@@ -153,7 +150,7 @@ class Peers:
         self.forgetful.pop(peer, None)
         self.rejected.pop(peer, None)
         if formats.oldest == UNNUMBERED:
-            self.unnumbered_told()
+            self.listener.on_first_release_data()
         if peer in self._lives or len(self._lives) < INTRODUCED_PEERS:
             self._lives[peer] = (incarnation, directory)
             self._invitations[peer] = invitation
@@ -175,7 +172,7 @@ class Peers:
         journal = self.jobs.journal
         if directory and peer in self._counted and peer not in journal.directories:
             journal.record_directories({peer: directory})
-            self.directory_recorded()
+            self.listener.on_directory_recorded()
 
     def adopt_directories(self, names: Mapping[int, str]) -> None:
         """Record the directory names of a new catalogue, and check each accepted hello again.
@@ -204,7 +201,7 @@ class Peers:
         core = self.directory.default.core
         if peer == core.leader or peer in core.members.voters or self._chartered(peer):
             return ""
-        return self.invited(peer, directory, self._invitations[peer])
+        return self.check_join_token(peer, directory, self._invitations[peer])
 
     @property
     def own_formats(self) -> Formats:
@@ -258,7 +255,7 @@ class Peers:
         if refused:
             for served in self.directory.replicas.values():
                 served.core.peer_lost(self.context.now_ns, peer)
-                self.stirred(served)
+                self.scheduler.on_input(served)
 
     def _count_voters(self) -> None:
         """Say so when too few of the control group's voters can be reached, and when enough are back."""
@@ -293,7 +290,7 @@ class Peers:
             if peer not in self.rejected:
                 self._record_directory(peer, directory)
         self._count_voters()
-        self.members_told()
+        self.listener.on_members_changed()
 
     def member(self, node: NodeId) -> Member | None:
         """The addresses of a node, None where they are not known."""
@@ -312,42 +309,24 @@ class Peers:
         found.setdefault(self.context.node, {"redis": "", "peer": ""})["admin"] = self.config.admin
         return dict(sorted(found.items()))
 
-    def frame(self, peer: NodeId, envelopes: Sequence[tuple[int, int, bytes | memoryview]]) -> None:
-        """One frame of a peer. What cannot be read is counted and dropped."""
-        if self.lost_state or peer in self.rejected:
-            return
-        self.heard_ns[peer] = self.context.now_ns
-        self.context.metrics.peer_frames += 1
-        self._messages(peer, envelopes)
-
-    def _messages(self, peer: NodeId, envelopes: Sequence[tuple[int, int, bytes | memoryview]]) -> None:
-        for number, kind, body in envelopes:
-            try:
-                if kind == messages.KIND_CORE:
-                    understood = self._core_message(peer, number, body)
-                elif self.config.charters_only:
-                    understood = False
-                elif handler := self.handlers.get(kind):
-                    handler(peer, number, body)
-                    understood = True
-                else:
-                    key = number | REMOTE if kind == messages.KIND_RELAYED else number
-                    served = self.directory.planned(key)
-                    understood = served is not None and served.on_message(peer, kind, body)
-            except msgspec.DecodeError as error:
-                self.context.note("peer message refused", peer=peer, number=number, error=str(error))
-                understood = False
-            if not understood:
-                self.context.metrics.peer_messages_refused += 1
-
     def hear_early(self, newest: int) -> None:
         """Newer groups are known now: take what peers have said there already."""
         self.newest = newest
         early, self.early = self.early, []
         for peer, number, body in early:
-            self._messages(peer, [(number, messages.KIND_CORE, body)])
+            try:
+                accepted = self.on_core_message(peer, number, body)
+            except msgspec.DecodeError as error:
+                self.context.note("peer message refused", peer=peer, number=number, error=str(error))
+                accepted = False
+            if not accepted:
+                self.context.metrics.peer_messages_refused += 1
 
-    def _core_message(self, peer: NodeId, number: int, body: bytes | memoryview) -> bool:
+    def on_core_message(self, peer: NodeId, number: int, body: bytes | memoryview) -> bool:
+        """Pass a protocol message to a group's core and return whether it was accepted.
+
+        Raises `msgspec.DecodeError` if the message is malformed.
+        """
         served = self.directory.replicas.get(number)
         room = len(self.early) < MOST_EARLY and len(body) < EARLY_BYTES
         if served is None and number > self.newest > 0 and room:
@@ -364,7 +343,7 @@ class Peers:
         except Contradiction as error:
             self.contradicted = str(error)
             self.context.note("peer message refused", peer=peer, group=served.name, error=error.what)
-            self.fail(
+            self.context.fail(
                 f"node {peer} contradicts entries that this node has committed in keyspace "
                 f"{served.keyspace_name} ({error.what}). The other members may have lost their "
                 "data. This node has kept its entries: copy its data directory, then see `comity "
@@ -372,7 +351,7 @@ class Peers:
             )
             return False
         finally:
-            self.stirred(served)
+            self.scheduler.on_input(served)
         return True
 
     def _tell_stranger(self, peer: NodeId) -> None:
@@ -380,9 +359,10 @@ class Peers:
         stranger = messages.NotAMember(self.directory.default.machine.applied)
         self.context.send(peer, 0, messages.KIND_STRANGER, messages.encode(stranger))
 
-    def _told_stranger(self, peer: NodeId, number: int, body: bytes | memoryview) -> None:
+    def on_not_a_member(self, peer: NodeId, number: int, message: messages.NotAMember) -> None:
+        """Handle a member's report that this node has been removed from the cluster."""
         default = self.directory.default
-        index = messages.decode(messages.NotAMember, body).index
+        index = message.index
         if peer in self.members and not default.core.leader and index > default.machine.applied:
             if not self.removed:
                 self.context.note("this node was removed from the cluster", said_by=peer)
@@ -410,7 +390,3 @@ class Peers:
             if self.context.now_ns - at_ns < REFUSAL_FRESH_NS:
                 return f"node {peer} rejected this node: {reason}"
         return self.lost_state
-
-
-def _alive(peer: NodeId, number: int, body: bytes | memoryview) -> None:
-    """The frame has said it."""

@@ -3,22 +3,46 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from functools import cached_property
 
+from comity.keyspaces.options import AnyProtocol
 from comity.node.clients.command_info import READ, CommandInfo
-from comity.node.groups.base import REMOTE, ActiveGroup, GroupHandle, RemoteGroup
+from comity.node.groups.base import (
+    REMOTE,
+    ActiveGroup,
+    GroupHandle,
+    MigratingGroup,
+    RemoteGroup,
+    UnavailableGroup,
+)
 from comity.node.groups.local import ByzantineReplicaBase, LogReplicaBase, Replica
+from comity.node.runtime.context import NodeContext
 from comity.store.command_table import keys_of
 from comity.store.scan import LISTING, keyspace_of
+
+PLACEHOLDER_NUMBERS = (0xFFFF_FFFE, 0xFFFF_FFFD, 0xFFFF_FFFC)
+"""Group numbers that no real group can have."""
+SEVERAL = (
+    "CROSSSLOT Keys in request don't belong to the same keyspace or shard: nothing was done; use "
+    "one keyspace and a hash tag, as in o:{7}a and o:{7}b"
+)
+STARTING = "LOADING this node has not loaded the list of keyspaces yet"
 
 
 class KeyRouter:
     """All groups that one node knows, and who has which keys."""
 
-    default: LogReplicaBase
-    """The log of the control group. Keys without a keyspace of their own are there, unless they have
-    moved."""
-
-    def __init__(self) -> None:
+    def __init__(self, context: NodeContext, protocol: AnyProtocol) -> None:
+        """Create a router without groups. `protocol` is that of the metadata group."""
+        unknown, several, held = PLACEHOLDER_NUMBERS
+        self.unknown: GroupHandle = UnavailableGroup(context, unknown, "?", protocol)
+        """The placeholder for keys whose keyspace this node does not know yet."""
+        self.unknown.close(STARTING)
+        self.several: GroupHandle = UnavailableGroup(context, several, "?", protocol)
+        """The placeholder for commands whose keys are in several groups."""
+        self.several.close(SEVERAL)
+        self.held: GroupHandle = MigratingGroup(context, held, "?", protocol)
+        """The placeholder for keys that are frozen for a migration."""
         self.replicas: dict[int, Replica] = {}
         """Groups that this node holds a replica of, by number."""
         self.lacking: dict[int, str] = {}
@@ -33,25 +57,29 @@ class KeyRouter:
         """Who has the keys of each keyspace beside `default`."""
         self.chartered: dict[bytes, ByzantineReplicaBase] = {}
         """Keyspaces in which the control group has no say, by name."""
-        self.rest: GroupHandle
+        self.rest: GroupHandle = self.unknown
         """Who has those of `default`."""
         self.only: GroupHandle | None = None
         """Who has all keys, where that is one group: then nobody has to look at keys."""
-        self.unknown: GroupHandle
-        """Keys belong here while this node does not know their keyspace yet."""
-        self.several: GroupHandle
-        """Commands belong here whose keys are in several groups."""
-        self.held: GroupHandle
-        """Keys belong here while they are between two groups."""
         self.leaving: Collection[int] = ()
         """Groups that may still hold keys which others have now."""
         self.ready = False
         self._missing: Collection[bytes] = ()
 
+    @cached_property
+    def default(self) -> LogReplicaBase:
+        """The replica of the metadata group. It also stores the keys that belong to no other keyspace, unless
+        they have been migrated. The value is cached, so it remains available after `retreat`."""
+        replica = self.replicas[0]
+        assert replica.logged
+        return replica
+
     def hold(self, served: Replica) -> None:
         """Begin to hold a replica, and let it serve this node's clients."""
         self.replicas[served.number] = served
         self.by_name[served.name.encode()] = served
+        if not served.number:
+            self.rest = self.default
 
     def changed(
         self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
@@ -124,6 +152,10 @@ class KeyRouter:
         if route.ranged:
             return self.of_all([served for served, _, _ in self.between(args[1], args[2])])
         return self.of_all([self.of_key(key) for key in keys_of(route.command, args)])
+
+    def key_size(self, key: bytes) -> int:
+        """Return the approximate size of a key in bytes, or 0 if this node does not store the key."""
+        return self.of_key(key).weight(key)
 
     def between(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
         """(who, from where, up to where) of the keys from one up to another, in the keyspace of the first."""

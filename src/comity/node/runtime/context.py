@@ -25,12 +25,14 @@ Result = TypeVar("Result")
 class NodeContext:
     """The surroundings of every part of one node. Parts are given this, never the host."""
 
-    def __init__(self, config: HostConfig, incarnation: int, note: Callable[..., None]) -> None:
+    def __init__(
+        self, config: HostConfig, incarnation: int, format_version: int, note: Callable[..., None]
+    ) -> None:
         self.node = config.node
         self.incarnation = incarnation
         """Which start of this node this is, counted from 1."""
         self.bounds = config.bounds
-        self.format = config.formats.oldest
+        self.format = format_version
         """In which this node writes, see `comity.formats.versions`."""
         self.version = 0
         """Of the catalogue that this node goes by."""
@@ -58,6 +60,8 @@ class NodeContext:
         """Whether the driver holds client commands back until this new node has met the other members."""
         self.serving = False
         """Whether the log is open: before, nothing is promised."""
+        self.fatal: str | None = None
+        """Why this node must stop at once. The I/O driver checks it after every turn."""
         self.stopping = False
         self.refusing = False
         """Whether it stops, and has waited for its clients long enough."""
@@ -94,6 +98,10 @@ class NodeContext:
     def system_ms(self) -> int:
         """The uncorrected system clock, in Unix milliseconds."""
         return self.wall_ms - self.clock_correction_ms
+
+    def fail(self, reason: str) -> None:
+        """Stop this node, because continuing could lose or corrupt data."""
+        self.fatal = reason
 
     def defect(self, error: Exception, **fields: object) -> None:
         """A command has shown a mistake of ours. The node goes on: whoever sends that may send it to all."""

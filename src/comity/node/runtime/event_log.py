@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Protocol
 
 from comity.clocks import HybridTime
-from comity.node.runtime.messages import KIND_TIME, Event, EventTime, decode, encode
+from comity.node.runtime.messages import KIND_TIME, Event, EventTime, encode
 from comity.node.runtime.turn import Envelope
 from comity.observe.log import Restraint, level_of
 
@@ -72,9 +72,9 @@ class EventRecorder:
                 envelopes.insert(0, (0, KIND_TIME, encode(EventTime(self.newest))))
                 self.untold = any(self._told.get(peer) != self.newest for peer in peers)
 
-    def on_time(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_time(self, peer: int, number: int, message: EventTime) -> None:
         """What a peer says next may be the consequence of an event of that time."""
-        at_ns = decode(EventTime, body).at
+        at_ns = message.at
         if at_ns <= self.newest:
             return
         ahead_ns = at_ns - self._clocks.wall_ms * 1_000_000

@@ -32,10 +32,6 @@ MOST = 200
 LEADERLESS = "no-control-group"
 
 
-def _nobody(addresses: str, text: bytes, done: Callable[[bool], None]) -> None:
-    """Where there is no shell to tell anybody."""
-
-
 @dataclass(eq=False)
 class AlertManager:
     """Of one node."""
@@ -43,11 +39,10 @@ class AlertManager:
     context: NodeContext
     control: ControlGroup
     sights: ClusterStatus
+    tell: Callable[[str, bytes, Callable[[bool], None]], None]
+    """Sends a notification, see `DriverHooks.send_alert`."""
     due_ns: int = NEVER
     """When `wake` wants to be called."""
-    tell: Callable[[str, bytes, Callable[[bool], None]], None] = _nobody
-    """Called with where to tell it, what, and what to call with whether anybody was told. A shell puts its
-    own here."""
     _found_ns: dict[str, tuple[int, int]] = field(default_factory=dict)
     """By alert, since when it is found, and when it was found last."""
     _said: dict[int, tuple[NodeStatus, ...]] = field(default_factory=dict)

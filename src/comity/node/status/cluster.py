@@ -73,9 +73,9 @@ class ClusterStatus:
     peers: Peers
     control: ControlGroup
     health: Callable[[], tuple[bool, str]]
-    resources: Callable[[], Resources] = Resources
-    """A shell puts its own here."""
-    backup: Callable[[], Progress | None] = lambda: None
+    resources: Callable[[], Resources]
+    """Returns the resource usage of this process, as measured by the I/O driver."""
+    backup: Callable[[], Progress | None]
     verdicts: dict[str, Verdict] = field(default_factory=dict)
     """By keyspace, what `comity watch` has told this node."""
     _seen: dict[int, tuple[int, NodeStatus]] = field(default_factory=dict)
@@ -151,14 +151,13 @@ class ClusterStatus:
                 question = StatusRequest(self._newest.get(peer, 0))
                 self.context.send(peer, 0, messages.KIND_LOOK, messages.encode(question))
 
-    def on_look(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_look(self, peer: int, number: int, request: StatusRequest) -> None:
         """A peer asks."""
-        sight = self.mine(messages.decode(StatusRequest, body).since)
+        sight = self.mine(request.since)
         self.context.send(peer, 0, messages.KIND_SIGHT, messages.encode(sight))
 
-    def on_sight(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_sight(self, peer: int, number: int, sight: NodeStatus) -> None:
         """A peer has answered."""
-        sight = messages.decode(NodeStatus, body)
         if any(len(counts) != COUNTS for counts in (sight.sync, *sight.latency.values())):
             raise msgspec.ValidationError("the latency histogram has different buckets")
         self._seen[peer] = (self.context.now_ns, sight)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -32,8 +31,6 @@ class LocalStatus:
     access: AccessControl
     audit: AuditTrail
     keyspaces: CatalogueReconciler
-    fatal: Callable[[], str | None]
-    """Why the node must not go on."""
 
     @property
     def open(self) -> bool:
@@ -53,7 +50,7 @@ class LocalStatus:
         return False, f"{trouble}; {refusal}" if refusal else trouble
 
     def _trouble(self) -> str:
-        if fatal := self.fatal():
+        if fatal := self.context.fatal:
             return f"stopped: {fatal}"
         if not self.context.serving:
             return "starting: the write-ahead log is not open yet"

@@ -43,14 +43,13 @@ class TraceCollector:
         found: list[dict[str, Any]] = msgspec.to_builtins(sorted(spans, key=lambda span: span.began_us))
         return found
 
-    def on_asked(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_asked(self, peer: int, number: int, request: SpansRequest) -> None:
         """A peer wants to know."""
-        name = messages.decode(SpansRequest, body).trace
+        name = request.trace
         told = SpansResponse(name, self.context.spans.of(name)[-MOST_TOLD:])
         self.context.send(peer, 0, messages.KIND_SPANS_TOLD, messages.encode(told))
 
-    def on_told(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_told(self, peer: int, number: int, told: SpansResponse) -> None:
         """A peer has answered."""
-        told = messages.decode(SpansResponse, body)
         if told.trace in self._told:
             self._told[told.trace][peer] = told.spans

@@ -36,8 +36,6 @@ class DiskHealth:
     troubles: dict[str, str] = field(default_factory=dict)
     """Why nothing new is written, by what is in trouble: the log, the state engine far behind it, or the
     room of which only the reserve is left."""
-    room_found: Callable[[], None] = field(init=False)
-    """Told when the disk has room again."""
     fsyncs_ns: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=FSYNCS_REMEMBERED))
     """When each of the last writes of the log ended, and how long it took."""
     _writing_since_ns: int = 0
@@ -110,11 +108,12 @@ class DiskHealth:
             self.context.note("disk full, reserve in use", reason=reason)
             self.hand_over()
 
-    def has_room(self) -> None:
-        """The reserve is whole again."""
-        if self._over(ROOM):
+    def has_room(self) -> bool:
+        """Record that the disk reserve is restored. Return whether it had been in use."""
+        was_low = self._over(ROOM)
+        if was_low:
             self.context.note("disk has room again")
-            self.room_found()
+        return was_low
 
     def _trouble(self, what: str, reason: str) -> bool:
         """Whether this is news."""

@@ -17,7 +17,7 @@ import msgspec
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_TRANSACTIONS
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import NOBODY, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Connection
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import only_remove
 from comity.node.groups.base import RUN_COMMANDS, GroupHandle
@@ -76,7 +76,6 @@ class TxnCoordinator(Commands):
 
     gone: Callable[[int], bool]
     """Whether there was such a group, and is none any more."""
-    core: CommitProtocol = field(init=False)
     waits: bool = False
     """Whether the next turn has something to do here."""
     _ready: list[Txn] = field(default_factory=list)
@@ -90,7 +89,6 @@ class TxnCoordinator(Commands):
     """Of the commands of all transactions that are not answered."""
     _tell_ns: int = NEVER
     _look_ns: int = NEVER
-    _turns: TxnWaitQueue = field(init=False)
 
     def __post_init__(self) -> None:
         self.core = CommitProtocol(self.context.node, self.context.incarnation)
@@ -178,9 +176,7 @@ class TxnCoordinator(Commands):
             return OVERLOADED
         if once:
             self._name_parts(parts.values(), commands, once)
-        run = CommandGroup(
-            connection, self.gate.transactions, route, LOG, LINEARIZABLE, [], self.context.now_ns, size
-        )
+        run = CommandGroup(connection, NO_EXECUTOR, route, LOG, LINEARIZABLE, [], self.context.now_ns, size)
         run.finish = partial(self._finished, run)
         self._held_bytes += size
         connection.begin(LOG, NOBODY)

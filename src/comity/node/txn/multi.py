@@ -8,13 +8,13 @@ commands are one step on every replica. Where other nodes hold the keyspace, bot
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 from comity.formats import resp
 from comity.node.clients.command_info import ADDS, HERE, LOG, READ, CommandInfo
 from comity.node.clients.connection import CommandGroup, Connection
-from comity.node.dispatch.dispatcher import check_once, is_once
+from comity.node.dispatch.admission import check_once, is_once
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.removals import only_remove
 from comity.node.dispatch.tracking import keys_read
@@ -82,13 +82,13 @@ class MultiExec(Commands):
 
     own: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
     """Carries out what this node answers itself."""
-    scripts: ScriptExecutor = field(init=False)
+    scripts: ScriptExecutor
     """Carries out transactions with scripts in them."""
-    across: TxnCoordinator = field(init=False)
+    across: TxnCoordinator
     """Carries out those whose keys are in several groups,"""
-    collects: ReadOnlyTxns = field(init=False)
+    collects: ReadOnlyTxns
     """those that only read,"""
-    gathering: CrossShardExecutor = field(init=False)
+    gathering: CrossShardExecutor
     """and those with commands that look at several of them at once."""
 
     def __post_init__(self) -> None:

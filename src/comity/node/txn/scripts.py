@@ -8,7 +8,7 @@ before it have done: so many on one key still get on.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -25,6 +25,8 @@ from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.cross_shard import PUBLISHING, CrossShardExecutor
+from comity.node.txn.functions import FunctionLibraries
+from comity.node.txn.publisher import ScriptPublisher
 from comity.node.txn.speculation import ConflictSet, SpeculationQueue, SpeculativeRequest, joined
 from comity.replica import LINEARIZABLE
 from comity.store import replies
@@ -79,10 +81,11 @@ class ScriptExecutor(Commands):
     peers: Peers
     own: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
     """Carries out what this node answers itself."""
-    gathering: CrossShardExecutor = field(init=False)
-    """Runs those whose keys are in several groups."""
-    function: Callable[[bytes], Program | None] = field(init=False)
-    """Finds a function that clients can call."""
+    gathering: CrossShardExecutor
+    """Runs the scripts whose keys are in several groups."""
+    publisher: ScriptPublisher
+    library_sources: Callable[[], Mapping[str, bytes]]
+    """Returns the source code of the cluster's function libraries, by name."""
     programs: dict[bytes, Program] = field(default_factory=dict)
     """By their SHA-1."""
     _bytes: int = 0
@@ -98,6 +101,7 @@ class ScriptExecutor(Commands):
             lambda level, text: self.context.note("script says", level=level, text=text),
             lambda: (self.context.wall_ms * 31 + self.context.node) & 0x7FFFFFFF,
         )
+        self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)
         self.handlers: dict[str, Handler] = {
             "script|load": self._load,
             "script|exists": self._exists,
@@ -157,7 +161,7 @@ class ScriptExecutor(Commands):
     def _asked(self, args: list[bytes]) -> ScriptCall:
         """The script or function that is meant, and what for. Raises `ScriptError`."""
         name = args[0].upper()
-        function = self.function(args[1]) if name.startswith(b"FCALL") else None
+        function = self.functions.find(args[1]) if name.startswith(b"FCALL") else None
         if function is None and name.startswith(b"FCALL"):
             raise ScriptError(b"ERR Function not found")
         try:
@@ -400,7 +404,7 @@ class ScriptExecutor(Commands):
         elif answers[0] == resp.OK:
             self._answer(items, [item.reply for item in items])
             for words in group.publications:
-                self.publish(words)
+                self.publisher.publish(words)
         else:
             late = self.context.now_ns - self.context.bounds.request_deadline_ns
             given_up = [item for item in items if item.run.arrived_ns <= late]
@@ -410,10 +414,6 @@ class ScriptExecutor(Commands):
                 item.again, item.marks = True, frozenset()  # It has keys that it had not named.
             line.fresh.extendleft(reversed(again))
         self._stir(number)
-
-    def publish(self, words: list[bytes]) -> None:
-        """Send what a script has published, now that the rest is done."""
-        self.own(self._itself, self.gate.routes.by_name[words[0].upper()], words)
 
     def _answer(self, items: list[SpeculativeRequest], answers: list[bytes]) -> None:
         self._held_bytes -= sum([item.run.size for item in items])
@@ -442,9 +442,9 @@ class ScriptExecutor(Commands):
             oldest = next(iter(self.programs))
             self._bytes -= len(self.programs.pop(oldest).text)
 
-    def on_script(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_script(self, peer: int, number: int, script: messages.Script) -> None:
         """A client of another node has a script, and may send its SHA-1 here."""
-        text = messages.decode(messages.Script, body).text
+        text = script.text
         sha = sha_of(text)
         if sha not in self.programs:
             with suppress(ScriptError):  # Then there is none: its client is told so.

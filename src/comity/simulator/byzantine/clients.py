@@ -33,7 +33,7 @@ class Line:
             return
         if not self.connection:
             self.connection, self.life = self.cluster.new_connection(self), process.life
-            process.stimulus(self.life, process.host.clients.connected, self.connection, "doubter")
+            process.stimulus(self.life, process.host.client_input.connected, self.connection, "doubter")
         self.given, self.busy = order, True
         self.cluster.send_bytes(process, self.life, self.connection, order)
 

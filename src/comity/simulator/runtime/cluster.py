@@ -117,7 +117,7 @@ class Cluster(Environment):
 
     def _arrive(self, process: Process, life: int, connection: int, data: bytes) -> None:
         if process.host is not None:
-            process.stimulus(life, process.host.clients.data, connection, data)
+            process.stimulus(life, process.host.client_input.data, connection, data)
 
     def level(self, level: str, key: str) -> Recorder:
         """Where what a client of a weaker level does with a key is recorded."""

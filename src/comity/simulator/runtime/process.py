@@ -11,7 +11,7 @@ import msgspec
 from comity.formats import resp
 from comity.formats.errors import CorruptLog
 from comity.formats.versions import READ, Formats
-from comity.node import Host, HostConfig, JournalWrite, KeyspaceConfig, NodeLimits, WriteAheadLog
+from comity.node import DriverHooks, Host, HostConfig, JournalWrite, KeyspaceConfig, NodeLimits, WriteAheadLog
 from comity.node.runtime.turn import Envelope, Job, Turn
 from comity.placement import NOWHERE, Machine
 from comity.protocols.byzantine.charter import write_charters
@@ -170,18 +170,20 @@ class Process:
         around = self.environment
         around.formats[self.number] = self.formats
         around.boots += 1
+        processor = self.processor
+        hooks = DriverHooks(
+            cpu_time_ns=lambda: 0 if processor is None else processor.spent_ns,
+            on_replica_created=partial(around.watch, self.number),
+        )
         host = self.host = Host(
-            config, journal, self.engine, around.protocols, case.seed, note=around.note, limits=around.limits
+            config, journal, self.engine, around.protocols, case.seed, around.note, around.limits, hooks
         )
         around.persuade(host)
         if self.number in case.liars:
             self.liar = liar_of(case, host, control=not around.trial.prefix)
-        if (processor := self.processor) is not None:
-            host.keyspaces.effort.spent_ns = lambda: processor.spent_ns
         self.listening = True
         self.paused = False
         self._wake_ns = -1
-        host.holdings.watch = partial(around.watch, self.number)
         for group in host.directory.replicas.values():
             around.watch(self.number, group)
         self._at()
@@ -246,7 +248,7 @@ class Process:
     def order(self, *words: str) -> None:
         """An operator sends a command, and does not wait for the answer."""
         if self.host is not None and not self.paused:
-            clients, number = self.host.clients, self.environment.new_connection(None)
+            clients, number = self.host.client_input, self.environment.new_connection(None)
             request = resp.array([resp.bulk(word.encode()) for word in words])
             self.stimulus(self.life, clients.connected, number, "operator")
             self.stimulus(self.life, clients.data, number, request)
@@ -283,7 +285,7 @@ class Process:
         """A frame of a peer."""
         if self.host is not None:
             self.world.trace(envelopes[0][2])
-            self.stimulus(life, self.host.peers.frame, source, envelopes)
+            self.stimulus(life, self.host.peer_input.frame, source, envelopes)
 
     def link_made(self, life: int, peer: int) -> None:
         """Frames can leave to a peer."""
@@ -426,7 +428,7 @@ class Process:
     def _close(self, connection: int) -> None:
         self.environment.closed(connection)
         if self.host is not None:
-            self.host.clients.disconnected(connection)
+            self.host.client_input.disconnected(connection)
 
     # -- time
 

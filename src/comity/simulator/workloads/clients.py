@@ -97,7 +97,7 @@ class SimulatedClient:
         self.life = process.life
         self.reader = hiredis.Reader(encoding="utf-8", errors="surrogateescape")
         process.stimulus(
-            process.life, process.host.clients.connected, self.connection, f"client{self.plan.number}"
+            process.life, process.host.client_input.connected, self.connection, f"client{self.plan.number}"
         )
         hello = []
         if self.plan.protocol == 3:
@@ -357,7 +357,7 @@ class SimulatedClient:
             process = self.cluster.processes[self.node]
             self.cluster.forget(connection)
             if process.host is not None:
-                process.stimulus(self.life, process.host.clients.disconnected, connection)
+                process.stimulus(self.life, process.host.client_input.disconnected, connection)
             self.disconnected()
 
     def compare(self, request: Request) -> None:

@@ -48,7 +48,7 @@ class Listener:
         self.life = process.life
         self._reader = hiredis.Reader(encoding="utf-8", errors="surrogateescape")
         process.stimulus(
-            process.life, process.host.clients.connected, self.connection, f"listener{self.node}"
+            process.life, process.host.client_input.connected, self.connection, f"listener{self.node}"
         )
         self.heard.clear()
         self._send(process, "HELLO", 3)
@@ -84,20 +84,20 @@ class Listener:
         if process.host is None:
             return
         visitor = self.cluster.new_connection(self)
-        process.stimulus(self.life, process.host.clients.connected, visitor, f"visitor{self.node}")
+        process.stimulus(self.life, process.host.client_input.connected, visitor, f"visitor{self.node}")
         self.cluster.send_bytes(process, self.life, visitor, encode("BLPOP", "nothing", 0))
         self.cluster.world.after(TICK_NS // 2, self._gone, process, self.life, visitor)
 
     def _gone(self, process: Process, life: int, visitor: int) -> None:
         self.cluster.forget(visitor)
         if process.host is not None:
-            process.stimulus(life, process.host.clients.disconnected, visitor)
+            process.stimulus(life, process.host.client_input.disconnected, visitor)
 
     def _leave(self) -> None:
         process = self.cluster.processes[self.node]
         self.cluster.forget(self.connection)
         if process.host is not None:
-            process.stimulus(self.life, process.host.clients.disconnected, self.connection)
+            process.stimulus(self.life, process.host.client_input.disconnected, self.connection)
         self.disconnected()
 
     def disconnected(self) -> None:

@@ -100,9 +100,9 @@ class DirtyKeyFeeds:
         for number in [number for number in self._givers if number not in self._leaving]:
             self._givers.pop(number).served.machine.written = None
 
-    def on_asked(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_asked(self, peer: int, number: int, request: DirtyKeysRequest) -> None:
         """A driver wants to know what there is."""
-        self.ask(number, messages.decode(DirtyKeysRequest, body), partial(self._answer, peer, number))
+        self.ask(number, request, partial(self._answer, peer, number))
 
     def _answer(self, peer: int, number: int, told: DirtyKeysResponse) -> None:
         self.context.send(peer, number, messages.KIND_LEAVING_TOLD, messages.encode(told))

@@ -485,9 +485,9 @@ class MigrationWorkers:
         target, patient = max(move.targets, default=0), not move.wanted.force
         return RegisterSource(served, prefix, target, self.givers, patient=patient)
 
-    def on_told(self, peer: int, number: int, body: bytes | memoryview) -> None:
+    def on_told(self, peer: int, number: int, told: messages.DirtyKeysResponse) -> None:
         """A holder of registers that leave tells which there are."""
-        driver, told = self.drivers.get(number), messages.decode(messages.DirtyKeysResponse, body)
+        driver = self.drivers.get(number)
         if driver is not None and isinstance(driver.source, RegisterSource):
             driver.source.told(peer, told)
 

@@ -1,0 +1,391 @@
+"""Construction of a node: every component, in dependency order, and the tables that route to them.
+
+Each component receives all its collaborators as constructor arguments, and no attribute is assigned from
+outside. The few calls from a component to one that is built later go through `_Upcalls`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+import msgspec
+
+from comity.keyspaces.catalogue import DEFAULT
+from comity.keyspaces.options import AnyProtocol
+from comity.node.auth.acl import AccessControl
+from comity.node.auth.acl_log import AclLog
+from comity.node.clients.audit import AuditTrail
+from comity.node.clients.command_info import CommandIndex, CommandInfo
+from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.drain import ClientDrain
+from comity.node.clients.manager import ClientManager
+from comity.node.commands.authentication import Authenticator
+from comity.node.commands.backup import BackupCommands
+from comity.node.commands.caching import CachingCommands
+from comity.node.commands.catalogue_updates import CatalogueUpdates
+from comity.node.commands.clients import ClientCommands
+from comity.node.commands.clock import ClockCommands
+from comity.node.commands.cluster import ClusterCommands
+from comity.node.commands.config import ConfigCommands
+from comity.node.commands.connection import ConnectionCommands
+from comity.node.commands.diagnostics import DiagnosticCommands
+from comity.node.commands.functions import FunctionCommands
+from comity.node.commands.info import InfoCommand
+from comity.node.commands.keyspaces import KeyspaceCommands
+from comity.node.commands.node import NodeCommands
+from comity.node.commands.pubsub import PubSub
+from comity.node.commands.routes import RouteCommands
+from comity.node.commands.sentinel import SentinelCommands
+from comity.node.commands.server import ServerCommands
+from comity.node.commands.sessions import SessionCommands
+from comity.node.commands.signed import SignedCommands
+from comity.node.commands.tracing import TraceCommands
+from comity.node.commands.upgrade import UpgradeCommands
+from comity.node.commands.users import UserCommands
+from comity.node.control.clock import ClusterClock
+from comity.node.control.cluster_slots import SlotMap
+from comity.node.control.join_tokens import JoinTokens
+from comity.node.control.metadata_group import ControlGroup
+from comity.node.control.reconciler import CatalogueReconciler
+from comity.node.control.topology import NodeLocator
+from comity.node.dispatch.admission import Admission
+from comity.node.dispatch.blocking import BlockedClients
+from comity.node.dispatch.client_input import ClientInput
+from comity.node.dispatch.dispatcher import Dispatcher, Executors
+from comity.node.dispatch.local import Handler, LocalCommands
+from comity.node.dispatch.proxy_server import ProxyServer
+from comity.node.dispatch.scatter_gather import ScatterGather
+from comity.node.dispatch.tracking import TrackingTable
+from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.factory import ReplicaFactory
+from comity.node.groups.local import Replica
+from comity.node.groups.peer_input import PeerHandler, PeerInput, decoding, ignore
+from comity.node.groups.peers import Peers
+from comity.node.groups.router import KeyRouter
+from comity.node.groups.scheduler import GroupScheduler
+from comity.node.groups.space_reclaimer import Reclaimer
+from comity.node.runtime import messages
+from comity.node.runtime.config import HostConfig
+from comity.node.runtime.context import NodeContext
+from comity.node.status.alert_manager import AlertManager
+from comity.node.status.cluster import ClusterStatus, Resources
+from comity.node.status.local import LocalStatus
+from comity.node.status.trace_collector import TraceCollector
+from comity.node.storage.health import DiskHealth
+from comity.node.storage.wal import WriteAheadLog
+from comity.node.txn.coordinator import TxnCoordinator
+from comity.node.txn.cross_shard import CrossShardExecutor
+from comity.node.txn.multi import MultiExec
+from comity.node.txn.publisher import ScriptPublisher
+from comity.node.txn.read_only import ReadOnlyTxns
+from comity.node.txn.scripts import ScriptExecutor
+from comity.replica import (
+    NodeId,
+)
+from comity.store.engines import Engine
+from comity.store.limits import StoreLimits
+
+
+@dataclass(frozen=True)
+class DriverHooks:
+    """The optional services that an I/O driver provides to its node. The defaults do nothing."""
+
+    cpu_time_ns: Callable[[], int] = lambda: 0
+    """Returns the CPU time that this process has used, for load balancing."""
+    resources: Callable[[], Resources] = Resources
+    """Returns the CPU, memory and disk usage for the node's status."""
+    send_alert: Callable[[str, bytes, Callable[[bool], None]], None] = lambda _urls, _body, _done: None
+    """Posts a JSON body to space-separated URLs, then calls back with whether any of them accepted it."""
+    on_replica_created: Callable[[Replica], None] = lambda _: None
+    """Called with each new replica of a group in the catalogue, before its core starts."""
+
+
+class Components:
+    """All components of one node."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        config: HostConfig,
+        journal: WriteAheadLog,
+        engine: Engine,
+        protocols: Mapping[str, AnyProtocol],
+        seed: int,
+        limits: StoreLimits,
+        hooks: DriverHooks,
+    ) -> None:
+        self.context = context
+        self.config = config
+        self.journal = journal
+        self.protocols = protocols
+        upcalls = _Upcalls(self)
+        self._build_storage_and_peers(engine, upcalls)
+        self._build_clients(upcalls)
+        self._build_groups(engine, limits, seed, hooks)
+        self._build_executors(upcalls)
+        self._build_control_and_status(seed, hooks)
+        self._build_commands(upcalls)
+        self._build_input()
+
+    @property
+    def _common(self) -> tuple[NodeContext, ClientManager, KeyRouter, Admission]:
+        """The first constructor arguments of every executor and command handler."""
+        return self.context, self.clients, self.directory, self.admission
+
+    def _build_storage_and_peers(self, engine: Engine, upcalls: _Upcalls) -> None:
+        context, config = self.context, self.config
+        metadata = next(keyspace for keyspace in config.keyspaces if keyspace.name == DEFAULT)
+        self.directory = directory = KeyRouter(context, self.protocols[metadata.replication])
+        self.scheduler = GroupScheduler(context, directory)
+        self.disk = DiskHealth(context, self.journal, directory.hand_over)
+        self.jobs = StorageJobs(
+            context, self.disk, self.journal, engine, directory.replicas, upcalls.on_flush_begin
+        )
+        self.reclaimer = Reclaimer(self.jobs)
+        self.control = ControlGroup(context, directory, config.users, upcalls.refresh_catalogue)
+        join_tokens = JoinTokens(self.control)
+        self.peers = Peers(
+            context, config, directory, self.jobs, self.scheduler, join_tokens.objection, upcalls
+        )
+        self.clock = ClusterClock(context, self.peers)
+        self.slots = SlotMap(context, config, self.control, self.peers)
+
+    def _build_clients(self, upcalls: _Upcalls) -> None:
+        context, config, directory = self.context, self.config, self.directory
+        routes = CommandIndex()
+        self.audit = AuditTrail(context, config.audit, lambda: sorted(self.peers.up))
+        self.clients = clients = ClientManager(
+            context, self.audit, routes, directory.key_size, upcalls.on_tracked_reply
+        )
+        self.farewell = ClientDrain(context, clients)
+        denials = AclLog(context, upcalls.describe_client)
+        self.access = AccessControl(context, clients, directory, config.users, self.slots.denial, denials)
+        self.admission = Admission(context, clients, self.disk, self.access, routes)
+
+    def _build_groups(self, engine: Engine, limits: StoreLimits, seed: int, hooks: DriverHooks) -> None:
+        """Create the replicas that the configuration names. The reconciler creates all others."""
+        config = self.config
+        self.holdings = ReplicaFactory(
+            self.context,
+            config,
+            self.protocols,
+            self.directory,
+            self.clients,
+            self.peers,
+            self.jobs,
+            self.journal,
+            engine,
+            msgspec.structs.replace(limits, turn_bytes=2 * config.bounds.register_bytes),
+            seed,
+            hooks.on_replica_created,
+        )
+        logs = [self.holdings.hold_from_settings(keyspace) for keyspace in config.keyspaces]
+        self.default = next(log for log in logs if not log.number)
+        self.chartered = [self.holdings.hold_from_charter(charter) for charter in config.charters]
+
+    def _build_executors(self, upcalls: _Upcalls) -> None:
+        common, control = self._common, self.control
+        self.scatter_gather = ScatterGather(*common, upcalls.dispatch)
+        self.waiting = BlockedClients(*common)
+        self.caches = TrackingTable(self.context, self.clients, self.directory)
+        self.across = TxnCoordinator(*common, control.was_dropped)
+        read_only = ReadOnlyTxns(*common, self.across)
+        publisher = ScriptPublisher(self.admission.routes, upcalls.local_reply)
+        self.cross_shard = CrossShardExecutor(*common, self.across, read_only, publisher.publish)
+        self.scripts = ScriptExecutor(
+            *common,
+            self.peers,
+            upcalls.local_reply,
+            self.cross_shard,
+            publisher,
+            lambda: control.catalogue.libraries,
+        )
+        self.multi = MultiExec(
+            *common, upcalls.local_reply, self.scripts, self.across, read_only, self.cross_shard
+        )
+        self.pubsub = PubSub(*common, self.peers, upcalls.run_local)
+
+    def _build_control_and_status(self, seed: int, hooks: DriverHooks) -> None:
+        context, config, control, peers = self.context, self.config, self.control, self.peers
+        self.keyspaces = CatalogueReconciler(
+            context,
+            config,
+            self.protocols,
+            control,
+            self.holdings,
+            peers,
+            self.disk,
+            self.access,
+            seed,
+            self.admission,
+            hooks.cpu_time_ns,
+            self.scripts.recall,
+        )
+        local = LocalStatus(
+            context,
+            config,
+            self.journal,
+            self.directory,
+            self.clients,
+            peers,
+            self.disk,
+            self.access,
+            self.audit,
+            self.keyspaces,
+        )
+        self.health, self.status = local.health, local.status
+        self.backup = BackupCommands(*self._common, control, self.jobs, peers)
+        self.sights = ClusterStatus(
+            context,
+            config.version,
+            self.directory,
+            self.clients,
+            peers,
+            control,
+            self.health,
+            hooks.resources,
+            self.backup.progress,
+        )
+        self.together = TraceCollector(context, peers.up)
+        self.alarm = AlertManager(context, control, self.sights, hooks.send_alert)
+
+    def _build_commands(self, upcalls: _Upcalls) -> None:
+        """Build the table of the commands that the node answers itself."""
+        common, config, control, peers = self._common, self.config, self.control, self.peers
+        locator = NodeLocator(self.context, self.directory, peers, control)
+        updates = CatalogueUpdates(*common, control)
+        self.sentinel = SentinelCommands(*common, locator, self.slots, self.pubsub)
+        self.logins = Authenticator(self.context, self.clients, self.admission, self.access, control)
+        self.client_commands = ClientCommands(*common, self.waiting)
+        users = UserCommands(*common, updates, self.logins)
+        handlers: dict[str, Handler] = {}
+        for commands in (
+            self.backup,
+            self.multi,
+            ConnectionCommands(*common, config.version, self.logins),
+            users,
+            self.client_commands,
+            CachingCommands(*common, self.caches),
+            DiagnosticCommands(*common),
+            ConfigCommands(*common, updates, users.require),
+            UpgradeCommands(*common, updates, self.keyspaces.format),
+            FunctionCommands(*common, updates, self.scripts),
+            ClockCommands(*common, self.clock),
+            SessionCommands(*common, upcalls.dispatch),
+            self.pubsub,
+            self.scripts,
+            KeyspaceCommands(
+                *common, peers, control, updates, self.keyspaces, self.protocols, config.keyspaces
+            ),
+            InfoCommand(
+                *common,
+                config,
+                peers,
+                self.disk,
+                self.waiting,
+                self.caches,
+                self.pubsub,
+                self.scripts,
+                self.health,
+            ),
+            NodeCommands(*common, self.status, self.sights),
+            TraceCommands(*common, self.together),
+            ServerCommands(*common, peers),
+            ClusterCommands(*common, self.slots),
+            self.sentinel,
+            RouteCommands(*common, locator),
+            SignedCommands(*common, self.chartered),
+        ):
+            handlers.update(commands.handlers)
+        self.local_commands = LocalCommands(self.clients, handlers)
+
+    def _build_input(self) -> None:
+        """Build the entry points for clients and peers, which lead to all other components."""
+        executors = Executors(
+            local=self.local_commands,
+            multi=self.multi,
+            subscribed=self.pubsub,
+            scripts=self.scripts,
+            blocking=self.waiting,
+            cross_shard=self.cross_shard,
+            can_commit_across_shards=lambda: self.across.possible,
+            scatter_gather=self.scatter_gather,
+        )
+        dispatcher = Dispatcher(self.admission, self.directory, executors)
+        self.client_input = ClientInput(self.context, self.clients, self.access, dispatcher)
+        proxy_server = ProxyServer(*self._common, self.client_input.dispatch)
+        self.peer_input = PeerInput(
+            self.context, self.directory, self.peers, self._peer_handlers(proxy_server)
+        )
+
+    def _peer_handlers(self, proxy_server: ProxyServer) -> dict[int, PeerHandler]:
+        """Return the type and the handler of each kind of message that is addressed to the node.
+
+        All other kinds are addressed to one group, see `PeerInput.frame`.
+        """
+        keyspaces, clock = self.keyspaces, self.clock
+        return {
+            messages.KIND_ALIVE: ignore,
+            messages.KIND_STRANGER: decoding(messages.NotAMember, self.peers.on_not_a_member),
+            messages.KIND_RELAY: decoding(messages.Relay, proxy_server.on_relay),
+            messages.KIND_REPORT: decoding(messages.NodeReport, keyspaces.governor.on_report),
+            messages.KIND_LEAVING_ASKED: decoding(messages.DirtyKeysRequest, keyspaces.givers.on_asked),
+            messages.KIND_LEAVING_TOLD: decoding(messages.DirtyKeysResponse, keyspaces.drivers.on_told),
+            messages.KIND_SCRIPT: decoding(messages.Script, self.scripts.on_script),
+            messages.KIND_PUBLICATION: decoding(messages.Publication, self.pubsub.on_publication),
+            messages.KIND_AUDIT: decoding(messages.AuditHead, self.audit.on_head),
+            messages.KIND_TIME: decoding(messages.EventTime, self.context.events.on_time),
+            messages.KIND_LOOK: decoding(messages.StatusRequest, self.sights.on_look),
+            messages.KIND_SIGHT: decoding(messages.NodeStatus, self.sights.on_sight),
+            messages.KIND_SPANS_ASKED: decoding(messages.SpansRequest, self.together.on_asked),
+            messages.KIND_SPANS_TOLD: decoding(messages.SpansResponse, self.together.on_told),
+            messages.KIND_SYSTEM_CLOCK_REQUEST: decoding(messages.SystemClockRequest, clock.on_request),
+            messages.KIND_SYSTEM_CLOCK_REPLY: decoding(messages.SystemClockReply, clock.on_reply),
+        }
+
+
+class _Upcalls:
+    """Every call from a component to one that is built after it. It also implements `PeerListener`.
+
+    These are calls and not queued events because each must take effect before the caller continues. No
+    constructor may make one.
+    """
+
+    def __init__(self, node: Components) -> None:
+        self._node = node
+
+    def on_flush_begin(self) -> None:
+        self._node.reclaimer.flush_begins()
+
+    def refresh_catalogue(self) -> None:
+        self._node.keyspaces.adopt()
+
+    def on_link_up(self, peer: NodeId) -> None:
+        self._node.clock.on_link(peer)
+
+    def on_members_changed(self) -> None:
+        self._node.keyspaces.members_changed()
+
+    def on_first_release_data(self) -> None:
+        self._node.keyspaces.format.keep_format_1()
+
+    def on_directory_recorded(self) -> None:
+        self._node.keyspaces.identities.update_pending()
+
+    def on_tracked_reply(self, connection: Connection, commands: list[list[bytes]], writes: int) -> None:
+        self._node.caches.answered(connection, commands, writes)
+
+    def describe_client(self, connection: Connection) -> str:
+        return self._node.client_commands.describe(connection)
+
+    # Some commands contain others: scripts, MULTI, COMITY.AT, and those that are split between shards.
+
+    def dispatch(self, connection: Connection) -> None:
+        self._node.client_input.dispatch(connection)
+
+    def run_local(self, run: CommandGroup) -> None:
+        self._node.local_commands.take(run)
+
+    def local_reply(self, connection: Connection, route: CommandInfo, args: list[bytes]) -> bytes | None:
+        return self._node.local_commands.reply(connection, route, args)

@@ -1,0 +1,194 @@
+"""Input from clients: accepts connections, parses requests, applies backpressure and dispatches commands."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from comity.formats import resp
+from comity.node.auth.acl import AccessControl
+from comity.node.clients.connection import Connection
+from comity.node.clients.manager import HELD_BYTES_FREE, READ_BYTES_PER_TURN, ClientManager
+from comity.node.dispatch.dispatcher import Dispatcher
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import DEFECT, OVERLOADED
+
+TOO_MANY_CLIENTS = b"-ERR max number of clients reached\r\n"
+
+QUEUE_BYTES = 1 << 20
+"""Reading from a connection pauses when this many bytes are queued behind its unanswered commands."""
+
+
+@dataclass(eq=False)
+class ClientInput:
+    """The entry point through which an I/O driver reports events on client connections."""
+
+    context: NodeContext
+    clients: ClientManager
+    access: AccessControl
+    dispatcher: Dispatcher
+
+    def dispatch(self, connection: Connection) -> None:
+        """Execute a connection's queued commands until one must wait for earlier replies or the next turn.
+
+        A command's deadline starts when the command leaves the queue.
+        """
+        clients = self.clients
+        most, traced = clients.bounds.connection_commands, clients.traced
+        while connection.queue and not connection.deferred and connection.outstanding < most:
+            if clients.pause.until_ns and clients.pause.holds(connection, clients.routes.find):
+                break
+            try:
+                run = self.dispatcher.admit(connection)
+            except Exception as error:  # noqa: BLE001 - a bug must affect only the client that hit it
+                self.context.defect(error, command=connection.queue[0][0][:128], address=connection.address)
+                connection.refused = DEFECT
+                connection.forget()
+                self.clients.resumable[connection.number] = connection
+                break
+            if run is None:
+                break
+            connection.command = run.route.name
+            traced.left -= run.count
+            if traced.left <= 0 or connection.trace is not None or connection.wanted is not None:
+                traced.look(run)
+            if clients.onlookers.monitors and not connection.part:
+                clients.onlookers.show(run)
+            if clients.audit.wanted and not connection.part:
+                clients.audit.look(run)
+            run.served.take(run)
+
+    def connected(self, number: int, address: str, certified: bytes = b"", clustered: bool = False) -> None:
+        """Accept a new connection, whose number the I/O driver never reuses.
+
+        `certified` is the user named in the client's certificate. `clustered` is true on the cluster port.
+        """
+        bounds = self.clients.bounds
+        parser = resp.RequestParser(bounds.request_bytes, bounds.request_arguments)
+        now_ns = self.context.now_ns
+        connection = Connection(number, address, parser, now_ns, now_ns, clustered=clustered)
+        metrics = self.context.metrics
+        metrics.connections += 1
+        self.clients.connections[number] = connection
+        self.access.greet(connection, certified)
+        refusal = self.clients.limits.admit(address)
+        if connection.rights is None:
+            self.clients.silence.begin(connection)
+        if refusal is not None:
+            metrics.connections_refused += 1
+            self.clients.answer(connection, refusal)
+            self.clients.close(connection)
+        elif self.context.stopping and address:
+            self.clients.close(connection)
+        elif len(self.clients.connections) > bounds.connections and not self.clients.silence.make_room(
+            connection
+        ):
+            metrics.connections_refused += 1
+            self.clients.answer(connection, TOO_MANY_CLIENTS)
+            self.clients.close(connection)
+
+    def disconnected(self, number: int) -> None:
+        """Handle a closed connection."""
+        self.clients.remove(number)
+
+    def data(self, number: int, data: bytes) -> bool:
+        """Parse and dispatch bytes from a client. Return True if reading must pause."""
+        connection = self.clients.connections.get(number)
+        if connection is None or connection.closing or connection.refused is not None:
+            return False
+        parser, queue = connection.parser, connection.queue
+        before = connection.partial_bytes
+        commands = parser.feed(data)
+        partial = connection.partial_bytes = parser.pending_bytes
+        connection.last_ns = self.context.now_ns
+        connection.received_bytes += len(data)
+        if commands:
+            if not queue:
+                connection.queue_bytes = 0
+                connection.in_turn = False
+            queue.extend(commands)
+            connection.queue_bytes += before + len(data) - partial
+            self._dispatch_or_defer(connection)
+        holds = partial or queue or connection.queued_bytes
+        if parser.error is not None or (holds and connection.held_bytes > HELD_BYTES_FREE):
+            self._check_input(connection)
+        if (
+            self.clients.limits.rated
+            and commands
+            and self.clients.limits.pace(connection, len(commands), len(data))
+        ):
+            connection.paced = connection.paused = True
+        crowded = queue or connection.outstanding > self.clients.bounds.connection_commands
+        if crowded and not self._can_read_more(connection):
+            connection.paused = True
+        return connection.paused
+
+    def _can_read_more(self, connection: Connection) -> bool:
+        """Return whether a connection's backlog is small enough to keep reading from it."""
+        queue = connection.queue
+        return len(queue) + connection.outstanding <= self.clients.bounds.connection_commands and (
+            not queue or connection.queue_bytes <= QUEUE_BYTES
+        )
+
+    def _check_input(self, connection: Connection) -> None:
+        """Reject a connection whose request is malformed, or that exceeds the limit on buffered input."""
+        if connection.parser.error is not None:
+            connection.refused = resp.error(f"ERR {connection.parser.error}")
+            self.context.metrics.protocol_errors += 1
+            self.context.note(
+                "client closed: malformed request",
+                connection=connection.number,
+                address=connection.address,
+                reason=str(connection.parser.error),
+            )
+        elif self.clients.holds_too_much(connection):
+            connection.refused = OVERLOADED
+            connection.forget()
+        else:
+            return
+        if not connection.outstanding and not connection.queue:
+            self._reject_and_close(connection)
+
+    def _reject_and_close(self, connection: Connection) -> None:
+        """Send a connection's final error and close it. All earlier commands must have been answered."""
+        assert connection.refused is not None
+        self.clients.answer(connection, connection.refused)
+        self.clients.close(connection)
+
+    def writable(self, number: int, ok: bool) -> None:
+        """Apply backpressure: stop reading from a client while its output buffer is full (`ok` is false)."""
+        connection = self.clients.connections.get(number)
+        if connection is None:
+            return
+        connection.writable = ok
+        if not ok:
+            connection.paused = True
+        else:
+            self.clients.resumable[number] = connection
+
+    def _dispatch_or_defer(self, connection: Connection) -> None:
+        """Dispatch a connection's queue, or defer it if this turn has produced enough read replies."""
+        if self.clients.read_bytes < READ_BYTES_PER_TURN:
+            self.dispatch(connection)
+        else:
+            self.clients.defer(connection)
+
+    def resume(self) -> None:
+        """Continue with the connections whose earlier commands have been answered."""
+        if self.clients.must_reply_first:
+            return
+        while self.clients.resumable:
+            resumable, self.clients.resumable = self.clients.resumable, {}
+            for connection in resumable.values():
+                if connection.queue and connection.writable:
+                    self._dispatch_or_defer(connection)
+                if connection.refused is not None and not connection.outstanding and not connection.queue:
+                    self._reject_and_close(connection)
+                if (
+                    connection.paused
+                    and connection.writable
+                    and not connection.paced
+                    and len(connection.queue) + connection.outstanding
+                    < self.clients.bounds.connection_commands // 2 + 1
+                    and self._can_read_more(connection)
+                ):
+                    self.clients.resume_reading(connection)

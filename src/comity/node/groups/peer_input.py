@@ -1,0 +1,66 @@
+"""Input from peers: delivers each message of a frame to a group or to a handler of the node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from comity.node.groups.base import REMOTE
+from comity.node.groups.peers import Peers
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime import messages
+from comity.node.runtime.context import NodeContext
+from comity.replica import NodeId
+
+PeerHandler = Callable[[NodeId, int, bytes | memoryview], None]
+"""A function that is called with the sender, the group number and the encoded message."""
+
+
+def decoding(
+    message_type: type[messages.Message], handler: Callable[[NodeId, int, messages.Message], None]
+) -> PeerHandler:
+    """Return a `PeerHandler` that decodes a message of this type and passes it to `handler`."""
+    return lambda peer, number, body: handler(peer, number, messages.decode(message_type, body))
+
+
+def ignore(peer: NodeId, number: int, body: bytes | memoryview) -> None:
+    """Accept a heartbeat. The arrival of its frame has already been recorded."""
+
+
+@dataclass(eq=False)
+class PeerInput:
+    """The entry point through which an I/O driver passes frames from peers."""
+
+    context: NodeContext
+    directory: KeyRouter
+    peers: Peers
+    handlers: Mapping[int, PeerHandler]
+    """The handlers of the messages that are addressed to the node and not to one group, by kind."""
+
+    def frame(self, peer: NodeId, envelopes: Sequence[tuple[int, int, bytes | memoryview]]) -> None:
+        """Deliver the messages of one frame. Malformed and unexpected messages are counted and dropped."""
+        context, peers = self.context, self.peers
+        if peers.lost_state or peer in peers.rejected:
+            return
+        peers.heard_ns[peer] = context.now_ns
+        context.metrics.peer_frames += 1
+        for number, kind, body in envelopes:
+            try:
+                if kind == messages.KIND_CORE:
+                    accepted = peers.on_core_message(peer, number, body)
+                elif peers.config.charters_only:
+                    accepted = False
+                elif handler := self.handlers.get(kind):
+                    handler(peer, number, body)
+                    accepted = True
+                else:
+                    key = number | REMOTE if kind == messages.KIND_RELAYED else number
+                    group = self.directory.planned(key)
+                    accepted = group is not None and group.on_message(peer, kind, body)
+            except msgspec.DecodeError as error:
+                context.note("peer message refused", peer=peer, number=number, error=str(error))
+                accepted = False
+            if not accepted:
+                context.metrics.peer_messages_refused += 1

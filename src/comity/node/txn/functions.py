@@ -1,0 +1,52 @@
+"""The cluster's function libraries, loaded on demand into this node's Lua interpreter."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from comity.node.runtime.context import NodeContext
+from comity.store.scripts.libraries import Library
+from comity.store.scripts.lua import Lua, Program, ScriptError
+
+
+@dataclass(eq=False)
+class FunctionLibraries:
+    """A cache of the loaded libraries, in which FCALL looks up functions."""
+
+    context: NodeContext
+    lua: Lua
+    sources: Callable[[], Mapping[str, bytes]]
+    """Returns the source code of each library in the catalogue, by name."""
+    _libraries: dict[str, Library] = field(default_factory=dict)
+    _codes: Mapping[str, bytes] = field(default_factory=dict)
+
+    @property
+    def libraries(self) -> dict[str, Library]:
+        """The current libraries by name. Reading this loads any that have changed."""
+        codes = self.sources()
+        if codes is not self._codes:
+            if codes != self._codes:
+                self.lua.retain(codes.values())
+                known, self._libraries = self._libraries, {}
+                for name, code in codes.items():
+                    held = known.get(name)
+                    self._libraries[name] = held if held and held.code == code else self._load(name, code)
+            self._codes = codes
+        return self._libraries
+
+    def _load(self, name: str, code: bytes) -> Library:
+        try:
+            return Library(name, code, self.lua.load(code, known=True))
+        except ScriptError as error:  # It did load on the node that received it.
+            self.context.note("library cannot be loaded", library=name, reason=str(error))
+            return Library(name, code, {})
+
+    def find(self, name: bytes) -> Program | None:
+        """Return the function with this name, ignoring case, or None."""
+        wanted = name.decode("latin-1").lower()
+        for library in self.libraries.values():
+            for known, function in library.functions.items():
+                if known.lower() == wanted:
+                    return Program(known.encode(), library.code, True, function.flags, declares=True)
+        return None

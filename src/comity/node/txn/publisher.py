@@ -1,0 +1,25 @@
+"""Sends the messages that a script published, after the script's writes have been committed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from comity.formats import resp
+from comity.node.clients.command_info import CommandIndex, CommandInfo
+from comity.node.clients.connection import Connection
+
+
+class ScriptPublisher:
+    """The executor of PUBLISH and SPUBLISH for scripts, on one shard or across shards."""
+
+    def __init__(
+        self, routes: CommandIndex, run_local: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
+    ) -> None:
+        self._routes = routes
+        self._run_local = run_local
+        # The node is the sender: the script's client may have disconnected by now.
+        self._sender = Connection(-1, "", resp.RequestParser(), 0)
+
+    def publish(self, args: list[bytes]) -> None:
+        """Run one deferred PUBLISH or SPUBLISH command and discard its reply."""
+        self._run_local(self._sender, self._routes.by_name[args[0].upper()], args)
