@@ -15,7 +15,7 @@ from xml.etree import ElementTree
 import pytest
 
 from comity.checkers import check_history, read_history
-from comity.cli.demo import WIDTH
+from comity.learn.demo import WIDTH
 
 pytestmark = pytest.mark.slow
 

@@ -1,10 +1,8 @@
-"""What people type: the `comity` command and its sub-commands.
+"""The `comity` command line: options and printing. The work is done in `ops`, `chaos` and `learn`.
 
-Each module named after a sub-command holds its function, with the options as its parameters; `main` lists
-the modules and loads only the one that is called. `exits` has the exit statuses, `options` what several
-sub-commands take, `port` how a running node is asked. `chaos` breaks real processes and judges what clients
-saw.
+Each subcommand is a module with a line in `main`, which imports only the module that is called. `options` has
+the shared options, and `errors` turns failures into exit codes. No other package imports Typer.
 
-A new sub-command is a module and its line in `main`. It prints results to standard output and all else to
-standard error, and has `--json` where programs may want the result.
+A subcommand prints results to standard output and everything else to standard error, and has `--json` if
+programs may want the result.
 """

@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
+from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url, among, seconds_of
 from comity.observe.messages import shown_subject
-from comity.ops.redis_connection import ask, fail
 
 SETTING = "comity-alerts-off"
 
@@ -57,7 +57,7 @@ def alerts(
     """
     if silence or hear:
         _change(url, silence, duration, hear)
-    told: dict[str, Any] = json.loads(ask("alerts", url, "COMITY.CLUSTER"))
+    told: dict[str, Any] = json.loads(execute_or_exit("alerts", url, "COMITY.CLUSTER"))
     if as_json:
         typer.echo(json.dumps({"alerts": told["alerts"], "silences": told["silences"]}))
     else:
@@ -82,12 +82,12 @@ def _change(url: str, silence: str, duration: str, hear: str) -> None:
     length_s = seconds_of(duration)
     if length_s is None:
         fail("alerts", f"--for {duration!r} must be a number with s, m, h or d, such as 2h", 2)
-    silences: dict[str, int] = json.loads(ask("alerts", url, "COMITY.CLUSTER"))["silences"]
+    silences: dict[str, int] = json.loads(execute_or_exit("alerts", url, "COMITY.CLUSTER"))["silences"]
     silences.pop(hear, None)
     if silence:
         silences[silence] = int(time.time()) + length_s
     words = [f"{rule}@{until_s}" if until_s else rule for rule, until_s in silences.items()]
-    ask("alerts", url, "CONFIG", "SET", SETTING, " ".join(words))
+    execute_or_exit("alerts", url, "CONFIG", "SET", SETTING, " ".join(words))
 
 
 def _time(seconds: int) -> str:

@@ -5,37 +5,37 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 import signal
-import subprocess
-import sys
 import time
 from functools import partial
-from hashlib import blake2b
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import typer
 
 from comity.backup.archive import spans
-from comity.backup.errors import BackupError, DamageError, when
-from comity.backup.node_client import Ports
+from comity.backup.errors import BackupError, when
 from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
-from comity.cli.backup_options import At, Key, Place, archive_at, bar, chosen, record_of, scratch, told
+from comity.cli.backup_options import At, Key, Place, bar, told
 from comity.cli.detached import detach
+from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, Url, seconds_of
 from comity.node.runtime.alert_rules import BACKUP_S
-from comity.node.runtime.backup_messages import OF, RUN, Progress
+from comity.node.runtime.backup_messages import Progress
 from comity.node.runtime.dynamic_config import SettingError, memory
-from comity.ops.redis_connection import ask, connect, fail, nodes_at
+from comity.ops.backup.common import archive_at
+from comity.ops.backup.control import (
+    RECOVERY_POINT_TIMEOUT_S,
+    backup_progress,
+    claim_target,
+    create_service,
+    stop_backup,
+    verify_in_subprocess,
+)
 
-FIRST_S = 20.0
-"""So long `start` waits for the first moment, and `stop` for the last."""
 ALIVE_MS = 5000
-HEARD_S = 1.5
-"""By then the process has heard that it is to end; if the cluster went first, it would wait for that."""
 
 app = typer.Typer(add_completion=False)
 
@@ -60,8 +60,8 @@ def _say(text: str) -> None:
 
 
 def _progress(command: str, url: str) -> Progress | None:
-    found: Progress | None = msgspec.json.decode(ask(command, url, "COMITY.BACKUP"), type=Progress | None)
-    return found
+    with exit_on_error(command):
+        return backup_progress(url)
 
 
 @app.command(
@@ -103,16 +103,7 @@ def start(
             _bytes("--rate", rate),
         )
         most_bytes, archive = _bytes("--spool-bytes", spool_bytes), archive_at(place, encryption_key)
-        before = _progress(command, url)
-        if before is not None and before.target not in ("", archive.url):
-            raise BackupError(
-                f"the cluster already has a backup to {before.target}; run `comity backup stop` first"
-            )
-        cluster = ask(command, url, "CONFIG", "GET", OF)[1] or secrets.token_hex(16)
-        ask(command, url, "CONFIG", "SET", OF, cluster)
-        archive.claim(cluster)
-        spool = spool or Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comity")
-        own = spool / f"backup-{blake2b(f'{cluster} {archive.url}'.encode(), digest_size=6).hexdigest()}"
+        spool_dir = claim_target(url, archive, spool)
         if context.info_name == "start":
             given = {
                 name: value
@@ -122,49 +113,23 @@ def start(
             words = [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
             # A password is not for the list of processes.
             raise typer.Exit(
-                detach(["backup", "run", archive.url, *words], own.with_suffix(".log"), {"COMITY_URL": url})
+                detach(
+                    ["backup", "run", archive.url, *words], spool_dir.with_suffix(".log"), {"COMITY_URL": url}
+                )
             )
-        waiting = Spool(archive, own, most_bytes)
-        run = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}_{secrets.token_hex(4)}"
-        ask(command, url, "CONFIG", "SET", RUN, run)
+        service = create_service(
+            url,
+            Spool(archive, spool_dir, most_bytes),
+            plan,
+            partial(verify_in_subprocess, archive.url, encryption_key, spool_dir),
+            _say,
+        )
         if not encryption_key:
             _say(
                 "the backup is not encrypted and exposes all data, users and cluster keys; see "
                 "--encryption-key"
             )
-        verifying = partial(_verified, archive.url, encryption_key, own)
-        _serve(Service(Ports(_connection), nodes_at(url), run, waiting, plan, verifying, _say))
-
-
-def _connection(address: str) -> Any:
-    connection = connect(address, 2.0).connection_pool.make_connection()
-    connection.connect()
-    return connection
-
-
-def _verified(place: str, key: str, within: Path) -> str:
-    """In a process of its own, which gives way to others."""
-    words = [
-        "nice",
-        sys.executable,
-        "-m",
-        "comity",
-        "backup",
-        "verify",
-        place,
-        "--needed",
-        "--encryption-key",
-        key,
-    ]
-    try:
-        done = subprocess.run(
-            words, env={**os.environ, "TMPDIR": str(within)}, capture_output=True, text=True, check=False
-        )
-    except OSError as error:
-        return f"could not run the verification: {error}"
-    return (
-        (done.stderr.strip().rpartition("\n")[2] or "the verification was killed") if done.returncode else ""
-    )
+        _serve(service)
 
 
 def _serve(service: Service) -> None:
@@ -173,7 +138,9 @@ def _serve(service: Service) -> None:
     def each_time(progress: Progress) -> None:
         nonlocal ready, said
         trouble = progress.trouble if progress.age_ms > ALIVE_MS else ""
-        if not ready and (progress.age_ms <= ALIVE_MS or time.monotonic() > began_s + FIRST_S):
+        if not ready and (
+            progress.age_ms <= ALIVE_MS or time.monotonic() > began_s + RECOVERY_POINT_TIMEOUT_S
+        ):
             ready = True
             service.taker.greet()
             state = (
@@ -202,17 +169,8 @@ def stop(url: Url = "") -> None:
     Example:
         comity backup stop
     """
-    began_s, progress = time.monotonic(), _progress("backup stop", url)
-    if progress is None:
-        fail("backup stop", "no backup is running", 2)
-    while (
-        not (whole := progress.age_ms / 1000 + 1 < time.monotonic() - began_s)
-        and progress.age_ms < 1000 * FIRST_S
-    ):
-        time.sleep(0.1)
-        progress = _progress("backup stop", url) or Progress()
-    ask("backup stop", url, "CONFIG", "SET", RUN, "")
-    time.sleep(HEARD_S)
+    with exit_on_error("backup stop"):
+        progress, whole = stop_backup(url)
     newest = (
         f"the latest recovery point is {when(progress.newest_ms)} UTC"
         if progress.newest_ms
@@ -297,38 +255,22 @@ def verify(
     Example:
         comity backup verify file:///var/backups/comity --encryption-key file:backup.key
     """
-    from comity.backup.bootstrap import found
-    from comity.backup.replay import replay
-    from comity.backup.salvage import opened, salvage
-    from comity.backup.verify import difference
-    from comity.server.config import ServerConfig
+    from comity.ops.backup.verification import verify_by_restoring
 
     place = place or (_progress("backup verify", url) or Progress()).target
     if not place:
         fail("backup verify", "the cluster has no running backup; pass the backup URL", 2)
-    room = partial(scratch, None, sealed=bool(encryption_key))
-    with told("backup verify"), room() as (path, engine), room() as (_, other):
-        archive = archive_at(place, encryption_key)
-        listing = archive.listing()
-        name = chosen(listing, at)
-        with bar("replaying") as advance:
-            image = replay(archive, listing, name, engine, advance)
-        if everything:
-            with bar("checking") as advance:
-                archive.check(list(listing), advance)
-        settings = ServerConfig(data=str(path / "node-1"), encryption_key=encryption_key)
-        with bar("restoring") as advance:
-            keys = found(image, settings, record_of(["verification"]), advance)
-        with opened(settings) as host:
-            if wrong := difference(image, salvage([host], other)[0]):
-                raise DamageError(f"the test restore does not match {archive.url}/{name}: {wrong}")
+    with told("backup verify"):
+        name, image, keys, segments = verify_by_restoring(
+            place, encryption_key, at, bar, all_segments=everything
+        )
     if as_json:
         typer.echo(json.dumps({"at_ms": name.at_ms, "keys": keys, "samples": image.samples}))
     else:
         typer.echo(
             f"verified {when(name.at_ms)} UTC: {sum(keys.values()):,} keys match in a test restore"
             + (f", {image.samples:,} samples of live replicas match" if image.samples else "")
-            + (f", all {len(listing):,} segments are intact" if everything else "")
+            + (f", all {segments:,} segments are intact" if everything else "")
             + (
                 f"; NOT backed up (stored in external backends): {', '.join(image.foreign)}"
                 if image.foreign

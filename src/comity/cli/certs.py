@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from comity.cli.errors import fail
 from comity.cli.init import hosts_of
 from comity.cli.options import AsJson
 from comity.observe.tables import aligned
-from comity.ops.redis_connection import fail
 
 if TYPE_CHECKING:
     from comity.server.pki_dir import PkiDirectory

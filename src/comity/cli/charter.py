@@ -11,6 +11,7 @@ import msgspec
 import typer
 
 from comity.chaos import exit_codes
+from comity.cli.errors import fail
 from comity.cli.options import AsJson
 from comity.keyspaces.catalogue import KeyspaceError
 from comity.keyspaces.options import checked_options
@@ -23,7 +24,6 @@ from comity.ops.charter import (
     double_votes,
     replica_statuses,
 )
-from comity.ops.redis_connection import fail
 from comity.protocols.byzantine import PROTOCOL, ByzantineOptions
 from comity.protocols.byzantine.charter import Charter
 from comity.protocols.byzantine.messages import DoubleVote

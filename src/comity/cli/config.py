@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
+from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url
 from comity.observe.tables import aligned
-from comity.ops.redis_connection import ask, fail
 
 app = typer.Typer(add_completion=False)
 On = Annotated[
@@ -34,7 +34,7 @@ def get(
     Example:
       comity config get 'slowlog-*'
     """
-    known = json.loads(ask("config", url, "CONFIG", "DESCRIBE"))
+    known = json.loads(execute_or_exit("config", url, "CONFIG", "DESCRIBE"))
     found = {name: each for name, each in known.items() if fnmatchcase(name.lower(), pattern.lower())}
     if not found:
         fail("config", f"no runtime setting matches {pattern!r}; `comity config get` lists them", 2)
@@ -74,7 +74,7 @@ def set_(
         raise typer.BadParameter(f"unknown option {unknown[0]}")
     if len(pairs) % 2:
         fail("config", f"missing value for {pairs[-1]!r}; usage: comity config set NAME VALUE", 2)
-    ask("config", url, "CONFIG", *(("SETON", str(on)) if on else ("SET",)), *pairs)
+    execute_or_exit("config", url, "CONFIG", *(("SETON", str(on)) if on else ("SET",)), *pairs)
     typer.echo(f"set for {f'node {on}' if on else 'the cluster'}: {', '.join(pairs[::2])}")
 
 
@@ -88,7 +88,7 @@ def reset(
     Example:
       comity config reset maxmemory
     """
-    ask("config", url, "CONFIG", "RESET", str(on or 0), *names)
+    execute_or_exit("config", url, "CONFIG", "RESET", str(on or 0), *names)
     typer.echo(f"reset for {f'node {on}' if on else 'the cluster'}: {', '.join(names)}")
 
 
@@ -100,7 +100,7 @@ def history(url: Url = "", as_json: AsJson = False) -> None:
     Example:
       comity config history
     """
-    changes = json.loads(ask("config", url, "CONFIG", "HISTORY"))
+    changes = json.loads(execute_or_exit("config", url, "CONFIG", "HISTORY"))
     if as_json:
         typer.echo(json.dumps(changes))
         return
@@ -136,9 +136,9 @@ def undo(
       comity config undo
       comity config undo 12
     """
-    changes = json.loads(ask("config", url, "CONFIG", "HISTORY"))
+    changes = json.loads(execute_or_exit("config", url, "CONFIG", "HISTORY"))
     number = change or _last(changes)
-    ask("config", url, "CONFIG", "UNDO", str(number))
+    execute_or_exit("config", url, "CONFIG", "UNDO", str(number))
     steps = [_steps(each["after"], each["before"]) for each in changes if each["number"] == number]
     typer.echo(": ".join([f"undid change {number}", *steps]))
 

@@ -11,13 +11,14 @@ from typing import Annotated, NamedTuple
 import redis
 import typer
 
+from comity.cli.errors import fail
 from comity.cli.options import AsJson, Config, Url
 from comity.node import NodeLimits
 from comity.ops.doctor import cluster, machine
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
 from comity.ops.local.data_dir import addresses_at, places_in, url_of
 from comity.ops.node_status import NobodyAnswers, Seen, survey
-from comity.ops.redis_connection import DEFAULT_NODES, explained, fail, nodes_at
+from comity.ops.redis_connection import DEFAULT_NODES, explained, nodes_at
 from comity.server.config import ServerConfig, load
 from comity.server.datadir import first_addresses, identity_of, user_of
 from comity.server.errors import StartError

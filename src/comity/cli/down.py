@@ -11,8 +11,8 @@ from typing import Annotated
 
 import typer
 
+from comity.cli.errors import fail
 from comity.ops.local.data_dir import LOCK, places_in, runner_of
-from comity.ops.redis_connection import fail
 from comity.server.datadir import user_of
 
 TIMEOUT_S = 30.0

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from comity.ops.redis_connection import fail
+from comity.cli.errors import fail
 
 app = typer.Typer(add_completion=False, help="Rotate the keys for encryption at rest.")
 

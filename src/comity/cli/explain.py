@@ -8,8 +8,9 @@ from typing import Annotated
 
 import typer
 
+from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Consistency, KeyspaceName, ProtocolOption, Replication, Sources, Url
-from comity.ops.redis_connection import ask, fail, words_of
+from comity.ops.redis_connection import words_of
 
 
 def explain(
@@ -55,7 +56,9 @@ def explain(
     if not keyspace and not replication:
         fail("explain", "name a keyspace of a running cluster, or describe one with --replication", 2)
     if keyspace:
-        answer = ask("explain", url, "KEYSPACE", "EXPLAIN", keyspace, "JSON" if as_json else "TEXT")
+        answer = execute_or_exit(
+            "explain", url, "KEYSPACE", "EXPLAIN", keyspace, "JSON" if as_json else "TEXT"
+        )
         text = answer if as_json else "\n".join(answer)
     else:
         text = _described(

@@ -17,6 +17,7 @@ import typer
 from rich.console import Console
 
 from comity.chaos import exit_codes
+from comity.cli.errors import fail
 from comity.cli.options import AsJson, ProtocolOption, among, ending_in
 from comity.cli.progress import many
 from comity.explorer import Model, Result, Unexplorable, counterexample, search
@@ -25,7 +26,7 @@ from comity.explorer.models import MODELS
 from comity.keyspaces.catalogue import KeyspaceError
 from comity.keyspaces.options import AnyProtocol, checked_options, chosen_level, find_protocol
 from comity.observe.process import resident_bytes
-from comity.ops.redis_connection import fail, words_of
+from comity.ops.redis_connection import words_of
 from comity.protocols import load, plugins
 from comity.replica import LINEARIZABLE
 from comity.simulator.mutants import MUTANTS, Mutant, inserted

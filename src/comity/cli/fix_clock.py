@@ -8,9 +8,10 @@ from typing import Annotated
 
 import typer
 
+from comity.cli.errors import fail
 from comity.cli.options import Url
 from comity.ops.node_status import NobodyAnswers, survey
-from comity.ops.redis_connection import connect, fail
+from comity.ops.redis_connection import connect
 
 app = typer.Typer(add_completion=False)
 

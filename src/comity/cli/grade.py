@@ -12,12 +12,12 @@ import typer
 
 from comity import __version__
 from comity.chaos.exit_codes import BROKEN, HELD, UNDECIDED, UNUSABLE, worst
+from comity.cli.errors import fail
 from comity.cli.options import AsJson
 from comity.learn.course import grading
 from comity.learn.course.exercises import SHEETS, sheet_named
 from comity.learn.course.picture import draw, tell
 from comity.learn.course.sandboxes import Sandboxes
-from comity.ops.redis_connection import fail
 
 CODES = {"passed": HELD, "failed": BROKEN, "undecided": UNDECIDED}
 SOURCE_BYTES = 200_000

@@ -10,13 +10,14 @@ from typing import Annotated, Any
 
 import typer
 
+from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.formats.errors import FormatError
 from comity.ops.importer.live_source import SAMPLE, Changes, Copy
 from comity.ops.importer.rdb_source import File
 from comity.ops.importer.target import WORKERS, Target
 from comity.ops.login import current
-from comity.ops.redis_connection import fail, nodes_at
+from comity.ops.redis_connection import nodes_at
 from comity.security.redaction import redact_url
 from comity.store.glob import matcher
 

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from typing import Annotated
 
 import typer
 
+from comity.cli.errors import execute_or_exit, exit_on_error, fail
 from comity.cli.options import AsJson, Consistency, KeyspaceName, ProtocolOption, Replication, Url, among
 from comity.observe.tables import aligned
-from comity.ops.keyspace_status import is_watched, overview, wait_for
-from comity.ops.redis_connection import again, ask, fail, words_of
+from comity.ops.keyspace_status import is_watched, overview, poll_change, progress_of
+from comity.ops.redis_connection import again, words_of
+
+PROGRESS_INTERVAL_S = 10.0
+"""The interval between progress lines when there is no terminal for a progress bar."""
 
 app = typer.Typer(add_completion=False, help="Create, list, describe, alter or drop keyspaces.")
 
@@ -61,7 +66,7 @@ def create(
       comity keyspace create orders --partition hash --shards 8 --replicas 3
     """
     words = _words(replication, consistency, replicas, partition, shards, nodes, option)
-    ask("keyspace", url, "KEYSPACE", "CREATE", name, *words)
+    execute_or_exit("keyspace", url, "KEYSPACE", "CREATE", name, *words)
     if _is_over(name, url, wait):
         typer.echo(f"created: {name}; run `comity explain {name}{again(url)}` to see its guarantees")
 
@@ -74,7 +79,8 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
     Example:
       comity keyspace list
     """
-    known = overview("keyspace", url)
+    with exit_on_error("keyspace"):
+        known = overview(url)
     names = ("name", "replication", "level", "shards", "state")
     rows = [(each.name, each.replication, each.level, each.count, each.state) for each in known]
     if as_json:
@@ -92,7 +98,7 @@ def info(name: KeyspaceName, url: Url = "", as_json: AsJson = False) -> None:
     Example:
       comity keyspace info orders
     """
-    typer.echo(ask("keyspace", url, "KEYSPACE", "INFO", name))
+    typer.echo(execute_or_exit("keyspace", url, "KEYSPACE", "INFO", name))
 
 
 @app.command()
@@ -117,7 +123,7 @@ def alter(
     words = _words(replication, consistency, replicas, partition, shards, nodes, option)
     if not words:
         fail("keyspace", "nothing to change; pass an option such as --consistency or --shards", 2)
-    ask("keyspace", url, "KEYSPACE", "ALTER", name, *words)
+    execute_or_exit("keyspace", url, "KEYSPACE", "ALTER", name, *words)
     if _is_over(name, url, wait):
         typer.echo(f"altered: {name}")
 
@@ -134,7 +140,7 @@ def lead(
     Example:
       comity keyspace lead orders 2
     """
-    ask("keyspace", url, "KEYSPACE", "LEAD", name, str(node))
+    execute_or_exit("keyspace", url, "KEYSPACE", "LEAD", name, str(node))
     typer.echo(f"transferring leadership of {name} to node {node}")
 
 
@@ -160,14 +166,15 @@ def drop(
     """
     if delete is None:
         delete = _ask_what_becomes(name, url)
-    ask("keyspace", url, "KEYSPACE", "DROP", name, "DELETE" if delete else "KEEP")
+    execute_or_exit("keyspace", url, "KEYSPACE", "DROP", name, "DELETE" if delete else "KEEP")
     if _is_over(name, url, wait, gone=True):
         typer.echo(f"dropped: {name}")
 
 
 def _ask_what_becomes(name: str, url: str) -> bool:
     """Whether the keys are to be deleted, or kept."""
-    known = overview("keyspace", url, name)[0]
+    with exit_on_error("keyspace"):
+        known = overview(url, name)[0]
     counts = [shard["keys"] for shard in known.shards]
     # A node that lags may know of none where there are some.
     keys = f"has {sum(counts):,} keys" if counts and all(counts) else "may have keys"
@@ -186,9 +193,10 @@ def _ask_what_becomes(name: str, url: str) -> bool:
 def _is_over(name: str, url: str, wanted: bool | None, *, gone: bool = False) -> bool:
     """Whether a change is over, waited for where that is wanted; else it is said how to see how far it is."""
     if is_watched() if wanted is None else wanted:
-        wait_for("keyspace", url, name, gone=gone)
+        _wait_for(url, name, gone=gone)
         return True
-    known = overview("keyspace", url, name)[0]
+    with exit_on_error("keyspace"):
+        known = overview(url, name)[0]
     if known.state in ("", "active"):
         return True
     typer.echo(f"started: {name} is {known.state}; run `comity shards{again(url)}` to see the progress")
@@ -218,3 +226,21 @@ def _words(
         return words + [word for pair in words_of(option).items() for word in ("OPTION", *pair)]
     except ValueError as error:
         fail("keyspace", str(error), 2)
+
+
+def _wait_for(url: str, name: str, *, gone: bool = False) -> None:
+    """Show the progress of a keyspace change until it completes."""
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+
+    console, status = Console(stderr=True), TextColumn("{task.fields[status]}")
+    columns = TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn(), status
+    progress = Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+    with exit_on_error("keyspace"), progress:
+        task = progress.add_task(name, total=None, status="")
+        printed_s = time.monotonic()
+        for found in poll_change(url, name, gone=gone):
+            progress.update(task, description=f"{name}: {found.state}", status=progress_of(found.move))
+            if not console.is_terminal and time.monotonic() - printed_s > PROGRESS_INTERVAL_S:
+                printed_s = time.monotonic()
+                console.print(f"{name}: {found.state}: {progress_of(found.move)}", highlight=False)

@@ -9,8 +9,8 @@ from typing import Annotated
 
 import typer
 
+from comity.cli.errors import fail
 from comity.ops.local.data_dir import number_at, places_in
-from comity.ops.redis_connection import fail
 from comity.server.datadir import user_of
 
 

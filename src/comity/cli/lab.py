@@ -17,12 +17,12 @@ from rich.console import Console
 from rich.progress import Progress
 
 from comity.chaos import exit_codes
+from comity.cli.errors import fail
 from comity.cli.options import AsJson, among, ending_in
 from comity.learn.lab import clocks, flp, generals, hashing, pictures, split_brain
 from comity.learn.lab.adversary import Bivalent
 from comity.learn.lab.system import Event, Refuted, System
 from comity.measure import detectors as detection
-from comity.ops.redis_connection import fail
 from comity.simulator import two_phase as commitment
 
 app = typer.Typer(add_completion=False)

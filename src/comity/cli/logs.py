@@ -10,11 +10,12 @@ from typing import Annotated, Any
 
 import typer
 
+from comity.cli.errors import fail
 from comity.cli.options import AsJson, Keyspace, Url, among, seconds_of
 from comity.observe.log import LEVELS
 from comity.observe.messages import message_of, shown_fields
 from comity.ops.node_status import NobodyAnswers, survey
-from comity.ops.redis_connection import connect, fail
+from comity.ops.redis_connection import connect
 
 POLL_S = 0.5
 HELD_BACK_S = 1.0

@@ -176,10 +176,10 @@ class _Command:
         return found
 
     def running(self, keyspace: str, url: str) -> Kind:
+        from comity.cli.errors import execute_or_exit
         from comity.measure.keyspaces import Kind
-        from comity.ops.redis_connection import ask
 
-        found = json.loads(str(ask("measure", url, "KEYSPACE", "INFO", keyspace)))
+        found = json.loads(str(execute_or_exit("measure", url, "KEYSPACE", "INFO", keyspace)))
         return Kind(
             name=keyspace,
             replication=found["replication"],

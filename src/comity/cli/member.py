@@ -8,13 +8,12 @@ from typing import Annotated, Any
 
 import typer
 
+from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Keyspace, Url
 from comity.observe.tables import aligned
 from comity.ops.admin_http import ask, order
 from comity.ops.login import current
 from comity.ops.node_status import NobodyAnswers, Seen, survey
-from comity.ops.redis_connection import ask as ask_cluster
-from comity.ops.redis_connection import fail
 
 ELECTION_S = 3.0
 COLUMNS = ("node", "role", "health", "peer", "redis", "admin")
@@ -101,7 +100,9 @@ def add(
             "node, or change its address with `comity member update`",
             1,
         )
-    invitation = ask_cluster("member", url, "COMITY.TOKEN", "INVITE", str(node)) if current().secure else ""
+    invitation = (
+        execute_or_exit("member", url, "COMITY.TOKEN", "INVITE", str(node)) if current().secure else ""
+    )
     body = {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace}
     _order(leader, body, f"node {node} was added as a learner")
     if not redis:

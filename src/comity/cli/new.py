@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from comity.chaos.exit_codes import UNUSABLE
-from comity.ops.redis_connection import fail
+from comity.cli.errors import fail
 
 app = typer.Typer(
     add_completion=False, help="Create starter files for a custom protocol or a course exercise."

@@ -9,10 +9,10 @@ from typing import Any
 
 import typer
 
+from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, KeyspaceName, Url
 from comity.observe.tables import aligned
 from comity.ops.keyspace_status import Known, overview, progress_of
-from comity.ops.redis_connection import fail
 
 HEADINGS = ("keyspace", "shard", "starts at", "nodes", "leader", "keys", "state")
 
@@ -28,7 +28,8 @@ def shards(keyspace: KeyspaceName = "", url: Url = "", as_json: AsJson = False) 
       comity shards
       comity shards orders --json
     """
-    known = overview("shards", url, keyspace)
+    with exit_on_error("shards"):
+        known = overview(url, keyspace)
     if keyspace and not known[0].state:
         fail("shards", known[0].info["trouble"], 2)
     if as_json:

@@ -10,10 +10,10 @@ from typing import Annotated, Any
 
 import typer
 
+from comity.cli.errors import fail
 from comity.cli.options import AsJson, Keyspace, Url
 from comity.observe.tables import aligned
 from comity.ops.node_status import NobodyAnswers, Seen, survey
-from comity.ops.redis_connection import fail
 
 HEADINGS = ("node", "redis", "role", "term", "applied", "behind", "clients")
 

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
+from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import Url, seconds_of
-from comity.ops.redis_connection import ask, fail
 
 app = typer.Typer(add_completion=False, help="Issue or revoke expiring access tokens.")
 
@@ -27,7 +27,7 @@ def issue(
     seconds = seconds_of(ttl)
     if seconds is None:
         fail("token", f"--ttl {ttl!r} must be a number with s, m, h or d, such as 1h", 2)
-    token, number = ask("token", url, "COMITY.TOKEN", "ISSUE", user, str(seconds))
+    token, number = execute_or_exit("token", url, "COMITY.TOKEN", "ISSUE", user, str(seconds))
     typer.echo(token)
     typer.echo(f"to revoke it: comity token revoke {number}", err=True)
 
@@ -43,5 +43,5 @@ def revoke(
     Example:
       comity token revoke TOKEN_ID
     """
-    ask("token", url, "COMITY.TOKEN", "REVOKE", number)
+    execute_or_exit("token", url, "COMITY.TOKEN", "REVOKE", number)
     typer.echo(f"revoked: {number}")

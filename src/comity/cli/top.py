@@ -11,8 +11,8 @@ from typing import Annotated, Any
 
 import typer
 
+from comity.cli.errors import execute_or_exit
 from comity.cli.options import AsJson, Url
-from comity.ops.redis_connection import ask
 
 Cluster = dict[str, Any]
 Row = dict[str, Any]
@@ -76,7 +76,7 @@ def top(
 
 
 def _look(url: str) -> Cluster:
-    found: Cluster = json.loads(ask("top", url, "COMITY.CLUSTER"))
+    found: Cluster = json.loads(execute_or_exit("top", url, "COMITY.CLUSTER"))
     return found
 
 

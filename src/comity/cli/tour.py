@@ -20,10 +20,10 @@ from rich.segment import ControlType
 
 from comity.chaos import exit_codes
 from comity.chaos.processes import ProcessFailed
+from comity.cli.errors import fail
 from comity.cli.options import AsJson, among
 from comity.learn.tour.playground import Playground
 from comity.learn.tour.steps import STOPS, Step
-from comity.ops.redis_connection import fail
 
 WIDTH = 88
 SOON_S = 60.0

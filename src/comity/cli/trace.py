@@ -12,10 +12,11 @@ from typing import Annotated, Any
 import redis
 import typer
 
+from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.ops.keyspace_status import addresses
 from comity.ops.node_status import NobodyAnswers
-from comity.ops.redis_connection import connect, fail
+from comity.ops.redis_connection import connect
 
 LOOKS, LOOK_S = 4, 0.25
 """A node has the steps of its peers only after it was asked, and the slowest ends after the reply."""

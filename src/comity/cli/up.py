@@ -12,11 +12,8 @@ import typer
 from comity.cli import detached
 from comity.cli.options import Config, Engine, RaftLogs, Sources, Wanted
 from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE, LocalCluster, say
-from comity.ops.local.data_dir import LOG, number_at, places_in, runner_of
+from comity.ops.local.data_dir import DISK_KEY, LOG, number_at, places_in, runner_of
 from comity.ops.login import Login, use
-
-DISK_KEY = "secrets/disk.key"
-"""Opens the data of a cluster that has begun with --secure."""
 
 
 def up(

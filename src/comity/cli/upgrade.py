@@ -7,10 +7,11 @@ from typing import Any
 
 import typer
 
+from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url
 from comity.observe.tables import aligned
 from comity.ops.node_status import NobodyAnswers, Seen, survey
-from comity.ops.redis_connection import again, ask, fail
+from comity.ops.redis_connection import again
 
 app = typer.Typer(add_completion=False)
 
@@ -63,7 +64,7 @@ def finalize(url: Url = "") -> None:
     if found["state"] == "final":
         typer.echo(_advice(found, url))
     else:
-        typer.echo(f"finalized: cluster format version {ask('upgrade', url, 'COMITY.FINALIZE')}")
+        typer.echo(f"finalized: cluster format version {execute_or_exit('upgrade', url, 'COMITY.FINALIZE')}")
 
 
 def _standing(url: str) -> dict[str, Any]:

@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
+from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url
 from comity.observe.tables import aligned
-from comity.ops.redis_connection import ask, fail
 
 app = typer.Typer(add_completion=False, help="Manage users and their passwords.")
 Name = Annotated[str, typer.Argument(help="The user name.")]
@@ -51,7 +51,7 @@ def password(name: Name, url: Url = "") -> None:
     Example:
       comity user password analyst
     """
-    if ask("user", url, "ACL", "GETUSER", name) is None:
+    if execute_or_exit("user", url, "ACL", "GETUSER", name) is None:
         fail("user", f"there is no user {name!r}; see comity user list", 2)
     _set_password(name, url, ["resetpass"])
     typer.echo(f"changed: {name}")
@@ -61,7 +61,7 @@ def _set_password(name: str, url: str, rules: list[str]) -> None:
     from comity.security.passwords import slow_hash
 
     given = typer.prompt("password", hide_input=True, confirmation_prompt=True, err=True)
-    ask("user", url, "ACL", "SETUSER", name, *rules, slow_hash(given))
+    execute_or_exit("user", url, "ACL", "SETUSER", name, *rules, slow_hash(given))
 
 
 @app.command("list")
@@ -73,7 +73,7 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
       comity user list
     """
     rows = [("user", "rules")]
-    for line in ask("user", url, "ACL", "LIST"):
+    for line in execute_or_exit("user", url, "ACL", "LIST"):
         _, name, rules = line.split(" ", 2)
         rows.append((name, " ".join(word for word in rules.split() if word[0] not in "#$")))
     if as_json:
@@ -91,6 +91,6 @@ def remove(name: Name, url: Url = "") -> None:
     Example:
       comity user remove analyst
     """
-    if not ask("user", url, "ACL", "DELUSER", name):
+    if not execute_or_exit("user", url, "ACL", "DELUSER", name):
         fail("user", f"there is no user {name!r}; see comity user list", 2)
     typer.echo(f"removed: {name}")

@@ -13,8 +13,8 @@ import typer
 
 from comity import workbench
 from comity.chaos import exit_codes
+from comity.cli.errors import fail
 from comity.cli.options import AsJson, among
-from comity.ops.redis_connection import fail
 from comity.workbench import WORKLOADS, Settings, Unusable
 from comity.workbench.report import PAGE
 from comity.workbench.settings import CLOCKS, DISTRIBUTIONS, FAULTS

@@ -8,18 +8,17 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from comity.ops.errors import CommandError
 from comity.ops.node_status import NobodyAnswers, survey
-from comity.ops.redis_connection import connect, fail
+from comity.ops.redis_connection import connect
 
 POLL_S = 0.2
 PATIENCE_S = 10.0
 """So long nobody may answer, or a new keyspace may not be known, before that is told."""
-TELL_S = 10.0
-"""Where there is no terminal to show progress on, a line now and then says how far it is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,9 +95,11 @@ def addresses(url: str) -> dict[int, str]:
     return {each.node: each.redis for each in sorted(seen, key=lambda each: each.node not in leaders)}
 
 
-def overview(command: str, url: str, name: str = "") -> list[Known]:
-    """All keyspaces, or one, with what is known of each of their shards. Ends the command where nobody
-    answers."""
+def overview(url: str, name: str = "") -> list[Known]:
+    """Return the status of all keyspaces, or of the named one, with their shards.
+
+    Raise `CommandError` if the URL is invalid or no node responds.
+    """
     import redis
 
     try:
@@ -115,9 +116,9 @@ def overview(command: str, url: str, name: str = "") -> list[Known]:
         }
         told = [found for node in sorted(missing) for found in known_at(nodes[node], name)]
     except ValueError as error:
-        fail(command, str(error), 2)
+        raise CommandError(str(error), 2) from None
     except (NobodyAnswers, redis.RedisError, OSError) as error:
-        fail(command, str(error), 1)
+        raise CommandError(str(error), 1) from None
     return [replace(each, info=completed(each, told)) for each in known]
 
 
@@ -128,40 +129,27 @@ def completed(known: Known, told: Sequence[Known]) -> dict[str, Any]:
     return known.info | {"shards": shards} if shards else known.info
 
 
-# -- waiting
+def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[Known]:
+    """Yield a keyspace's status until it is active or, with `gone`, until it has been dropped.
 
-
-def wait_for(command: str, url: str, name: str, *, gone: bool = False) -> None:
-    """Wait until a keyspace is as it was asked for, or is gone, and show meanwhile how far that is. Ends the
-    command where it cannot be."""
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
-
-    console, told = Console(stderr=True), TextColumn("{task.fields[status]}")
-    columns = TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn(), told
-    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
-        task = progress.add_task(name, total=None, status="")
-        heard = said = time.monotonic()
-        while True:
-            found, trouble = _look(url, name)
-            if found is not None and found.state:
-                heard = time.monotonic()
-            if found is not None and (found.state == "active" or (gone and not found.state)):
-                break
-            if time.monotonic() - heard > PATIENCE_S:
-                fail(
-                    command,
-                    f"{trouble}; the change may still be in progress, check `comity keyspace list`",
-                    1,
-                )
-            if found is not None:
-                progress.update(task, description=f"{name}: {found.state}", status=progress_of(found.move))
-                if not console.is_terminal and time.monotonic() - said > TELL_S:
-                    said = time.monotonic()
-                    console.print(f"{name}: {found.state}: {progress_of(found.move)}", highlight=False)
-            time.sleep(POLL_S)
+    Raise `CommandError` if the change failed, or if the status is unavailable for too long.
+    """
+    last_seen_s = time.monotonic()
+    while True:
+        found, error = _look(url, name)
+        if found is not None and found.state:
+            last_seen_s = time.monotonic()
+        if found is not None and (found.state == "active" or (gone and not found.state)):
+            break
+        if time.monotonic() - last_seen_s > PATIENCE_S:
+            raise CommandError(
+                f"{error}; the change may still be in progress, check `comity keyspace list`", 1
+            )
+        if found is not None:
+            yield found
+        time.sleep(POLL_S)
     if found.info.get("trouble") and not gone:
-        fail(command, f"keyspace {name!r} was not changed: {found.info['trouble']}", 1)
+        raise CommandError(f"keyspace {name!r} was not changed: {found.info['trouble']}", 1)
 
 
 def _look(url: str, name: str) -> tuple[Known | None, str]:

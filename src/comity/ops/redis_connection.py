@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any, NoReturn
-
-import typer
+from typing import Any
 
 from comity.ops import admin_http
 from comity.ops.admin_http import ADMIN_SCHEME
+from comity.ops.errors import CommandError
 from comity.ops.login import current, login_in, use
 from comity.security.redaction import redact_url
 
@@ -22,12 +21,6 @@ REDIS_PORT = 6379
 CONNECT_TIMEOUT_S = 2.0
 ANSWER_TIMEOUT_S = 20.0
 COMPLETION_TIMEOUT_S = 1.0
-
-
-def fail(command: str, message: str, code: int) -> NoReturn:
-    """One line on stderr, and the exit code: 1 where the cluster could not, 2 where the input is wrong."""
-    typer.echo(f"comity {command}: {message}", err=True)
-    raise typer.Exit(code)
 
 
 def words_of(options: list[str] | None) -> dict[str, str]:
@@ -118,8 +111,11 @@ def connect(address: str, answer_timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
     )
 
 
-def ask(command: str, url: str, *words: str) -> Any:
-    """What the first node that answers replies; ends the command where none does, or it is an error."""
+def execute(url: str, *args: str) -> Any:
+    """Send a command to the first reachable node and return its reply.
+
+    Raise `CommandError` if no node is reachable or the reply is an error.
+    """
     import redis
 
     from comity.client.errors import INDETERMINATE, reply_code
@@ -127,7 +123,7 @@ def ask(command: str, url: str, *words: str) -> Any:
     try:
         addresses = nodes_at(url)
     except ValueError as error:
-        fail(command, str(error), 2)
+        raise CommandError(str(error), 2) from None
     trouble = ""
     for address in addresses:
         client = connect(address)
@@ -137,18 +133,21 @@ def ask(command: str, url: str, *words: str) -> Any:
             trouble = trouble or f"{address}: {explained(error)}"
             continue
         try:
-            return client.execute_command(*words)
+            return client.execute_command(*args)
         except redis.ResponseError as error:
             code, text = reply_code(error), str(error)
             if code in ("CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN", INDETERMINATE):
-                fail(command, text.removeprefix(f"{code} "), 1)  # Some versions of redis-py keep the code.
-            fail(command, text, 2)
+                # Some versions of redis-py keep the code in the message.
+                raise CommandError(text.removeprefix(f"{code} "), 1) from None
+            raise CommandError(text, 2) from None
         except (redis.RedisError, OSError) as error:
-            # Not asked again elsewhere: what was asked for may have happened.
-            fail(command, f"{address}: {error}; the command may or may not have taken effect", 1)
+            # Do not retry on another node: the command may have been executed.
+            raise CommandError(
+                f"{address}: {error}; the command may or may not have taken effect", 1
+            ) from None
         finally:
             client.close()
-    return fail(command, nobody(addresses, trouble), 1)
+    raise CommandError(nobody(addresses, trouble), 1)
 
 
 def explained(error: Exception) -> str:

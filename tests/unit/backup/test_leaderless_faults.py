@@ -8,7 +8,7 @@ from tests.unit.backup.test_moments import started
 
 from comity.backup.format import WHOLE
 from comity.backup.replay import moment_in
-from comity.cli.restore import _notes
+from comity.ops.backup.restore import keyspace_notes
 
 
 def cut(*pairs):
@@ -25,7 +25,9 @@ def with_keyspace(words):
 
 def restore_says(backup, name):
     moment = moment_in(backup.archive, name)
-    return " ".join(_notes(backup.image(name), moment, ["k"], backup.archive.listing(), partial=False))
+    return " ".join(
+        keyspace_notes(backup.image(name), moment, ["k"], backup.archive.listing(), partial=False)
+    )
 
 
 def share_of(backup, name):

@@ -17,6 +17,7 @@ from tests.unit.node.small_cluster import Cluster
 from comity.backup.restore_online import renamed
 from comity.cli import recover
 from comity.cli.backup import verify
+from comity.ops.backup import recovery
 from comity.server.datadir import _LOCK, Bootstrap, DataDirectory
 from comity.store.engines.rocksdb import RocksEngine
 
@@ -25,7 +26,7 @@ BEGAN = Bootstrap("1=127.0.0.1:1,2=127.0.0.1:2,3=127.0.0.1:3", False)
 
 @pytest.fixture(autouse=True)
 def nobody_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recover, "_answers", lambda _: False)
+    monkeypatch.setattr(recovery, "_is_reachable", lambda _: False)
 
 
 def directory_of(cluster: Cluster, node: int, within: Path) -> Path:

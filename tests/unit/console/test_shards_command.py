@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from comity.cli import keyspace
 from comity.cli.main import main
 from comity.ops import keyspace_status
 from comity.ops.keyspace_status import Known, progress_of
@@ -129,6 +130,6 @@ def test_who_waits_is_told_why_a_change_cannot_be(
     monkeypatch.setattr(keyspace_status, "addresses", lambda url: NODES)
     monkeypatch.setattr(keyspace_status, "known_at", known_at)
     with pytest.raises(BaseException) as ended:  # noqa: PT011 - typer has no public name for it
-        keyspace_status.wait_for("keyspace", "", "carts")
+        keyspace._wait_for("", "carts")
     assert getattr(ended.value, "exit_code", None) == 1
     assert capsys.readouterr().err == "comity keyspace: keyspace 'carts' was not changed: a list\n"

@@ -20,6 +20,8 @@ from comity.server.errors import StartError
 from comity.server.replacement import successor_in
 
 LOCK, URL, LOG = "up.lock", "up.url", "up.log"
+DISK_KEY = "secrets/disk.key"
+"""The key for encryption at rest of a cluster that was created with --secure."""
 PORTS = (("Redis", 0), ("peer", 100), ("admin", 200))
 
 

@@ -1,4 +1,1 @@
-"""Whether a running cluster keeps its promises, seen as its clients see it: see `comity watch`.
-
-`sessions` has the connections, `watched` a keyspace with its history and its verdict.
-"""
+"""`comity probe`: checks from the clients' side that a running cluster meets its consistency guarantees."""

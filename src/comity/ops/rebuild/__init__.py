@@ -1,4 +1,1 @@
-"""`comity rebuild`: a successor takes the place of a damaged node, and gets its data from the others.
-
-`standing` judges a cluster by what its nodes say, and finds the next step; `command` asks and acts.
-"""
+"""`comity rebuild`: a new member replaces a damaged node and copies its data from the other replicas."""

@@ -1,0 +1,33 @@
+"""Turns errors into a line on standard error and an exit code."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NoReturn
+
+import typer
+
+from comity.ops.errors import CommandError
+from comity.ops.redis_connection import execute
+
+
+def fail(command: str, message: str, code: int) -> NoReturn:
+    """Print the message and exit: with 1 if the operation failed, and with 2 if the input is invalid."""
+    typer.echo(f"comity {command}: {message}", err=True)
+    raise typer.Exit(code)
+
+
+@contextmanager
+def exit_on_error(command: str) -> Iterator[None]:
+    """Report a `CommandError` as a failure of the named command."""
+    try:
+        yield
+    except CommandError as error:
+        fail(command, str(error), error.exit_code)
+
+
+def execute_or_exit(command: str, url: str, *args: str) -> Any:
+    """Send a Redis command to the cluster and return the reply. On an error, report it and exit."""
+    with exit_on_error(command):
+        return execute(url, *args)

@@ -1,0 +1,1 @@
+"""The procedures behind `comity backup`, `comity restore` and `comity recover`."""

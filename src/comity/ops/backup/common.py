@@ -1,0 +1,92 @@
+"""Helpers that backup, restore and recovery share."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import socket
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+from comity.backup.archive import Archive, newest, passing_cipher, spans
+from comity.backup.errors import BackupError, when
+from comity.backup.format import PARTIAL, WHOLE, Name
+from comity.backup.replay import Advance
+from comity.backup.targets import target_at
+from comity.node.clients.audit import ADMINISTRATION
+from comity.ops.local.data_dir import DISK_KEY
+from comity.replica import NEVER
+from comity.security.chain import Line
+from comity.server.encryption import outer_key
+from comity.store.engines import Engine
+from comity.store.engines.encrypted import EncryptedEngine
+
+ProgressBar = Callable[[str], AbstractContextManager[Advance]]
+"""Opens a progress bar with a label, and provides the function that advances it."""
+
+
+def archive_at(place: str, key: str) -> Archive:
+    """Open the backup at a URL. `key` is the source of its encryption key, or empty."""
+    return Archive(target_at(place), outer_key(key) if key else b"")
+
+
+def time_of(at: str) -> int:
+    """Parse the value of --at and return Unix milliseconds. Reject a time in the future."""
+    try:
+        found = datetime.fromisoformat(at.strip())
+        at_ms = round(found.replace(tzinfo=found.tzinfo or UTC).timestamp() * 1000)
+    except (ValueError, OverflowError):
+        raise BackupError(
+            f"--at {at!r} is not a valid time; use a form such as '2026-12-17 10:31:05'"
+        ) from None
+    now_ms = time.time_ns() // 1_000_000
+    if at_ms > now_ms + 60_000:
+        raise BackupError(f"--at {at!r} is in the future; times are in UTC, and it is now {when(now_ms)}")
+    return at_ms
+
+
+def chosen(listing: Mapping[Name, int], at: str) -> Name:
+    """Return the latest recovery point at or before `at`, or the latest complete one if `at` is empty."""
+    found = newest(listing, time_of(at), WHOLE, PARTIAL) if at else newest(listing, NEVER, WHOLE)
+    if found is not None:
+        return found
+    if known := spans(listing):
+        raise BackupError(f"no recovery point at or before {at}; the earliest is {when(known[0][0])} UTC")
+    raise BackupError(
+        "the backup has no complete recovery point yet; run `comity backup status` for the cause"
+    )
+
+
+@contextmanager
+def scratch(within: Path | None, *, sealed: bool) -> Iterator[tuple[Path, Engine]]:
+    """Create a temporary directory with an empty storage engine, encrypted with a throwaway key if
+    `sealed` is set.
+    """
+    from comity.store.engines.rocksdb import RocksEngine
+
+    with (
+        tempfile.TemporaryDirectory(prefix=".comity-scratch-", dir=within) as path,
+        closing(RocksEngine(os.path.join(path, "image"))) as engine,
+    ):
+        yield Path(path), EncryptedEngine(engine, passing_cipher()) if sealed else engine
+
+
+def disk_key(data: Path, given: str) -> str:
+    """Return the source of the key for encryption at rest: `given`, or else the key that `comity up
+    --secure` keeps in `data`.
+    """
+    return given or (f"file:{data / DISK_KEY}" if (data / DISK_KEY).exists() else "")
+
+
+def record_of(lines: Sequence[str]) -> list[Line]:
+    """Return audit records for the lines, with the current time, user and host."""
+    user = str(os.getuid())
+    with suppress(KeyError, OSError):
+        user = getpass.getuser()
+    return [
+        Line(time.time_ns() // 1_000_000, ADMINISTRATION, user, socket.gethostname(), what) for what in lines
+    ]

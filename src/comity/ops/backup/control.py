@@ -1,0 +1,108 @@
+"""Starts, stops and queries a cluster's continuous backup."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from comity.backup.archive import Archive
+from comity.backup.errors import BackupError
+from comity.backup.node_client import Ports
+from comity.backup.service import Plan, Service
+from comity.backup.spool import Spool
+from comity.node.runtime.backup_messages import OF, RUN, Progress
+from comity.ops.errors import CommandError
+from comity.ops.redis_connection import connect, execute, nodes_at
+
+RECOVERY_POINT_TIMEOUT_S = 20.0
+"""How long `start` waits for the first recovery point, and `stop` for the last."""
+STOP_GRACE_S = 1.5
+"""Time for the backup process to notice the stop. If the cluster shut down first, it would keep waiting."""
+
+
+def backup_progress(url: str) -> Progress | None:
+    """Return the status of the cluster's backup, or None if no backup is running."""
+    progress: Progress | None = msgspec.json.decode(execute(url, "COMITY.BACKUP"), type=Progress | None)
+    return progress
+
+
+def claim_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
+    """Reserve a backup target for the cluster, and return the spool directory for that pair."""
+    running = backup_progress(url)
+    if running is not None and running.target not in ("", archive.url):
+        raise BackupError(
+            f"the cluster already has a backup to {running.target}; run `comity backup stop` first"
+        )
+    cluster = execute(url, "CONFIG", "GET", OF)[1] or secrets.token_hex(16)
+    execute(url, "CONFIG", "SET", OF, cluster)
+    archive.claim(cluster)
+    root = spool_root or Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comity")
+    return root / f"backup-{blake2b(f'{cluster} {archive.url}'.encode(), digest_size=6).hexdigest()}"
+
+
+def create_service(
+    url: str, spool: Spool, plan: Plan, verify: Callable[[], str], log: Callable[[str], None]
+) -> Service:
+    """Register a new backup session with the cluster, replacing any other, and return its service."""
+    session = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}_{secrets.token_hex(4)}"
+    execute(url, "CONFIG", "SET", RUN, session)
+    return Service(Ports(_connection), nodes_at(url), session, spool, plan, verify, log)
+
+
+def stop_backup(url: str) -> tuple[Progress, bool]:
+    """Wait for a recovery point that covers all earlier writes, then stop the backup.
+
+    Return the final status, and whether such a recovery point was reached in time.
+    """
+    began_s, progress = time.monotonic(), backup_progress(url)
+    if progress is None:
+        raise CommandError("no backup is running", 2)
+    while (
+        not (complete := progress.age_ms / 1000 + 1 < time.monotonic() - began_s)
+        and progress.age_ms < 1000 * RECOVERY_POINT_TIMEOUT_S
+    ):
+        time.sleep(0.1)
+        progress = backup_progress(url) or Progress()
+    execute(url, "CONFIG", "SET", RUN, "")
+    time.sleep(STOP_GRACE_S)
+    return progress, complete
+
+
+def _connection(address: str) -> Any:
+    connection = connect(address, 2.0).connection_pool.make_connection()
+    connection.connect()
+    return connection
+
+
+def verify_in_subprocess(backup_url: str, key: str, temp_dir: Path) -> str:
+    """Run `comity backup verify` in a low-priority process. Return its error message, or "" on success."""
+    command = [
+        "nice",
+        sys.executable,
+        "-m",
+        "comity",
+        "backup",
+        "verify",
+        backup_url,
+        "--needed",
+        "--encryption-key",
+        key,
+    ]
+    try:
+        done = subprocess.run(
+            command, env={**os.environ, "TMPDIR": str(temp_dir)}, capture_output=True, text=True, check=False
+        )
+    except OSError as error:
+        return f"could not run the verification: {error}"
+    return (
+        (done.stderr.strip().rpartition("\n")[2] or "the verification was killed") if done.returncode else ""
+    )

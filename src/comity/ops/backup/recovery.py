@@ -1,0 +1,202 @@
+"""Recovers from permanent loss of quorum by building a single-node cluster from the surviving nodes' data."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import msgspec
+
+from comity.backup.bootstrap import found
+from comity.backup.errors import BackupError, when
+from comity.backup.salvage import SalvagedGroup, foremost, has_others, opened, salvage
+from comity.node import Host
+from comity.observe.messages import shown_subject
+from comity.observe.tables import aligned
+from comity.ops.backup.common import ProgressBar, disk_key, record_of, scratch
+from comity.ops.redis_connection import CONNECT_TIMEOUT_S
+from comity.replica import ReplicaError
+from comity.server.config import ServerConfig
+from comity.server.datadir import user_of
+from comity.server.errors import CorruptDataError, StartError
+from comity.server.replacement import successor_in, sync_directory
+from comity.store.errors import StoreError
+
+CROSS_SHARD_NOTE = (
+    "Each log ends at a different point, so a recent cross-shard transaction may be only partly recovered."
+)
+SKIPPED_KEYSPACES_NOTE = (
+    "Byzantine keyspaces are NOT recovered. Keyspaces defined by --keyspaces are recovered only if you "
+    "pass the same --keyspaces here."
+)
+
+
+class Identity(msgspec.Struct):
+    """The fields of identity.json that recovery needs."""
+
+    cluster: str
+    node: int
+
+
+class Recovery:
+    """A planned recovery. The constructor reads the survivors' data, and only `apply` replaces it.
+
+    The survivors' directories stay locked until `stack` closes. `warn` receives a message for each directory
+    that is treated as lost.
+    """
+
+    def __init__(
+        self, data: Sequence[Path], settings: ServerConfig, stack: ExitStack, warn: Callable[[str], None]
+    ) -> None:
+        self._stack = stack
+        self._paths = _directories(data)
+        self._key = disk_key(self._paths[0].parent, settings.encryption_key)
+        hosts = _open_survivors(
+            self._paths, msgspec.structs.replace(settings, encryption_key=self._key), stack, warn
+        )
+        self.lost_nodes = _lost_nodes(hosts)
+        self.lost_label = f"nodes {', '.join(map(str, self.lost_nodes))}"
+        self.directory = next(iter(hosts))
+        """The first readable survivor's directory, which becomes that of the new cluster."""
+        self._config = hosts[self.directory].config
+        self._scratch, engine = stack.enter_context(scratch(self.directory, sealed=bool(self._key)))
+        self._image, self.groups = salvage(list(hosts.values()), engine)
+        self.table = _table(self.groups)
+        """The lines of a table that shows each group's source and the writes that may be lost."""
+        self.notes = [CROSS_SHARD_NOTE] * (sum(bool(each.last_index) for each in self.groups) > 1)
+        self.notes += [SKIPPED_KEYSPACES_NOTE] * any(map(has_others, hosts.values()))
+        self.notes += ["Keyspaces that use a protocol plugin are recovered as raft."] * bool(
+            settings.protocol
+        )
+        self.notes += [
+            f"{name} keeps its current data in {url}." for name, url in self._image.foreign.items()
+        ]
+
+    def apply(self, bar: ProgressBar) -> tuple[int, dict[str, int], Path]:
+        """Convert the first survivor into a new cluster, and close the stack.
+
+        Return the node's ID, the number of keys in each keyspace, and the directory that holds the old files.
+        """
+        # A rebuilt node goes back to the ID in its configuration.
+        rebuilt = successor_in(str(self.directory))
+        node = rebuilt.place if rebuilt else self._config.node
+        staged = self._scratch / "node"
+        settings = ServerConfig(
+            data=str(staged), cluster=self._config.cluster, node=node, encryption_key=self._key
+        )
+        with bar("recovering") as advance:
+            record = record_of([f"recovered without {self.lost_label}", *self.table, *self.notes])
+            keys = found(self._image, settings, record, advance)
+        old_files = self.directory / f"before-recovery-{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}"
+        new_files = staged.rename(self.directory / f"new-{old_files.name}")
+        self._stack.close()
+        _swap_files(self.directory, new_files, old_files, self._paths)
+        return node, keys, old_files
+
+
+def _directories(given: Sequence[Path]) -> list[Path]:
+    found = []
+    for path in given:
+        inner = [each for each in sorted(path.glob("node-*")) if each.is_dir() and each.name[5:].isdigit()]
+        if not inner and not (path / "identity.json").exists():
+            raise BackupError(f"{path} contains no node data; pass a survivor's directory with --data")
+        found += [each.resolve() for each in inner or [path]]
+    for path in found:
+        if process := user_of(str(path)):
+            raise BackupError(f"{path} is in use by process {process}: stop the survivors first")
+    return list(dict.fromkeys(found))
+
+
+def _open_survivors(
+    paths: Sequence[Path], settings: ServerConfig, stack: ExitStack, warn: Callable[[str], None]
+) -> dict[Path, Host]:
+    """Open the survivors that are readable and have applied at least one log entry."""
+    hosts = {}
+    for path in paths:
+        try:
+            identity = msgspec.json.decode((path / "identity.json").read_bytes(), type=Identity)
+            own = msgspec.structs.replace(
+                settings, data=str(path), cluster=identity.cluster, node=identity.node
+            )
+            host = stack.enter_context(opened(own))
+        except (FileNotFoundError, msgspec.MsgspecError, CorruptDataError, StoreError, ReplicaError) as error:
+            warn(f"treating {path} as lost: {error}")
+            continue
+        except (OSError, StartError) as error:
+            raise BackupError(f"nothing was done: {error}. If {path} is permanently lost, omit it") from None
+        if host.default.machine.applied:
+            hosts[path] = host
+    if not hosts:
+        raise BackupError("no survivor is readable; restore from a backup with `comity restore`")
+    if len({(host.config.cluster, host.control.catalogue.cluster_key) for host in hosts.values()}) > 1:
+        raise BackupError(
+            f"{', '.join(map(str, hosts))} belong to different clusters. Nodes that started with empty "
+            "directories may have formed a new one; move their directories away"
+        )
+    return hosts
+
+
+def _lost_nodes(hosts: Mapping[Path, Host]) -> list[int]:
+    """Return the IDs of the members that are not among the survivors.
+
+    Raise `BackupError` if one of them is still running, or if a quorum exists without recovery.
+    """
+    members = foremost(list(hosts.values())).default.core.members
+    here = {host.config.node for host in hosts.values()}
+    reachable = {each.node for each in members.known if each.node not in here and _is_reachable(each.peer)}
+    if members.quorum(here | reachable):
+        raise BackupError(
+            f"nothing was done: nodes {', '.join(map(str, sorted(here | reachable)))} are a quorum. "
+            "Start them to recover without data loss, then replace the others with `comity rebuild` or "
+            "`comity member`"
+        )
+    if reachable:
+        raise BackupError(
+            f"nothing was done: node {min(reachable)} is running and may have newer data. Stop it and "
+            "pass a copy of its directory with another --data"
+        )
+    return [node for node in members.everyone() if node not in here]
+
+
+def _is_reachable(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
+    except (OSError, ValueError):
+        return False
+    return True
+
+
+def _table(groups: Sequence[SalvagedGroup]) -> list[str]:
+    rows: list[tuple[object, ...]] = [
+        ("keyspace", "replication", "from node", "last entry", "written (UTC)", "may be lost")
+    ]
+    for each in groups:
+        nodes, made = ",".join(map(str, each.nodes)) or "-", when(each.stamp_ms) if each.stamp_ms else "-"
+        rows.append(
+            (shown_subject(each.name), each.replication, nodes, each.last_index or "-", made, each.lost)
+        )
+    return list(aligned(rows))
+
+
+def _swap_files(home: Path, new: Path, aside: Path, paths: Sequence[Path]) -> None:
+    """Move the files of `home` into `aside` and those of `new` into `home`, and rename the other survivors
+    beside it.
+
+    `home` itself is not renamed, because it may be a mount point. identity.json moves out first and moves
+    in last, so that no node starts on a mix of old and new files.
+    """
+    for other in paths:
+        if other != home and other.parent == home.parent and not other.is_mount():
+            other.rename(other.with_name(f"{other.name}.{aside.name}"))
+    old = [each for each in home.iterdir() if each != new and each.name != "lost+found"]
+    aside.mkdir(0o700)
+    for each in sorted(old, key=lambda each: each.name != "identity.json"):
+        each.rename(aside / each.name)
+    for each in sorted(new.iterdir(), key=lambda each: each.name == "identity.json"):
+        each.rename(home / each.name)
+    new.rmdir()
+    sync_directory(home)

@@ -1,0 +1,230 @@
+"""Restores a recovery point as a new cluster, or one of its keyspaces into a running cluster."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import redis
+
+from comity.backup.archive import GAP_MS, newest
+from comity.backup.bootstrap import AT_ONCE, AT_ONCE_BYTES, found
+from comity.backup.errors import BackupError, when
+from comity.backup.format import WHOLE, Name, RestorePoint
+from comity.backup.gaps import restore_notes
+from comity.backup.image import Image
+from comity.backup.replay import moment_in, replay
+from comity.backup.restore_online import definition_of, renamed, with_kept
+from comity.keyspaces.catalogue import KeyspaceError, check_name
+from comity.ops.backup.common import ProgressBar, archive_at, chosen, disk_key, record_of, scratch, time_of
+from comity.ops.errors import CommandError
+from comity.ops.node_status import survey
+from comity.ops.redis_connection import connect, execute
+from comity.protocols import load
+from comity.protocols.engine.contract import ERASED, VALUES, EngineError, Fenced, Space
+from comity.server import external as drivers
+from comity.server.config import ServerConfig
+from comity.server.replacement import sync_directory
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreRequest:
+    """The options of `comity restore`.
+
+    With `data`, the result is a new single-node cluster in that directory. Without it, `keyspace` is restored
+    as `new_name` into the running cluster at `url`.
+    """
+
+    backup_url: str
+    at: str
+    encryption_key: str
+    partial: bool
+    engines: bool
+    data: Path | None
+    data_key: str
+    cluster: str
+    keyspace: str
+    new_name: str
+    url: str
+
+
+class RestoreResult(NamedTuple):
+    """The outcome of a restore. The image's storage engine is closed, so only its metadata can be read."""
+
+    image: Image
+    point: RestorePoint
+    keys: dict[str, int]
+    """The number of restored keys in each keyspace."""
+    notes: list[str]
+    """Warnings for the operator."""
+
+
+def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
+    """Replay the backup up to the requested recovery point and write it to the destination."""
+    data, keyspace = request.data, request.keyspace
+    archive = archive_at(request.backup_url, request.encryption_key)
+    listing = archive.listing()
+    segment = chosen(listing, request.at)
+    point = moment_in(archive, segment)
+    if data is None:
+        _check_name(request.new_name, request.url)
+    elif (data / "identity.json").exists() or any(each.is_dir() for each in data.glob("node-*")):
+        raise BackupError(f"{data} already contains node data; choose a new directory with --data")
+    else:
+        data.mkdir(parents=True, exist_ok=True)
+    data_key = disk_key(data, request.data_key) if data else request.encryption_key
+    with scratch(data, sealed=bool(data_key)) as (path, engine):
+        with bar("replaying") as advance:
+            image = replay(archive, listing, segment, engine, advance, str(path))
+        image.engines = request.engines
+        _check_image(image, request)
+        names = with_kept(image, keyspace) if keyspace else image.placed
+        notes = keyspace_notes(image, point, names, listing, request.partial)
+        if data is not None:
+            notes += _cluster_notes(image, request, encrypted=bool(data_key))
+        if request.at and (gap_ms := time_of(request.at) - segment.at_ms) > GAP_MS:
+            notes.append(f"the nearest recovery point is {gap_ms // 1000:,} s before --at")
+        if data is None:
+            keys = {request.new_name: _restore_keyspace(image, keyspace, request.new_name, request.url, bar)}
+        else:
+            settings = ServerConfig(data=str(path / "node"), cluster=request.cluster, encryption_key=data_key)
+            record = record_of([f"restored from {archive.url} as of {when(segment.at_ms)}", *notes])
+            with bar("restoring") as advance:
+                keys = found(image, settings, record, advance)
+            (path / "node").rename(data / "node-1")
+            sync_directory(data)
+    return RestoreResult(image, point, keys, notes)
+
+
+def _check_image(image: Image, request: RestoreRequest) -> None:
+    """Raise `BackupError` if the image lacks the requested keyspace, or a backend cannot be taken over."""
+    keyspace = request.keyspace
+    for each in image.foreign if request.engines else ():
+        _check_backend(image, each)
+    if keyspace in image.foreign:
+        raise BackupError(
+            f"{keyspace} was stored in {image.foreign[keyspace]}; restore it from that backend's own backup"
+        )
+    if keyspace and keyspace not in image.placed:
+        raise BackupError(
+            f"keyspace {keyspace!r} is not in this recovery point, which has {', '.join(image.placed)}"
+        )
+
+
+def _cluster_notes(image: Image, request: RestoreRequest, *, encrypted: bool) -> list[str]:
+    """Return the warnings that apply only to a restore of the whole cluster."""
+    outcome = "attached with its current data" if request.engines else "not restored; see --engines"
+    notes = [f"{name} is in {backend}: {outcome}" for name, backend in image.foreign.items()]
+    if image.catalogue.users:
+        notes.append("users have the passwords that they had at the recovery point")
+    if request.encryption_key and not encrypted:
+        notes.append(
+            f"the backup is encrypted, but {request.data} is NOT; to encrypt it, restore again with "
+            "--data-key"
+        )
+    return notes
+
+
+def keyspace_notes(
+    image: Image, point: RestorePoint, names: Collection[str], listing: Mapping[Name, int], partial: bool
+) -> list[str]:
+    """Return warnings about keyspaces that will differ from their state at the recovery point.
+
+    Raise `BackupError` if a keyspace is incomplete, unless `partial` is set.
+    """
+    notes = []
+    for name in names:
+        shares = [point.shares.get(number) for number in (0, *image.placed[name].groups)]
+        if not all(share and share.exact for share in shares):
+            note = f"{name} could not be copied and may be stale or lack keys"
+            if not partial:
+                before = newest(listing, point.at_ms - 1, WHOLE)
+                other = (
+                    f", or --at '{when(before.at_ms)}' for the previous complete recovery point"
+                    if before
+                    else ""
+                )
+                raise BackupError(
+                    f"at {when(point.at_ms)}, {note}; pass --partial to restore it anyway{other}"
+                )
+            notes.append(note)
+        group = shares[-1].group if shares[-1] else image.groups[0]
+        if group.holders:
+            notes.append(
+                f"{name} is leaderless: each key was read within {point.at_ms - point.since_ms} ms "
+                "before the recovery point"
+            )
+            notes += restore_notes(name, [share for share in shares if share])
+        elif group.fixed and name != "default":
+            was = (
+                "was a Byzantine keyspace"
+                if group.replication == "byzantine"
+                else "must be removed from --keyspaces"
+            )
+            notes.append(f"{name} is now an ordinary raft keyspace, and {was}")
+        if group.replication not in load():
+            notes.append(
+                f"{name} used the protocol plugin {group.replication}; a new cluster restores it as raft"
+            )
+        if name in image.catalogue.wishes:
+            notes.append(f"{name} was being migrated; it has its configuration from before the migration")
+    return notes
+
+
+def _check_backend(image: Image, name: str) -> None:
+    try:
+        with closing(drivers.connect(image.foreign[name])) as engine:
+            for group in image.catalogue.groups_of(name):
+                engine.read(Space(group.space, ERASED - 1), [VALUES])
+    except EngineError as error:
+        why = "its keys have since been migrated away" if isinstance(error, Fenced) else error
+        raise BackupError(
+            f"--engines: {name} cannot be taken over from {image.foreign[name]}: {why}"
+        ) from None
+
+
+def _check_name(name: str, url: str) -> None:
+    try:
+        check_name(name)
+    except KeyspaceError as error:
+        raise BackupError(f"--as: {error}") from None
+    if any(row[0] == name for row in execute(url, "KEYSPACE", "LIST")):
+        raise BackupError(f"keyspace {name!r} already exists; choose another name with --as")
+    pattern = re.sub(r"([*?\[\\])", r"\\\1", name) + ":*"
+    with _client(url) as client:
+        if next(client.scan_iter(pattern, 5000), None) is not None:
+            raise BackupError(f"keys with the prefix '{name}:' already exist; choose another name with --as")
+
+
+def _client(url: str) -> Any:
+    client = connect(next(seen.redis for seen in survey(url) if seen.status))
+    client.connection_pool.connection_kwargs["decode_responses"] = False
+    return client
+
+
+def _restore_keyspace(image: Image, keyspace: str, name: str, url: str, bar: ProgressBar) -> int:
+    """Copy a keyspace of the image into the running cluster under a new name. Return the number of keys."""
+    execute(url, "KEYSPACE", "CREATE", name, *definition_of(image, keyspace))
+    count, size, total = 0, 0, image.count(keyspace)
+    try:
+        with _client(url) as client, client.pipeline(transaction=False) as pipe, bar("restoring") as advance:
+            for commands in renamed(image, keyspace, name):
+                count += 1
+                for args in commands:
+                    pipe.execute_command(*args)
+                    size += sum(map(len, args))
+                    if len(pipe) >= AT_ONCE or size >= AT_ONCE_BYTES:
+                        pipe.execute()
+                        size = 0
+                        advance(count, total)
+            pipe.execute()
+    except (redis.RedisError, BackupError) as error:
+        undo = f"KEYSPACE DROP {name} DELETE"
+        raise CommandError(
+            f"{name} was only partly restored: {str(error)[-300:]}; run {undo} and try again", 1
+        ) from None
+    return count

@@ -1,0 +1,42 @@
+"""Verifies a backup with a test restore."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from comity.backup.bootstrap import found
+from comity.backup.errors import DamageError
+from comity.backup.format import Name
+from comity.backup.image import Image
+from comity.backup.replay import replay
+from comity.backup.salvage import opened, salvage
+from comity.backup.verify import difference
+from comity.ops.backup.common import ProgressBar, archive_at, chosen, record_of, scratch
+from comity.server.config import ServerConfig
+
+
+def verify_by_restoring(
+    backup_url: str, encryption_key: str, at: str, bar: ProgressBar, *, all_segments: bool
+) -> tuple[Name, Image, dict[str, int], int]:
+    """Restore a recovery point into a temporary node, and raise `DamageError` if the node's data differs.
+
+    Return the recovery point's segment, its image (only the metadata remains readable), the number of keys in
+    each keyspace, and the number of segments in the backup.
+    """
+    temporary = partial(scratch, None, sealed=bool(encryption_key))
+    with temporary() as (path, engine), temporary() as (_, other):
+        archive = archive_at(backup_url, encryption_key)
+        listing = archive.listing()
+        name = chosen(listing, at)
+        with bar("replaying") as advance:
+            image = replay(archive, listing, name, engine, advance)
+        if all_segments:
+            with bar("checking") as advance:
+                archive.check(list(listing), advance)
+        settings = ServerConfig(data=str(path / "node-1"), encryption_key=encryption_key)
+        with bar("restoring") as advance:
+            keys = found(image, settings, record_of(["verification"]), advance)
+        with opened(settings) as host:
+            if mismatch := difference(image, salvage([host], other)[0]):
+                raise DamageError(f"the test restore does not match {archive.url}/{name}: {mismatch}")
+    return name, image, keys, len(listing)

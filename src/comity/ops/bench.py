@@ -1,0 +1,205 @@
+"""A load generator for any server that speaks the Redis protocol.
+
+It uses one process and one event loop, and encodes the requests before the clock starts. On a machine that
+it shares with the server, it competes with the server for CPU.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from dataclasses import dataclass
+from typing import Any, cast
+
+import hiredis
+
+from comity.ops.login import Login, current
+from comity.ops.redis_connection import explained
+
+CONNECT_TIMEOUT_S = 5.0
+REPLY_TIMEOUT_S = 30.0
+PREPARED_REQUESTS = 2000
+TESTS = ("set", "get", "incr", "mset", "ping")
+
+
+@dataclass(frozen=True, slots=True)
+class BenchResult:
+    """The result of one test. Each latency covers a whole pipeline."""
+
+    test: str
+    requests: int
+    errors: int
+    """The number of error replies."""
+    seconds: float
+    p50_ms: float
+    p95_ms: float
+    p99_ms: float
+    worst_ms: float
+
+    @property
+    def per_second(self) -> float:
+        """The number of replies per second."""
+        return self.requests / self.seconds if self.seconds else 0.0
+
+
+class UnreachableError(ConnectionError):
+    """The server did not respond, rejected the login, or closed the connection."""
+
+
+class LoadGenerator:
+    """Runs tests over several connections, each with `pipeline` requests in flight."""
+
+    def __init__(self, host: str, port: int, clients: int, pipeline: int, size: int, keys: int) -> None:
+        self._host = host
+        self._port = port
+        self._clients = clients
+        self._pipeline = pipeline
+        self._value = "x" * size
+        self._keys = keys
+
+    def _command(self, test: str, rng: random.Random) -> tuple[str, ...]:
+        def key() -> str:
+            return f"bench:{rng.randrange(self._keys):08d}"
+
+        if test == "set":
+            return ("SET", key(), self._value)
+        if test == "get":
+            return ("GET", key())
+        if test == "incr":
+            return ("INCR", f"bench:counter:{rng.randrange(self._keys):08d}")
+        if test == "mset":
+            return ("MSET", *(part for _ in range(10) for part in (key(), self._value)))
+        return ("PING",)
+
+    def _prepared(self, test: str) -> list[bytes]:
+        """Return encoded pipelines of random commands for a test."""
+        rng = random.Random(test)
+        count = min(PREPARED_REQUESTS, max(1, PREPARED_REQUESTS * 10 // self._pipeline))
+        return [
+            b"".join(hiredis.pack_command(self._command(test, rng)) for _ in range(self._pipeline))  # type: ignore[arg-type]
+            for _ in range(count)
+        ]
+
+    async def run(self, test: str, requests: int) -> BenchResult:
+        """Run one test. Raise `OSError` if the server is unreachable or disconnects."""
+        loop, login = asyncio.get_running_loop(), current()
+        rounds = max(1, requests // (self._clients * self._pipeline))
+        prepared = self._prepared(test)
+        connections = []
+        try:
+            for number in range(self._clients):
+                connection = _Connection(prepared, number * 37, rounds, self._pipeline, loop.create_future())
+                connecting = loop.create_connection(
+                    lambda connection=connection: connection,
+                    self._host,
+                    self._port,
+                    ssl=login.context,
+                )
+                await asyncio.wait_for(connecting, CONNECT_TIMEOUT_S)
+                if login.password:
+                    await asyncio.wait_for(connection.log_in(login), REPLY_TIMEOUT_S)
+                connections.append(connection)
+            began = time.perf_counter()
+            for connection in connections:
+                connection.send()
+            done = asyncio.gather(*(connection.done for connection in connections))
+            while not done.done():
+                answered = sum(len(connection.latencies_s) for connection in connections)
+                await asyncio.wait([done], timeout=REPLY_TIMEOUT_S)
+                if not done.done() and answered == sum(
+                    len(connection.latencies_s) for connection in connections
+                ):
+                    raise UnreachableError(f"no response for {REPLY_TIMEOUT_S:g} s")
+            await done
+            seconds = time.perf_counter() - began
+        finally:
+            for connection in connections:
+                connection.close()
+        latencies = sorted(latency for connection in connections for latency in connection.latencies_s)
+
+        def percentile(share: float) -> float:
+            return latencies[min(len(latencies) - 1, int(len(latencies) * share))] * 1e3
+
+        return BenchResult(
+            test,
+            len(latencies) * self._pipeline,
+            sum(connection.errors for connection in connections),
+            seconds,
+            percentile(0.5),
+            percentile(0.95),
+            percentile(0.99),
+            latencies[-1] * 1e3,
+        )
+
+
+class _Connection(asyncio.Protocol):
+    """A connection that sends a pipeline, waits for all its replies, and then sends the next."""
+
+    def __init__(
+        self, prepared: list[bytes], start: int, rounds: int, pipeline: int, done: asyncio.Future[None]
+    ) -> None:
+        self.latencies_s: list[float] = []
+        self.errors = 0
+        self.done = done
+        self._prepared = prepared
+        self._next = start
+        self._left = rounds
+        self._pipeline = pipeline
+        self._waiting = 0
+        self._sent_at = 0.0
+        self._reader = hiredis.Reader()
+        self._transport: asyncio.Transport | None = None
+        self._auth_reply: asyncio.Future[Any] | None = None
+        """The future for the reply to AUTH."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # Not isinstance: uvloop's transports are asyncio's in behaviour only.
+        self._transport = cast("asyncio.Transport", transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self.done.done():
+            self.done.set_exception(UnreachableError(f"connection lost: {exc or 'closed by the server'}"))
+
+    async def log_in(self, login: Login) -> None:
+        """Send AUTH before the first pipeline. Raise `UnreachableError` if the server rejects it."""
+        assert self._transport is not None
+        self._auth_reply = asyncio.get_running_loop().create_future()
+        words = ("AUTH", login.user or "default", login.password)
+        self._transport.write(hiredis.pack_command(words))  # type: ignore[arg-type]
+        reply = await self._auth_reply
+        if isinstance(reply, hiredis.ReplyError):
+            raise UnreachableError(explained(reply))
+
+    def send(self) -> None:
+        """Send the next pipeline."""
+        assert self._transport is not None
+        self._waiting = self._pipeline
+        self._sent_at = time.perf_counter()
+        self._transport.write(self._prepared[self._next % len(self._prepared)])
+        self._next += 1
+
+    def data_received(self, data: bytes) -> None:
+        reader = self._reader
+        reader.feed(data)
+        while (reply := reader.gets()) is not False:
+            if self._auth_reply is not None and not self._auth_reply.done():
+                self._auth_reply.set_result(reply)
+                return
+            self._waiting -= 1
+            if isinstance(reply, hiredis.ReplyError):
+                self.errors += 1
+        if self._waiting:
+            return
+        self.latencies_s.append(time.perf_counter() - self._sent_at)
+        self._left -= 1
+        if self._left:
+            self.send()
+        elif not self.done.done():
+            self.done.set_result(None)
+
+    def close(self) -> None:
+        """Close the connection and abandon the requests in flight."""
+        self.done.cancel()
+        if self._transport is not None:
+            self._transport.abort()

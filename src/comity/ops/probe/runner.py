@@ -1,0 +1,123 @@
+"""Schedules the probes of all keyspaces at a fixed rate, and reports their verdicts to the nodes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import msgspec
+
+from comity.ops.node_status import NobodyAnswers, survey
+from comity.ops.probe.keyspace import KeyspaceProbe
+from comity.ops.probe.sessions import Refused, Session, Unknown
+
+REFRESH_INTERVAL_S = 5.0
+"""The interval between queries for the cluster's nodes and keyspaces."""
+REPORT_INTERVAL_S = 2.0
+"""The minimum interval between two reports of a keyspace's verdict to the nodes."""
+
+
+def _sessions(url: str, known: Sequence[Session]) -> list[Session]:
+    """Return a session for each member of the cluster, reusing those in `known`."""
+    at = {(session.node, session.address): session for session in known}
+    members = [(each.node, each.redis) for each in survey(url) if each.redis]
+    return [at.get(member) or Session(*member) for member in members]
+
+
+class ProbeRunner:
+    """Probes the keyspaces in round-robin order.
+
+    The constructor raises `ValueError` for an invalid URL, and `NobodyAnswers` if no node responds.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        rate: float,
+        only: Sequence[str],
+        keep: Path,
+        on_violation: Callable[[KeyspaceProbe], None],
+    ) -> None:
+        self.url = url
+        self.rate = rate
+        self.only = only
+        self.keep = keep
+        self.on_violation = on_violation
+        self.nodes = _sessions(url, [])
+        self.violations = 0
+        self.probes: dict[str, KeyspaceProbe] = {}
+        self._pool = ThreadPoolExecutor(4)
+        self._refreshed_s = float("-inf")
+        self._reported_s: dict[str, float] = {}
+        self._waiting: list[KeyspaceProbe] = []
+
+    def close(self) -> None:
+        """Close all connections."""
+        self._pool.shutdown()
+        for session in self.nodes:
+            session.close()
+
+    def step(self) -> None:
+        """Run a burst of operations on the next keyspace and check its history, then sleep to maintain the
+        rate.
+        """
+        began_s = time.monotonic()
+        if began_s - self._refreshed_s > REFRESH_INTERVAL_S:
+            self.refresh()
+        if not self._waiting:
+            self._waiting = list(self.probes.values())
+        operations = 1
+        if self._waiting:
+            probe = self._waiting.pop(0)
+            operations = probe.burst(self.nodes, self._pool)
+            if not probe.judge():
+                self.violations += 1
+                self.on_violation(probe)
+            self._report(probe)
+        time.sleep(max(0.0, operations / self.rate - (time.monotonic() - began_s)))
+
+    def refresh(self) -> None:
+        """Update the lists of nodes and keyspaces. Keep the previous lists if no node responds."""
+        self._refreshed_s = time.monotonic()
+        try:
+            self.nodes = _sessions(self.url, self.nodes)
+        except NobodyAnswers:
+            return
+        levels = self._keyspaces()
+        for name, level in levels.items():
+            known = self.probes.get(name)
+            if (not self.only or name in self.only) and (known is None or known.level != level):
+                self.probes[name] = KeyspaceProbe(name, level, self.keep)
+        for name in self.probes.keys() - levels.keys():
+            del self.probes[name]
+
+    def _keyspaces(self) -> dict[str, str]:
+        """Return the consistency level of each keyspace to probe, or the previous levels if no node
+        responds.
+        """
+        for session in self.nodes:
+            try:
+                rows = session.ask("KEYSPACE", "LIST")
+            except (Refused, Unknown):
+                continue
+            return {
+                name: level
+                for name, _, level, state in rows
+                if state not in ("creating", "dropping", "signed")
+            }
+        return {name: probe.level for name, probe in self.probes.items()}
+
+    def _report(self, probe: KeyspaceProbe) -> None:
+        """Send a keyspace's verdict to every node, unless it was sent recently."""
+        now_s = time.monotonic()
+        if now_s - self._reported_s.get(probe.name, 0.0) < REPORT_INTERVAL_S:
+            return
+        self._reported_s[probe.name] = now_s
+        verdict = msgspec.json.encode(probe.verdict).decode()
+        for session in self.nodes:
+            try:
+                session.ask("COMITY.VERDICT", verdict)
+            except (Refused, Unknown):
+                continue  # The other nodes may still receive the verdict.

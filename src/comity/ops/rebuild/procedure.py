@@ -1,0 +1,254 @@
+"""The steps of `comity rebuild`.
+
+Each step is derived from the cluster's current state, so an interrupted rebuild can be resumed.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NoReturn
+
+import redis
+
+from comity.ops import admin_http
+from comity.ops.errors import CommandError
+from comity.ops.keyspace_status import known_at
+from comity.ops.local.data_dir import addresses_at, places_in, url_of
+from comity.ops.login import current
+from comity.ops.node_status import NobodyAnswers, Seen, survey
+from comity.ops.rebuild.cluster_state import STEP, Standing, leader_among
+from comity.ops.redis_connection import execute, nodes_at
+from comity.server import pki_dir
+from comity.server.datadir import first_addresses, identity_of, user_of
+from comity.server.errors import StartError
+from comity.server.replacement import ASIDE, NAME, Replacement, successor_in
+
+ELECTION_TIMEOUT_S = 3.0
+POLL_S = 0.25
+PROGRESS_INTERVAL_S = 3.0
+"""The minimum interval between progress messages."""
+
+Report = Callable[[str], None]
+
+
+def rebuild_node(node: int, data: Path, url: str, *, force: bool, timeout_s: int, report: Report) -> None:
+    """Replace a node with a new member at the same addresses, and wait until the new member has caught up.
+
+    `report` receives progress messages. Raise `CommandError` if the rebuild is unsafe, fails or times out.
+    """
+    local = bool(places_in(data))
+    directory = data / f"node-{node}" if local else data
+    try:
+        successor = successor_in(directory)
+        _check_directory(directory, node, successor, local)
+        addresses = first_addresses(str(directory))
+        if own := url_of(data):
+            # COMITY_URL may point to another cluster, so use the URL only if it names a node of this one.
+            url, addresses = url if url and set(nodes_at(url)) & set(nodes_at(own)) else own, []
+        ports = addresses_at(own, node) if own else {}
+        state = _wait_for_cluster_state(url or ",".join(addresses))
+        url = current().url(",".join(each.redis for each in state.answering.values()))
+        lineage = state.in_place(node)
+        if not lineage:
+            _reject(
+                f"node {node} is not a member; see `comity member list`, or add it with `comity member add`"
+            )
+        in_progress = len(lineage) > 1 or (state.works(lineage[0]) and not force)
+        if successor is None or successor.node != lineage[-1] or not in_progress:
+            _check_cluster(state, lineage, addresses, force)
+            where = {port: (ports or state.leader.addresses[lineage[-1]])[port] for port in ("peer", "redis")}
+            successor = _add_replacement(state, node, where, directory, data / "secrets", report)
+        if not successor.begun and (process := user_of(str(directory))):
+            _stop_predecessor(directory, process, report)
+    except (StartError, OSError) as error:
+        raise CommandError(str(error), 1) from None
+    except ValueError as error:
+        raise CommandError(str(error), 2) from None
+    _run_to_completion(url, successor, timeout_s, report)
+    report(f"rebuilt: node {successor.node} has replaced node {node}")
+    for aside in sorted(directory.glob(f"{ASIDE}*")):
+        report(f"the damaged files are in {aside}; remove them when you no longer need them")
+
+
+def _reject(reason: str, code: int = 1) -> NoReturn:
+    raise CommandError(f"{reason}. Nothing was changed", code)
+
+
+def _check_directory(directory: Path, place: int, successor: Replacement | None, local: bool) -> None:
+    if local and not directory.exists():
+        if place > STEP:
+            _reject(
+                f"{directory} does not exist; for a rebuilt node, pass its original ID, {place % STEP}", 2
+            )
+        return
+    if not directory.is_dir():
+        _reject(
+            f"directory {directory} does not exist; pass the node's --data, or create the directory if "
+            "it was lost",
+            2,
+        )
+    if not os.access(directory, os.W_OK):
+        _reject(f"{directory} cannot be written; repair the disk, or run this as the node's user")
+    names = set(os.listdir(directory)) - {"lock", "lost+found"}
+    if names and not names & {"identity.json", "wal", "state", NAME}:
+        _reject(f"{directory} is not a comity data directory; pass the node's --data", 2)
+    if successor is not None and successor.place != place:
+        _reject(f"the node in {directory} is configured as node {successor.place}, not {place}", 2)
+    owner = identity_of(str(directory)).get("node")
+    if isinstance(owner, int) and (owner - place) % STEP:
+        _reject(f"{directory} belongs to node {owner}, not to node {place}", 2)
+
+
+def _check_cluster(state: Standing, lineage: list[int], addresses: list[str], force: bool) -> None:
+    if objections := list(dict.fromkeys(state.objections(lineage))):
+        _reject(
+            f"the cluster still needs node {lineage[0]}: {'; '.join(objections[:5])}. Start the nodes that "
+            "are down. If a keyspace has permanently lost its replicas, drop it and restore it from a "
+            "backup"
+        )
+    if force:
+        return
+    if addresses and not {each["redis"] for each in state.leader.addresses.values()} & set(addresses):
+        _reject(
+            f"this directory belongs to a cluster created at {', '.join(addresses)}, but the contacted "
+            "cluster has no node there; correct --url, or pass --force if all addresses have changed"
+        )
+    if state.works(lineage[0]):
+        _reject(f"node {lineage[0]} is healthy; pass --force to rebuild it anyway")
+
+
+def _cluster_state(url: str) -> Standing | str:
+    """Return the cluster's state, or an error message if it is unavailable."""
+    try:
+        seen = survey(url)
+        leader = leader_among(seen, "default")
+        if leader is None:
+            return "the reachable nodes have no leader"
+        if {each.node for each in seen} != leader.addresses.keys():
+            seen = survey(current().url(leader.redis))
+        return Standing(leader, {each.node: each for each in seen if each.status}, known_at(leader.redis))
+    except (NobodyAnswers, redis.RedisError, OSError) as error:
+        return str(error)
+
+
+def _wait_for_cluster_state(url: str) -> Standing:
+    deadline_s = time.monotonic() + ELECTION_TIMEOUT_S
+    while isinstance(state := _cluster_state(url), str):
+        if time.monotonic() > deadline_s:
+            _reject(
+                f"{state}. A rebuild needs a majority of the members: start them, or see `comity "
+                "recover` if they are permanently lost"
+            )
+        time.sleep(POLL_S)
+    return state
+
+
+def _add_replacement(
+    state: Standing, place: int, where: dict[str, str], directory: Path, secrets: Path, report: Report
+) -> Replacement:
+    """Add a learner with a new node ID at the old node's addresses, and record it in the data directory."""
+    leader, lineage = state.leader, state.in_place(place)
+    node = lineage[-1] + STEP
+    while node in leader.addresses:
+        node += STEP
+    invitation = ""
+    if current().secure or current().password:
+        invitation = execute(current().url(leader.redis), "COMITY.TOKEN", "INVITE", str(node))
+    # `comity up` may have changed its ports while the node was down.
+    moved = [each for each in lineage if leader.addresses[each]["peer"] != where["peer"]]
+    for each in (*moved, node):
+        if error := _change_members(leader, {"action": "add", "node": each, **where}):
+            raise CommandError(f"could not add node {each} at {where['peer']}: {error}", 1)
+    report(f"node {node} replaces node {lineage[0]} at {where['redis']}")
+    for warning in state.warnings():
+        report(warning)
+    if current().secure:
+        _issue_certificate(secrets, node, where["redis"].rpartition(":")[0], report)
+    members = {each: at for each, at in leader.addresses.items() if each not in lineage} | {node: where}
+    text = ",".join(f"{each}={at['peer']}/{at['redis']}" for each, at in members.items())
+    successor = Replacement(place=place, node=node, replaces=lineage[-1], members=text, invitation=invitation)
+    directory.mkdir(0o750, exist_ok=True)
+    successor.write(directory)
+    return successor
+
+
+def _issue_certificate(secrets: Path, node: int, host: str, report: Report) -> None:
+    """Issue a certificate for the new node ID if the CA key is here, as with `comity up`. Otherwise, tell
+    the operator how to.
+    """
+    if (secrets / pki_dir.AUTHORITY_KEY).exists():
+        pki_dir.PkiDirectory(secrets).issue_node(node, [host, "localhost", "127.0.0.1"])
+    else:
+        report(
+            f"the node needs a certificate: run `comity certs issue {node}={host}` on the machine with "
+            f"the CA, then copy the files of node-{node} into this node's --secrets directory"
+        )
+
+
+def _stop_predecessor(directory: Path, process: int, report: Report) -> None:
+    """Stop the process that uses the directory, unless it has already started as the replacement."""
+    time.sleep(POLL_S)
+    successor = successor_in(directory)
+    if successor is not None and not successor.begun and user_of(str(directory)) == process:
+        with suppress(ProcessLookupError):
+            os.kill(process, signal.SIGTERM)
+        report(f"stopped process {process}, which ran with the old node ID")
+
+
+def _change_members(leader: Seen, body: dict[str, Any]) -> str:
+    """Send a membership change to the leader. Return an error message, or "" on success."""
+    found = admin_http.ask(leader.admin, "/status") if leader.admin else None
+    if found is None or found["node"] != leader.node:
+        return f"cannot reach the admin port of the leader, node {leader.node}; check its --admin"
+    status, answer = admin_http.order(leader.admin, "/members", body)
+    return "" if status == 200 else str(answer.get("error", answer))
+
+
+def _run_to_completion(url: str, successor: Replacement, timeout_s: int, report: Report) -> None:
+    began_s = reported_s = time.monotonic()
+    reported = ""
+    while waiting := _step(url, successor):
+        now_s = time.monotonic()
+        if now_s - began_s >= timeout_s:
+            raise CommandError(
+                f"not finished after {timeout_s} s: {waiting}. Run the same command again to resume",
+                1,
+            )
+        if waiting != reported and now_s - reported_s > PROGRESS_INTERVAL_S:
+            reported, reported_s = waiting, now_s
+            report(f"waiting: {waiting}")
+        time.sleep(POLL_S)
+
+
+def _step(url: str, successor: Replacement) -> str:
+    """Perform the next step. Return a description of what the rebuild is waiting for, or "" when it is
+    complete.
+    """
+    state, place, node = _cluster_state(url), successor.place, successor.node
+    if isinstance(state, str):
+        return state
+    if node not in state.answering or node not in state.leader.addresses:
+        return f"node {node} is unreachable; start it unless a supervisor restarts it"
+    for log in state.logs():
+        step = state.next_order(log, place, node)
+        if not isinstance(step, str):
+            return (
+                _change_members(step[0], {**step[1], "keyspace": log})
+                or f"the members of {log!r} are changing"
+            )
+        if step:
+            return step
+    for name, homes in state.homes(place, node):
+        words = ["ALTER", name, "NODES", ",".join(map(str, homes))]
+        _, answer = admin_http.order(state.leader.admin, "/keyspaces", {"words": words})
+        return str(answer.get("error", f"keyspace {name!r} is moving to new nodes"))
+    if names := state.unfinished():
+        return f"keyspaces are being copied: {', '.join(names[:5])}"
+    status = state.answering[node].status
+    assert status is not None
+    return "" if status["ready"] else f"node {node}: {status['health']}"
