@@ -167,7 +167,7 @@ def test_every_command_has_an_example_in_its_help(capsys: pytest.CaptureFixture[
 
 
 def test_help_imports_no_command() -> None:
-    code = "import sys, atexit; from comity import main; "
+    code = "import sys, atexit; from comity.cli.main import main; "
     code += "atexit.register(lambda: print(*sys.modules)); main(['--help'])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert not {module for module, _ in COMMANDS.values()} & set(done.stdout.split())
