@@ -24,7 +24,7 @@ from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import Catalogue, DesiredState, decided, with_groups
 from comity.keyspaces.options import is_lattice
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.internal_requests import asker, bring
+from comity.node.groups.internal_requests import new_session, submit
 from comity.node.runtime.backup_messages import OF, RUN
 from comity.protocols import load
 from comity.replica import LINEARIZABLE, View
@@ -178,7 +178,7 @@ async def _bring(shell: AsyncioDriver, served: GroupHandle, commands: list[list[
         if len(replies) >= len(commands):
             answered.set()
 
-    refusal = shell.tell(bring, served, asker(served.context), commands, told)
+    refusal = shell.tell(submit, served, commands, told, new_session(served.context))
     while not (refusal or answered.is_set()):
         refusal = (shell.fatal or shell.host.disk.reason).encode()
         with suppress(TimeoutError):

@@ -14,14 +14,12 @@ from comity.formats import resp
 from comity.keyspaces import catalogue
 from comity.keyspaces.catalogue import Catalogue, GroupSpec, KeyspaceError
 from comity.keyspaces.creation import Edit
-from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.groups.internal_requests import submit
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD
-from comity.replica import LINEARIZABLE, NEVER, Members
-from comity.store.command_table import TABLE
+from comity.replica import NEVER, Members
 from comity.store.commands.catalogue import NAME
 
 ATTEMPTS = 20
@@ -78,7 +76,6 @@ class ControlGroup:
         """Whether it is as new as anything that was committed before this node started."""
         self.waiting: list[Change] = []
         """Changes that are not in force yet."""
-        self._route = CommandInfo(TABLE[b"SET"])
 
     @property
     def leads(self) -> bool:
@@ -110,17 +107,10 @@ class ControlGroup:
 
     def put(self, after: Catalogue, then: Callable[[list[bytes]], None]) -> None:
         """Have the control group replace the catalogue of now by this one; `then` gets its answer."""
-        connection = Connection(0, "", resp.RequestParser(), self.context.now_ns)
-        default = self.directory.default
         after = catalogue.with_spaces(after, self.context.draw)
         after = msgspec.structs.replace(after, version=self.catalogue.version + 1)
         command = [NAME, b"%d" % self.version, catalogue.encode(after)]
-        size = sum(map(len, command))
-        run = CommandGroup(
-            connection, default, self._route, LOG, LINEARIZABLE, [command], self.context.now_ns, size
-        )
-        run.finish = then
-        default.take(run)
+        submit(self.directory.default, [command], then)
 
     def change(
         self,

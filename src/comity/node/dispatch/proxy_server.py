@@ -18,7 +18,7 @@ from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.oom_votes import reject_growth
 from comity.node.dispatch.removals import only_removes
-from comity.node.groups.internal_requests import are_known, bring
+from comity.node.groups.internal_requests import are_known, submit
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
@@ -72,7 +72,7 @@ class ProxyServer:
         elif relay.importing:
             connection.queue.clear()
             relayed.oom_votes = reject_growth(served, relay.commands)
-            bring(served, connection, relay.commands)
+            submit(served, relay.commands, None, connection)
             return
         elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
             self.dispatch(connection)

@@ -1,4 +1,8 @@
-"""What nodes ask of groups themselves: past the gate, for no client may be sent there yet."""
+"""Submits the node's own commands to a group: evictions, catalogue updates, transaction steps, migrated keys.
+
+These commands bypass the dispatcher, so they are not subject to ACLs or admission control. A migration can
+therefore fill a group that clients cannot reach yet.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +20,14 @@ from comity.store.command_table import INTERNAL, TABLE
 
 ROUTES = {name: CommandInfo(command) for name, command in {**TABLE, **INTERNAL}.items()}
 
+OnReplies = Callable[[list[bytes]], None]
+
+_UNUSED_PARSER = resp.RequestParser()
+"""Shared by all internal sessions. They receive no bytes, and a parser is expensive to create."""
+
 
 def are_known(commands: list[list[bytes]]) -> bool:
-    """Whether these are commands that bring keys, as far as their names and lengths say."""
+    """Return whether the list is not empty, and each command is one that groups execute, with valid arity."""
     routes = [ROUTES.get(args[0]) for args in commands]
     return bool(routes) and all(
         route is not None and route.kind != HERE and route.least <= len(args) <= route.most
@@ -26,45 +35,72 @@ def are_known(commands: list[list[bytes]]) -> bool:
     )
 
 
-def asker(context: NodeContext, protocol: int = 2, trace: ActiveSpan | None = None) -> Connection:
-    """A connection that is nobody's, for answers to this node itself. trace: of what it asks."""
-    connection = Connection(-context.request(), "", resp.RequestParser(), context.now_ns)
-    connection.importing, connection.protocol, connection.trace = True, protocol, trace
-    return connection
+def anonymous_session() -> Connection:
+    """Return a session for commands whose caller needs only the replies, from a replica on this node."""
+    return Connection(-1, "", _UNUSED_PARSER, 0)
 
 
-def ask(
-    served: GroupHandle, commands: list[list[bytes]], finish: Callable[[list[bytes]], None], protocol: int = 2
-) -> None:
-    """Have a group carry out commands, and be told the answers, or why it does nothing."""
-    if error := bring(served, asker(served.context, protocol), commands, finish):
-        finish([error])
+def new_session(context: NodeContext, protocol: int = 2, trace: ActiveSpan | None = None) -> Connection:
+    """Return a session for commands that may be proxied, which the receiving node also treats as internal.
+
+    The session collects the tokens of its commands. `protocol` is the RESP version of the replies.
+    """
+    session = Connection(-context.request(), "", _UNUSED_PARSER, context.now_ns)
+    session.importing, session.protocol, session.trace = True, protocol, trace
+    return session
 
 
-def bring(
-    served: GroupHandle,
-    connection: Connection,
-    commands: list[list[bytes]],
-    finish: Callable[[list[bytes]], None] | None = None,
+def submit(
+    group: GroupHandle, commands: list[list[bytes]], done: OnReplies | None, session: Connection | None = None
 ) -> bytes:
-    """Have a group carry out commands that bring it keys. finish: given the answers. Why it cannot, b"" where
-    it does: then it does nothing of it."""
+    """Execute commands in a group. Return b"", or the error reply for the first command that it rejects.
+
+    The commands must be all reads or all writes. A large list is split into batches, and `done` is called
+    with the replies of each batch. If `done` is None, the replies go to the output of `session`. After a
+    rejection, only the batches that were already full are executed.
+    """
+    session = session or anonymous_session()
     route = ROUTES[commands[0][0]]
     size = sum([len(word) for args in commands for word in args])
-    now_ns = served.context.now_ns
-    mode, level = (READ, connection.level or LINEARIZABLE) if route.kind == READ else (LOG, served.level)
-    run = CommandGroup(connection, served, route, mode, level, commands, now_ns, size, len(commands), finish)
-    if served.choosy:
+    now_ns = group.context.now_ns
+    mode, level = (READ, session.level or LINEARIZABLE) if route.kind == READ else (LOG, group.level)
+    run = CommandGroup(session, group, route, mode, level, commands, now_ns, size, len(commands), done)
+    if group.choosy:
         run.commands = []
         for args in commands:
-            error = served.suits(run, ROUTES[args[0]], args)
+            error = group.suits(run, ROUTES[args[0]], args)
             if error is OVERLOADED and run.commands:
-                served.take(run)  # So many at once are enough.
-                run = CommandGroup(connection, served, route, LOG, served.level, [], now_ns, size, 0, finish)
-                error = served.suits(run, ROUTES[args[0]], args)
+                group.take(run)  # This batch is full.
+                run = CommandGroup(session, group, route, LOG, group.level, [], now_ns, size, 0, done)
+                error = group.suits(run, ROUTES[args[0]], args)
             if error is not None:
                 return error
             run.commands.append(args)
             run.count = len(run.commands)
-    served.take(run)
+    group.take(run)
     return b""
+
+
+def submit_or_fail(
+    group: GroupHandle, commands: list[list[bytes]], done: OnReplies, protocol: int = 2
+) -> None:
+    """Call `submit` in a new session. If the group rejects the commands, pass `done` the error reply."""
+    if error := submit(group, commands, done, new_session(group.context, protocol)):
+        done([error])
+
+
+def submit_one_batch(group: GroupHandle, writes: list[list[bytes]], done: OnReplies) -> int:
+    """Execute as many leading writes as the group accepts in one batch, and return their number.
+
+    `done` is called once, unless that number is 0.
+    """
+    route, now_ns = ROUTES[writes[0][0]], group.context.now_ns
+    run = CommandGroup(anonymous_session(), group, route, LOG, group.level, [], now_ns, finish=done)
+    for args in writes:
+        if group.suits(run, ROUTES[args[0]], args) is not None:
+            break
+        run.commands.append(args)
+    run.count = accepted = len(run.commands)
+    if accepted:
+        group.take(run)
+    return accepted

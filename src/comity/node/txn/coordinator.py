@@ -21,7 +21,7 @@ from comity.node.clients.connection import NO_EXECUTOR, NOBODY, CommandGroup, Co
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import only_remove
 from comity.node.groups.base import RUN_COMMANDS, GroupHandle
-from comity.node.groups.internal_requests import asker, bring
+from comity.node.groups.internal_requests import new_session, submit
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import HELD, INDETERMINATE, OVERLOADED
 from comity.node.runtime.spans import ActiveSpan
@@ -343,9 +343,9 @@ class TxnCoordinator(Commands):
         self, served: GroupHandle, protocol: int, asked: deque[Request], commands: list[list[bytes]]
     ) -> None:
         trace = self._trace(asked, served)
-        connection = asker(self.context, protocol, trace)
-        if served is self.directory.unknown or bring(
-            served, connection, commands, partial(self._answered, asked, served, connection)
+        connection = new_session(self.context, protocol, trace)
+        if served is self.directory.unknown or submit(
+            served, commands, partial(self._answered, asked, served, connection), connection
         ):
             for request in asked:
                 self.core.failed(self.context.now_ns, request.name, request.participant)

@@ -22,7 +22,7 @@ from comity.node.clients.connection import NOBODY, CommandGroup, Connection
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.internal_requests import ask
+from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.coordinator import CONTENDED, TxnCoordinator
 from comity.node.txn.model import Txn, TxnParticipant
@@ -148,7 +148,7 @@ class CrossShardExecutor(Commands):
 
         for served, some in parts.values():
             asked = two_phase.encode_versions(self.context.version, some)
-            ask(served, [asked], partial(seen, served.number, some))
+            submit_or_fail(served, [asked], partial(seen, served.number, some))
         return None
 
     def begin(
@@ -187,7 +187,7 @@ class CrossShardExecutor(Commands):
             return
         wanted.awaited = len(parts)
         for served, some in parts.values():
-            ask(served, [self._request(wanted, some)], partial(self._brought, wanted, some))
+            submit_or_fail(served, [self._request(wanted, some)], partial(self._brought, wanted, some))
         if not parts:
             self._try(wanted)
 

@@ -15,7 +15,7 @@ from functools import partial
 
 from comity.formats import resp
 from comity.node.dispatch.local import Commands
-from comity.node.groups.internal_requests import ask
+from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.model import Txn
@@ -102,7 +102,7 @@ class ReadOnlyTxns(Commands):
         if served is self.directory.unknown:
             then([HELD])
         else:
-            ask(served, commands, then, work.run.connection.protocol)
+            submit_or_fail(served, commands, then, work.run.connection.protocol)
 
     def _have_changed(self, work: Txn, found: Versions) -> bool:
         """Whether a watched key is not what it was."""

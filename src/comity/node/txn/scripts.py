@@ -20,6 +20,7 @@ from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.dispatch.local import Commands, Handler, always
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.internal_requests import anonymous_session, submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
@@ -109,8 +110,6 @@ class ScriptExecutor(Commands):
             "script|kill": always(lambda: NOT_BUSY),
         }
         self.context.settings.watch(self._configure)
-        # Who waits for the log is this node, not a client.
-        self._itself = Connection(-1, "", resp.RequestParser(), 0)
 
     def _configure(self) -> None:
         self.lua.most_ms = self.context.settings.number("comity-script-milliseconds")
@@ -368,7 +367,6 @@ class ScriptExecutor(Commands):
             marks = {*trial.touched, *item.marks, item.run.connection.number}
             group = joined(groups, marks if item.again else {*marks, None}) if apart else together
             group.add(place, item, trial.effects, marks)
-        route = self.gate.routes.by_name[b"EVAL"]
         for group in {id(group): group for group in groups.values() if group.items}.values():
             line.begin(group)
             reads = self._reads(trial, group)
@@ -378,10 +376,7 @@ class ScriptExecutor(Commands):
                 publishes = words[0].upper() in PUBLISHING
                 (group.publications if publishes else data).append(words)
             command = encode_effects(reads, data, trial.now_ms)
-            run = CommandGroup(self._itself, served, route, LOG, LINEARIZABLE, [command], self.context.now_ns)
-            run.size = sum(map(len, command))
-            run.finish = partial(self._applied, served.number, group)
-            served.take(run)
+            submit(served, [command], partial(self._applied, served.number, group))
 
     def _reads(self, trial: Overlay, group: ConflictSet) -> list[Read]:
         """What must not have changed when it is done."""
@@ -390,7 +385,6 @@ class ScriptExecutor(Commands):
 
     def _applied(self, number: int, group: ConflictSet, answers: list[bytes]) -> None:
         """The log has done what was tried; or not, for others were faster."""
-        self._itself.outstanding = 0
         line = self._lines[number]
         line.end(group)
         items = [group.items[place] for place in sorted(group.items)]

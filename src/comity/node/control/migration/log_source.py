@@ -6,9 +6,8 @@ import abc
 from collections.abc import Callable, Container, Iterator, Sequence
 
 from comity.formats import resp
-from comity.node.clients.connection import Connection
 from comity.node.control.migration.client_export import ClientExport
-from comity.node.groups.internal_requests import bring
+from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.store.commands.migration import SEAL, brought
 from comity.store.commands.patches import PatchSender, is_large
@@ -181,9 +180,7 @@ class LogSource(Source):
         if self._sealing == since:
             return
         self._sealing = since
-        context = self.served.context
-        connection = Connection(-context.request(), "", resp.RequestParser(), context.now_ns)
-        if bring(self.served, connection, [[SEAL, b"%d" % since]], sealed):
+        if submit(self.served, [[SEAL, b"%d" % since]], sealed, new_session(self.served.context)):
             self._sealing = 0
 
     def open(self) -> None:

@@ -27,7 +27,7 @@ from comity.node.control.migration.log_source import Leaving, LogSource, Source
 from comity.node.control.migration.verify import CopyVerifier
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.external.replica import ExternalGroup
-from comity.node.groups.internal_requests import asker, bring
+from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.router import KeyRouter
@@ -368,7 +368,7 @@ class MigrationWorker:
                 self.impossible = error.text[4:].decode("utf-8", "replace")
                 return
         size = sum([len(word) for args in commands for word in args])
-        connection = asker(self.context)
+        connection = new_session(self.context)
         if commands[0][0] == GIVE:
             connection.level, connection.tokens[number] = (
                 served.guarantees.levels[0],
@@ -377,7 +377,7 @@ class MigrationWorker:
         self.under_way += len(commands)
         self.bytes += size
         sent = InflightCopy(served, connection, len(commands), size, self.context.now_ns, keys or [], then)
-        if refusal := bring(served, connection, commands, partial(self._told, sent)):
+        if refusal := submit(served, commands, partial(self._told, sent), connection):
             self.impossible = refusal[5:].strip().decode("utf-8", "replace")
 
     def _told(self, sent: InflightCopy, replies: list[bytes]) -> None:

@@ -12,15 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from comity.formats import resp
-from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.groups.internal_requests import submit_one_batch
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log.eviction import CHOSEN
 from comity.node.groups.memory_budget import MemoryBudget
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.store.access_tracker import FEWEST, AccessTracker
-from comity.store.command_table import TABLE
 from comity.store.keyed_store import CLIENT
 from comity.store.write_back_cache import weight_of
 
@@ -31,7 +28,6 @@ PAUSE_NS = 100 * MILLISECOND_NS
 """The shortest pause between passes while the shard is within its limit."""
 PAUSE_FACTOR = 3
 """The pause is this many times as long as the pass, which bounds the CPU spent on a large shard."""
-_DEL = CommandInfo(TABLE[b"DEL"])
 
 
 class LeaderlessEviction:
@@ -42,7 +38,6 @@ class LeaderlessEviction:
         self.budget: MemoryBudget | None = None
         self.weight = 0
         """The size of the whole shard in bytes, estimated from the last complete pass."""
-        self._connection = Connection(-1, "", resp.RequestParser(), 0)
         self._deleting = False
         self._position: int | None = None
         """The hash at which the current pass continues; None between passes."""
@@ -126,18 +121,23 @@ class LeaderlessEviction:
             uses.most = max(FEWEST, len(replica.machine) // 4)
             rank = uses.age if budget.policy.endswith("lru") else uses.count
             keys.sort(key=lambda key: rank(key, replica.machine.written_at(CLIENT + key)))
-        run = CommandGroup(self._connection, replica, _DEL, LOG, replica.level, [], replica.context.now_ns)
+        victims: list[bytes] = []
+        owed_bytes = self._owed_bytes
         for key in keys[: -(-len(keys) // CHOSEN)]:
-            if self._owed_bytes <= 0 or replica.suits(run, _DEL, [b"DEL", key]) is not None:
+            if owed_bytes <= 0:
                 break
-            run.commands.append([b"DEL", key])
-            self._owed_bytes -= weights[key]
-            self._counted_bytes -= weights[key]
-        if run.commands:
-            run.count, run.finish, self._deleting = len(run.commands), self._deleted, True
-            replica.take(run)
+            victims.append(key)
+            owed_bytes -= weights[key]
+        if not victims:
+            return
+        self._deleting = True
+        accepted = submit_one_batch(replica, [[b"DEL", key] for key in victims], self._deleted)
+        if not accepted:
+            self._deleting = False
+        freed_bytes = sum(weights[key] for key in victims[:accepted])
+        self._owed_bytes -= freed_bytes
+        self._counted_bytes -= freed_bytes
 
     def _deleted(self, replies: list[bytes]) -> None:
-        self._connection.outstanding = 0
         self._deleting = False
         self._measured = -1  # A DEL may have failed, so the next pass has to measure again.

@@ -9,14 +9,10 @@ from itertools import islice
 
 from xxhash import xxh3_64_intdigest
 
-from comity.formats import resp
-from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.memory_budget import EMPTY_BYTES, MemoryBudget
-from comity.replica import LINEARIZABLE
 from comity.store.access_tracker import FEWEST, AccessTracker
-from comity.store.command_table import INTERNAL
 from comity.store.commands.eviction import NAME
 from comity.store.layout import HASH_BYTES, Cell
 from comity.store.write_back_cache import weight_of
@@ -26,7 +22,6 @@ AT_ONCE = 16
 """Samples from which keys are chosen at a time."""
 CHOSEN = 4
 """One of so many keys of a sample goes."""
-_ROUTE = CommandInfo(INTERNAL[NAME])
 OVERFULL = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 
 
@@ -42,7 +37,6 @@ class Eviction:
         self.policy = "noeviction"
         self._draws = 0
         self._under_way = False
-        self._itself = Connection(-1, "", resp.RequestParser(), 0)
 
     def configure(self, budget: MemoryBudget | None) -> None:
         """Apply this budget from now on, or none."""
@@ -96,13 +90,8 @@ class Eviction:
             if excess <= 0:
                 break
         if len(words) > 1:
-            size = sum(map(len, words))
-            run = CommandGroup(
-                self._itself, self.log, _ROUTE, LOG, LINEARIZABLE, [words], self.context.now_ns, size
-            )
-            run.finish = self._done
             self._under_way = True
-            self.log.take(run)
+            submit(self.log, [words], self._done)
 
     def _chosen(self) -> list[tuple[bytes, Cell]]:
         """Those of some keys that go first; drawn at random, for they lie by their hash."""
@@ -123,6 +112,5 @@ class Eviction:
         return found[: -(-len(found) // CHOSEN)]
 
     def _done(self, replies: list[bytes]) -> None:
-        self._itself.outstanding = 0
         self._under_way = False
         self.context.stirred[self.log.key] = None  # There may be more.
