@@ -12,6 +12,7 @@ from tests.unit.backup.backed_up import parsed
 from tests.unit.node.chartered_cluster import Chartered
 from tests.unit.node.small_cluster import Cluster
 
+from comity.node.groups.local import LocalReplica
 from comity.replica import Done, Member
 from comity.replica.members import AddMember, PromoteMember
 
@@ -159,7 +160,7 @@ class Deployment:
         key, marker = f"{NAME}:{key}".encode(), marker.encode()
         for host in self.cluster.hosts.values():
             group = host.directory.of_key(key)
-            if group.core is None:
+            if not isinstance(group, LocalReplica):
                 continue
             if group.logged and any(place.endswith(key) for place, _ in group.machine.context.walk(0)):
                 return True

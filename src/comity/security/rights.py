@@ -17,7 +17,6 @@ COMMAND, KEY, CHANNEL = "command", "key", "channel"
 
 _LISTENING = {b"SUBSCRIBE": False, b"SSUBSCRIBE": False, b"PSUBSCRIBE": True}
 """Commands that name channels, and whether they name patterns."""
-_PUBLISHING = frozenset({b"PUBLISH", b"SPUBLISH"})
 _EVERY_KEY = {b"FLUSHALL": WRITES, b"FLUSHDB": WRITES, b"RANDOMKEY": 0, b"COMITY.BACKUP": READS}
 """Commands that are about all keys there are."""
 _LISTS_KEYS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
@@ -114,7 +113,7 @@ class _Scope:
 
     def _unheard(self, command: Command, args: list[bytes]) -> Denial | None:
         """The first channel that it does not allow."""
-        if command.name in _PUBLISHING:
+        if "publishes" in command.flags:
             channels, as_written = args[1:2], False
         elif command.name in _LISTENING:
             channels, as_written = args[1:], _LISTENING[command.name]

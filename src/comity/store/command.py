@@ -49,11 +49,35 @@ class Command:
     arity: int
     """Arguments with the name, negative for "at least"."""
     flags: frozenset[str]
-    """Redis's ("write", "readonly", "fast", "denyoom", "admin", "noscript", "loading", "stale", "no_auth",
-    "allow_busy", "skip_slowlog"; "dangerous" is an ACL category), and ours: "connection" (the node carries
-    it out), "timed" (its answer depends on the time, so it goes through the log even though it writes
-    nothing), "internal" (clients cannot call it), "elements" (it came with values that have elements),
-    "shards" (it came with keyspaces in shards), "script" (the client's node runs it)."""
+    """The command's properties. COMMAND reports only the flags that Redis defines.
+
+    From Redis: "write", "readonly", "fast", "denyoom", "admin", "noscript", "loading", "stale", "no_auth",
+    "allow_busy" and "skip_slowlog". "dangerous" is an ACL category.
+
+    Where the command runs:
+
+    - "connection": the node answers it, without the state machine.
+    - "script": it runs a script on the client's node.
+    - "timed": its reply depends on the time, so it goes through the log although it writes nothing.
+    - "internal": only nodes may send it.
+    - "elements", "shards": it requires the cluster version that introduced collections, or sharding.
+
+    When it is allowed:
+
+    - "in_multi", "in_script": the node answers it, but a transaction or a script may still contain it.
+    - "skips_multi": it runs at once during MULTI instead of being queued.
+    - "in_subscribe": a RESP2 client may send it while subscribed.
+    - "no_acl_lease": it is answered even if the node cannot confirm that its ACLs are current.
+    - "removes": it only removes data, so it is accepted while the disk is full.
+    - "basic": without options, every leaderless mode supports it.
+    - "per_key": a leaderless mode may split it into one operation per key.
+
+    What its arguments are:
+
+    - "publishes": a Pub/Sub message. Scripts defer it until their writes are committed.
+    - "shard_channels": channels that hash to slots, as keys do.
+    - "secret": possibly passwords, which MONITOR and SLOWLOG redact.
+    """
     first_key: int
     last_key: int
     step: int

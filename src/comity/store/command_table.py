@@ -51,6 +51,7 @@ __all__ = [
     "find",
     "find_subcommand",
     "keys_of",
+    "names_with",
     "unknown_command",
     "unknown_subcommand",
     "wrong_arity",
@@ -113,6 +114,14 @@ _AS_WRITTEN: dict[bytes, Command] = {
 def find(name: bytes) -> Command | None:
     """The command of that name in any letter case, None if there is none."""
     return _AS_WRITTEN.get(name) or TABLE.get(name.upper())
+
+
+def names_with(flag: str) -> frozenset[bytes]:
+    """Return the upper-case names of the commands that have a flag. Raise `ValueError` if none has it."""
+    names = frozenset(name for name, entry in TABLE.items() if flag in entry.flags)
+    if not names:
+        raise ValueError(f"no command has the flag {flag!r}")
+    return names
 
 
 def find_subcommand(container: Command, name: bytes) -> Command | None:

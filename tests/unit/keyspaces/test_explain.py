@@ -12,9 +12,8 @@ from comity.keyspaces.catalogue import KeyspaceError
 from comity.keyspaces.command_support import KEY_BY_KEY, possible_commands
 from comity.keyspaces.explain import as_text, explain
 from comity.keyspaces.options import LEVELS, checked_options, chosen_level, find_protocol
-from comity.node.groups.keyed.replica import SEVERAL
 from comity.protocols import load
-from comity.store.command_table import TABLE
+from comity.store.command_table import TABLE, names_with
 from comity.store.crdt import refusal
 
 PROTOCOLS = load()
@@ -159,7 +158,7 @@ def test_gossip_counts_but_does_not_decide() -> None:
 
 
 def test_commands_on_several_keys_are_those_that_the_node_takes_key_by_key() -> None:
-    assert {name.lower() for name in KEY_BY_KEY} == SEVERAL
+    assert {name.upper().encode() for name in KEY_BY_KEY} == names_with("per_key")
 
 
 def test_at_linearizable_they_take_one_key_at_a_time() -> None:

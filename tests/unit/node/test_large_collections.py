@@ -11,6 +11,7 @@ from tests.unit.node.small_cluster import MILLISECOND_NS, Cluster
 
 from comity.formats.versions import FIRST, WITH_ENGINES, Formats
 from comity.node.control.migration.worker import MigrationWorker
+from comity.node.groups.local import LocalReplica
 from comity.store.command_table import TABLE
 from comity.store.commands.excerpts import FETCH
 from comity.store.commands.patches import PATCH
@@ -216,7 +217,9 @@ def test_migration_of_busy_collections_sends_each_element_once(monkeypatch, node
     busy_bytes, cluster.log_bytes = cluster.log_bytes, 0
     assert steps > 5
     groups = [host.directory.of_key(b"q:%c" % name) for host in cluster.hosts.values() for name in b"LSHZX"]
-    assert (len({group.context.node for group in groups if group.core is not None}) > 1) == (nodes > 1)
+    assert (len({group.context.node for group in groups if isinstance(group, LocalReplica)}) > 1) == (
+        nodes > 1
+    )
     assert cluster.ask("LRANGE", "q:L", 0, -1) == [b"%d" % ((at + steps) % size + 1) for at in range(size)]
     assert cluster.ask("SCARD", "q:S") == size + steps
     assert cluster.ask("HGET", "q:H", 1) == cluster.ask("ZSCORE", "q:Z", 1) == b"%d" % (1 + steps)

@@ -151,7 +151,7 @@ class AccessControl:
     def _goes_on(self, route: CommandInfo, args: list[bytes]) -> bool:
         """Whether a command is for a keyspace that both sides of a partition serve, or for nobody's keys."""
         if route.kind == HERE:
-            return "no_auth" in route.command.flags or route.name in ("ping", "echo")
+            return "no_auth" in route.command.flags or "no_acl_lease" in route.command.flags
         served = self.directory.of_command(route, args)
         return served.number != NOBODY and served.guarantees.partition_available
 

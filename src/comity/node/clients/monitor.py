@@ -10,14 +10,14 @@ from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.latency import COMMAND, NEVER_NS
 from comity.protocols.engine.options import has_password
-from comity.store.command_table import INTERNAL
+from comity.store.command_table import INTERNAL, names_with
 
 MOST_WORDS = 32
 MOST_BYTES = 128
 """Of a slow command that is remembered."""
 SHOWN_BYTES = 4096
 """Of each word, by MONITOR."""
-SECRET = frozenset({b"AUTH", b"HELLO", b"ACL", b"COMITY.TOKEN"})
+SECRET = names_with("secret")
 """Commands whose arguments may be passwords; and CONFIG SET requirepass."""
 _NODE_CLIENT_ID = b"node:"
 """The prefix of the client IDs under which a node proxies writes exactly once."""

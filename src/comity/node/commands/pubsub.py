@@ -23,10 +23,6 @@ from comity.store.notifications import events_of
 Listeners = dict[bytes, dict[int, Connection]]
 """Channel or pattern -> who listens, by the number of the connection."""
 
-WHILE_LISTENING = frozenset(
-    {"ping", "psubscribe", "punsubscribe", "quit", "reset"}
-    | {"ssubscribe", "subscribe", "sunsubscribe", "unsubscribe"}
-)
 ONLY_THESE = (
     b"-ERR Can't execute '%b': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in "
     b"this context\r\n"
@@ -69,7 +65,7 @@ class PubSub(Commands):
     def take(self, run: CommandGroup) -> None:
         """A command of a client that listens, and speaks RESP2: there its messages look like answers."""
         connection, name = run.connection, run.route.name
-        if name not in WHILE_LISTENING:
+        if "in_subscribe" not in run.route.command.flags:
             self.clients.answer(connection, ONLY_THESE % name.encode())
         elif name == "ping":
             said = run.commands[0][1] if len(run.commands[0]) > 1 else b""

@@ -35,9 +35,6 @@ NOTHING = {
 """Cluster clients ask every owner of slots for all its keys, and add up what they hear. So one node, the
 owner of the first slot, answers for all keys that there are, and the others say this."""
 
-SHARDED_CHANNELS = frozenset({"spublish", "ssubscribe", "sunsubscribe"})
-"""Commands whose channels have slots, as keys have."""
-
 
 class ClusterAddress(NamedTuple):
     """Where a node speaks to cluster clients."""
@@ -113,9 +110,9 @@ class SlotMap:
             slots = {slot_of(key) for key in args[route.first_key : route.first_key + 1]}
         elif route.name == "exec":
             queued = connection.queued or ()
-            slots = {slot for each, words in queued for slot in _slots(each.name, words)}
+            slots = {slot for each, words in queued for slot in _slots(each, words)}
         else:
-            slots = _slots(route.name, args)
+            slots = _slots(route, args)
         if not slots:
             return self._silence(connection, route, args) if route.name in NOTHING else None
         if len(slots) > 1:
@@ -141,11 +138,11 @@ def name_of(text: str) -> bytes:
     return blake2b(text.encode(), digest_size=20).hexdigest().encode()
 
 
-def _slots(name: str, args: list[bytes]) -> set[int]:
+def _slots(route: CommandInfo, args: list[bytes]) -> set[int]:
     """The slots of everything that a command names."""
     keys: Iterable[bytes]
-    if name in SHARDED_CHANNELS:
-        keys = args[1:2] if name == "spublish" else args[1:]
+    if "shard_channels" in route.command.flags:
+        keys = args[1:2] if "publishes" in route.command.flags else args[1:]
     else:
         words = carried(args) or args
         command = find(words[0])

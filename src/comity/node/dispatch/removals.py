@@ -4,21 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from comity.store.command_table import TABLE
+from comity.store.command_table import TABLE, names_with
 from comity.store.commands.transactions import contained
 
-# fmt: off
-REMOVALS = frozenset({
-    b"DEL", b"UNLINK", b"GETDEL", b"FLUSHALL", b"FLUSHDB",
-    b"EXPIRE", b"EXPIREAT", b"PEXPIRE", b"PEXPIREAT",
-    b"HDEL", b"HEXPIRE", b"HEXPIREAT", b"HPEXPIRE", b"HPEXPIREAT",
-    b"LPOP", b"RPOP", b"LMPOP", b"BLPOP", b"BRPOP", b"BLMPOP", b"LREM", b"LTRIM",
-    b"SPOP", b"SREM",
-    b"ZPOPMAX", b"ZPOPMIN", b"ZMPOP", b"BZPOPMAX", b"BZPOPMIN", b"BZMPOP",
-    b"ZREM", b"ZREMRANGEBYLEX", b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE",
-    b"XACK", b"XDEL", b"XTRIM",
-})
-# fmt: on
+REMOVALS = names_with("removes")
 
 
 def only_removes(args: list[bytes]) -> bool:

@@ -28,13 +28,13 @@ from comity.node.txn.coordinator import CONTENDED, TxnCoordinator
 from comity.node.txn.model import Txn, TxnParticipant
 from comity.node.txn.read_only import ReadOnlyTxns
 from comity.replica import LINEARIZABLE
-from comity.store.command_table import keys_of
+from comity.store.command_table import keys_of, names_with
 from comity.store.commands import excerpts, migration, two_phase
 from comity.store.scripts.effects import Read
 from comity.store.scripts.fetched_keys import FetchedKeys, run_on
 from comity.store.scripts.overlay import Overlay
 
-PUBLISHING = frozenset({b"PUBLISH", b"SPUBLISH"})
+PUBLISHING = names_with("publishes")
 MOST_ROUNDS = 100
 """So often are further keys brought for one command."""
 TOO_MANY_ROUNDS = (

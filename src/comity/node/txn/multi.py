@@ -32,23 +32,6 @@ from comity.store.commands.two_phase import versions_in
 from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import Overlay
 
-IMMEDIATE = frozenset(
-    {
-        "client",
-        "command",
-        "config",
-        "echo",
-        "info",
-        "ping",
-        "publish",
-        "select",
-        "spublish",
-        "time",
-        "unwatch",
-    }
-)
-"""Commands that this node answers itself, in a transaction too."""
-
 ARGUMENT_BYTES = 50
 """What an argument takes in memory beside its own bytes."""
 
@@ -115,9 +98,9 @@ class MultiExec(Commands):
             reply = resp.error("ERR MULTI calls can not be nested")
         elif route.name == "watch":
             reply = resp.error("ERR WATCH inside MULTI is not allowed")
-        elif route.name in ("quit", "reset"):
+        elif "skips_multi" in route.command.flags:
             reply = self.own(connection, route, args)
-        elif route.kind == HERE and route.name not in IMMEDIATE:
+        elif route.kind == HERE and "in_multi" not in route.command.flags:
             connection.queued_error = True
             reply = resp.error("ERR Command not allowed inside a transaction")
         else:

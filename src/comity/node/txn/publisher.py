@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from comity.formats import resp
 from comity.node.clients.command_info import CommandIndex, CommandInfo
 from comity.node.clients.connection import Connection
+from comity.node.groups.internal_requests import anonymous_session
 
 
 class ScriptPublisher:
@@ -18,7 +18,7 @@ class ScriptPublisher:
         self._routes = routes
         self._run_local = run_local
         # The node is the sender: the script's client may have disconnected by now.
-        self._sender = Connection(-1, "", resp.RequestParser(), 0)
+        self._sender = anonymous_session()
 
     def publish(self, args: list[bytes]) -> None:
         """Run one deferred PUBLISH or SPUBLISH command and discard its reply."""

@@ -20,7 +20,7 @@ from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.dispatch.local import Commands, Handler, always
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.internal_requests import anonymous_session, submit
+from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
@@ -52,8 +52,6 @@ ELSEWHERE = (
     b"key in KEYS\r\n"
 )
 
-HERE_TOO = frozenset({b"ECHO", b"PING", b"SELECT", b"TIME"})
-"""Commands of a script that this node answers itself."""
 NOWHERE_YET = {b"WAIT": b":0\r\n", b"WAITAOF": b"*2\r\n:0\r\n:0\r\n"}
 """On how many nodes is what a script has done, while it runs."""
 
@@ -206,7 +204,7 @@ class ScriptExecutor(Commands):
             if guarded and (refused := access.refusal_within(connection, command, words)) is not None:
                 return refused
             name = command.name
-            if name in HERE_TOO:
+            if "in_script" in command.flags:
                 return self.own(connection, self.gate.routes.by_name[name], words) or resp.OK
             if name in NOWHERE_YET:
                 return NOWHERE_YET[name]

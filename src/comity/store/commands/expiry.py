@@ -117,20 +117,20 @@ def persist(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 COMMANDS = (
     command(
-        "EXPIRE key seconds [NX|XX|GT|LT]", -3, "write fast", expire, "generic", "1.0.0",
+        "EXPIRE key seconds [NX|XX|GT|LT]", -3, "write fast removes", expire, "generic", "1.0.0",
         "Set a key's time to live, in seconds", key=ONE_KEY, access=UPDATE, slow_on=LARGE_VALUE,
     ),
     command(
-        "PEXPIRE key milliseconds [NX|XX|GT|LT]", -3, "write fast", pexpire, "generic", "2.6.0",
+        "PEXPIRE key milliseconds [NX|XX|GT|LT]", -3, "write fast removes", pexpire, "generic", "2.6.0",
         "Set a key's time to live, in milliseconds", key=ONE_KEY, access=UPDATE, slow_on=LARGE_VALUE,
     ),
     command(
-        "EXPIREAT key unix-time-seconds [NX|XX|GT|LT]", -3, "write fast", expireat, "generic",
+        "EXPIREAT key unix-time-seconds [NX|XX|GT|LT]", -3, "write fast removes", expireat, "generic",
         "1.2.0", "Set a key's expiration time, in Unix seconds", key=ONE_KEY, access=UPDATE,
         slow_on=LARGE_VALUE,
     ),
     command(
-        "PEXPIREAT key unix-time-milliseconds [NX|XX|GT|LT]", -3, "write fast", pexpireat,
+        "PEXPIREAT key unix-time-milliseconds [NX|XX|GT|LT]", -3, "write fast removes", pexpireat,
         "generic", "2.6.0", "Set a key's expiration time, in Unix milliseconds", key=ONE_KEY, access=UPDATE,
         slow_on=LARGE_VALUE,
     ),

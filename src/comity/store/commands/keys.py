@@ -224,17 +224,17 @@ def flushall(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 COMMANDS = (
     command(
-        "DEL key...", -2, "write", delete, "generic", "1.0.0",
+        "DEL key...", -2, "write removes per_key", delete, "generic", "1.0.0",
         "Delete keys", key=ALL_KEYS, access=REMOVE,
         complexity="O(N) in the number of keys", tips=f"{BY_KEY} {SUM}",
     ),
     command(
-        "UNLINK key...", -2, "write fast", delete, "generic", "4.0.0",
+        "UNLINK key...", -2, "write fast removes per_key", delete, "generic", "4.0.0",
         "Delete keys; the same as DEL", key=ALL_KEYS, access=REMOVE,
         complexity="O(N) in the number of keys", tips=f"{BY_KEY} {SUM}",
     ),
     command(
-        "EXISTS key...", -2, "readonly fast", exists, "generic", "1.0.0",
+        "EXISTS key...", -2, "readonly fast per_key", exists, "generic", "1.0.0",
         "Count the keys that exist", key=ALL_KEYS, access=LOOK,
         complexity="O(N) in the number of keys", tips=f"{BY_KEY} {SUM}",
     ),
@@ -243,7 +243,7 @@ COMMANDS = (
         "Return the type of a value", key=ONE_KEY, access=LOOK,
     ),
     command(
-        "TOUCH key...", -2, "readonly fast", exists, "generic", "3.2.1",
+        "TOUCH key...", -2, "readonly fast per_key", exists, "generic", "3.2.1",
         "Count the keys that exist",
         key=ALL_KEYS, access=LOOK, complexity="O(N) in the number of keys", tips=f"{BY_KEY} {SUM}",
     ),
@@ -282,12 +282,12 @@ COMMANDS = (
         tips=f"{EACH_SHARD} {SUM}",
     ),
     command(
-        "FLUSHALL [ASYNC|SYNC]", -1, "write dangerous", flushall, "server", "1.0.0",
+        "FLUSHALL [ASYNC|SYNC]", -1, "write dangerous removes", flushall, "server", "1.0.0",
         "Delete all keys of the default keyspace; space is reclaimed in the background",
         tips=f"{EACH_SHARD} {ALL_SUCCEED}",
     ),
     command(
-        "FLUSHDB [ASYNC|SYNC]", -1, "write dangerous", flushall, "server", "1.0.0",
+        "FLUSHDB [ASYNC|SYNC]", -1, "write dangerous removes", flushall, "server", "1.0.0",
         "Same as FLUSHALL, because there is only one database", tips=f"{EACH_SHARD} {ALL_SUCCEED}",
     ),
 )

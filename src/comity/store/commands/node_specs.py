@@ -246,44 +246,47 @@ _PUBSUB_SUBCOMMANDS = (
 
 COMMANDS = (
     command(
-        "PING [message]", -1, "connection fast", ping, "connection", "1.0.0",
+        "PING [message]", -1, "connection fast in_script in_multi in_subscribe no_acl_lease",
+        ping, "connection", "1.0.0",
         "Return PONG, or the message", tips=f"{EACH_SHARD} {ALL_SUCCEED}",
     ),
     command(
-        "ECHO message", 2, "connection loading stale fast", echo, "connection", "1.0.0",
+        "ECHO message", 2, "connection loading stale fast in_script in_multi no_acl_lease",
+        echo, "connection", "1.0.0",
         "Return the message",
     ),
     command(
-        "TIME", 1, "connection loading stale fast", elsewhere, "server", "2.6.0",
+        "TIME", 1, "connection loading stale fast in_script in_multi", elsewhere, "server", "2.6.0",
         "Return this node's time, in seconds and microseconds", tips=_UNSTABLE,
     ),
     command(
-        "HELLO [protover [AUTH username password] [SETNAME clientname]]", -1, _ENTRY,
+        "HELLO [protover [AUTH username password] [SETNAME clientname]]", -1, f"{_ENTRY} secret",
         elsewhere, "connection", "6.0.0", "Choose the protocol version",
     ),
     command(
-        "SELECT index", 2, "connection loading stale fast", select, "connection", "1.0.0",
+        "SELECT index", 2, "connection loading stale fast in_script in_multi", select, "connection", "1.0.0",
         "Select a database; only database 0 exists",
     ),
     command(
-        "QUIT", -1, _ENTRY, elsewhere, "connection", "1.0.0", "Close the connection",
+        "QUIT", -1, f"{_ENTRY} skips_multi in_subscribe",
+        elsewhere, "connection", "1.0.0", "Close the connection",
     ),
     command(
-        "RESET", 1, _ENTRY, elsewhere, "connection", "6.2.0",
+        "RESET", 1, f"{_ENTRY} skips_multi in_subscribe", elsewhere, "connection", "6.2.0",
         "Reset the connection to its initial state",
     ),
     command(
-        "COMMAND", -1, f"connection {_QUIET}", elsewhere, "server", "2.8.13",
+        "COMMAND", -1, f"connection {_QUIET} in_multi", elsewhere, "server", "2.8.13",
         "Describe all commands", complexity="O(N) in the number of commands",
         tips="nondeterministic_output_order", subcommands=_COMMAND_SUBCOMMANDS,
     ),
     command(
-        "CLIENT", -2, "connection", client, "connection", "2.4.0",
+        "CLIENT", -2, "connection in_multi", client, "connection", "2.4.0",
         "Manage client connections", complexity="depends on the subcommand",
         subcommands=_CLIENT_SUBCOMMANDS,
     ),
     command(
-        "CONFIG", -2, "connection", elsewhere, "server", "2.0.0",
+        "CONFIG", -2, "connection in_multi", elsewhere, "server", "2.0.0",
         "Read and change settings", complexity="depends on the subcommand", subcommands=_CONFIG_SUBCOMMANDS,
     ),
     command(
@@ -384,36 +387,42 @@ COMMANDS = (
         complexity="depends on the subcommand", subcommands=_SCRIPT_SUBCOMMANDS,
     ),
     command(
-        "SUBSCRIBE channel...", -2, _LISTENING, elsewhere, "pubsub", "2.0.0", "Subscribe to channels",
+        "SUBSCRIBE channel...", -2, f"{_LISTENING} in_subscribe",
+        elsewhere, "pubsub", "2.0.0", "Subscribe to channels",
         complexity="O(N) in the channels",
     ),
     command(
-        "UNSUBSCRIBE [channel...]", -1, _LISTENING, elsewhere, "pubsub", "2.0.0",
+        "UNSUBSCRIBE [channel...]", -1, f"{_LISTENING} in_subscribe", elsewhere, "pubsub", "2.0.0",
         "Unsubscribe from the given channels, or from all", complexity="O(N) in the channels",
     ),
     command(
-        "PSUBSCRIBE pattern...", -2, _LISTENING, elsewhere, "pubsub", "2.0.0",
+        "PSUBSCRIBE pattern...", -2, f"{_LISTENING} in_subscribe", elsewhere, "pubsub", "2.0.0",
         "Subscribe to the channels that match patterns", complexity="O(N) in the patterns",
     ),
     command(
-        "PUNSUBSCRIBE [pattern...]", -1, _LISTENING, elsewhere, "pubsub", "2.0.0",
+        "PUNSUBSCRIBE [pattern...]", -1, f"{_LISTENING} in_subscribe", elsewhere, "pubsub", "2.0.0",
         "Unsubscribe from the given patterns, or from all", complexity="O(N) in the patterns",
     ),
     command(
-        "SSUBSCRIBE channel...", -2, _LISTENING, elsewhere, "pubsub", "7.0.0", "Subscribe to shard channels",
+        "SSUBSCRIBE channel...", -2, f"{_LISTENING} in_subscribe shard_channels",
+        elsewhere, "pubsub", "7.0.0", "Subscribe to shard channels",
         complexity="O(N) in the channels",
     ),
     command(
-        "SUNSUBSCRIBE [channel...]", -1, _LISTENING, elsewhere, "pubsub", "7.0.0",
+        "SUNSUBSCRIBE [channel...]", -1, f"{_LISTENING} in_subscribe shard_channels",
+        elsewhere, "pubsub", "7.0.0",
         "Unsubscribe from the given shard channels, or from all", complexity="O(N) in the channels",
     ),
     command(
-        "PUBLISH channel message", 3, "connection pubsub loading stale fast", elsewhere, "pubsub", "2.0.0",
+        "PUBLISH channel message", 3, "connection pubsub loading stale fast publishes in_multi",
+        elsewhere, "pubsub", "2.0.0",
         "Publish a message on all nodes, and return the number of receivers on this node",
         complexity="O(N+M), N subscribers and M patterns",
     ),
     command(
-        "SPUBLISH channel message", 3, "connection pubsub loading stale fast", elsewhere, "pubsub", "7.0.0",
+        "SPUBLISH channel message", 3,
+        "connection pubsub loading stale fast publishes in_multi shard_channels",
+        elsewhere, "pubsub", "7.0.0",
         "Publish a message to a shard channel, and return the number of receivers on this node",
         complexity="O(N) in the subscribers",
     ),
@@ -427,7 +436,7 @@ COMMANDS = (
         subcommands=_FUNCTION_SUBCOMMANDS,
     ),
     command(
-        "INFO [section]...", -1, f"connection {_QUIET} dangerous", elsewhere, "server",
+        "INFO [section]...", -1, f"connection {_QUIET} dangerous in_multi", elsewhere, "server",
         "1.0.0", "Return information and statistics about this node",
         tips=f"{_UNSTABLE} {EACH_SHARD} response_policy:special",
     ),

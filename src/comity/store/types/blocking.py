@@ -121,12 +121,12 @@ _MOVE = ("RW access delete", "RW insert")
 _SEVERAL = (1, -2, 1)
 COMMANDS = (
     command(
-        "BLPOP key... timeout", -3, "write blocking", blpop, "list", "2.0.0",
+        "BLPOP key... timeout", -3, "write blocking removes", blpop, "list", "2.0.0",
         "Blocking variant of LPOP", key=_SEVERAL, access=_POP,
         complexity="O(N) in the number of keys", waits=-1,
     ),
     command(
-        "BRPOP key... timeout", -3, "write blocking", brpop, "list", "2.0.0",
+        "BRPOP key... timeout", -3, "write blocking removes", brpop, "list", "2.0.0",
         "Blocking variant of RPOP", key=_SEVERAL, access=_POP,
         complexity="O(N) in the number of keys", waits=-1,
     ),
@@ -143,22 +143,24 @@ COMMANDS = (
         access=_MOVE, waits=-1,
     ),
     command(
-        "BLMPOP timeout numkeys key... {LEFT|RIGHT} [COUNT count]", -5, "write blocking movablekeys", blmpop,
+        "BLMPOP timeout numkeys key... {LEFT|RIGHT} [COUNT count]", -5, "write blocking movablekeys removes",
+        blmpop,
         "list", "7.0.0", "Blocking variant of LMPOP", counted=2,
         access=_POP, complexity="O(N+M), N keys and M elements", waits=1,
     ),
     command(
-        "BZPOPMIN key... timeout", -3, "write fast blocking", bzpopmin, "sorted-set", "5.0.0",
+        "BZPOPMIN key... timeout", -3, "write fast blocking removes", bzpopmin, "sorted-set", "5.0.0",
         "Blocking variant of ZPOPMIN", key=_SEVERAL, access=_POP,
         complexity="O(log N) in the size of the set", waits=-1,
     ),
     command(
-        "BZPOPMAX key... timeout", -3, "write fast blocking", bzpopmax, "sorted-set", "5.0.0",
+        "BZPOPMAX key... timeout", -3, "write fast blocking removes", bzpopmax, "sorted-set", "5.0.0",
         "Blocking variant of ZPOPMAX", key=_SEVERAL, access=_POP,
         complexity="O(log N) in the size of the set", waits=-1,
     ),
     command(
-        "BZMPOP timeout numkeys key... {MIN|MAX} [COUNT count]", -5, "write blocking movablekeys", bzmpop,
+        "BZMPOP timeout numkeys key... {MIN|MAX} [COUNT count]", -5, "write blocking movablekeys removes",
+        bzmpop,
         "sorted-set", "7.0.0", "Blocking variant of ZMPOP",
         counted=2, access=_POP, complexity="O(K + M log N), K keys and M members", waits=1,
     ),

@@ -148,7 +148,9 @@ def hpexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _setting(name: str, time: str, apply: Apply, summary: str) -> Command:
     usage = f"{name} key {time} [NX|XX|GT|LT] FIELDS numfields field..."
-    return command(usage, -6, "write fast", apply, "hash", "7.4.0", summary, key=ONE_KEY, access=UPDATE)
+    return command(
+        usage, -6, "write fast removes", apply, "hash", "7.4.0", summary, key=ONE_KEY, access=UPDATE
+    )
 
 
 def _asking(

@@ -221,7 +221,7 @@ COMMANDS = (
         complexity="O(N) in the number of fields given",
     ),
     command(
-        "HDEL key field...", -3, "write fast", hdel, "hash", "2.0.0", "Remove fields of a hash",
+        "HDEL key field...", -3, "write fast removes", hdel, "hash", "2.0.0", "Remove fields of a hash",
         key=ONE_KEY, access=("RW delete",), complexity="O(N) in the number of fields given",
     ),
     command(

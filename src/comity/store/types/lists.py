@@ -348,12 +348,12 @@ COMMANDS = (
         complexity="O(N) in the number of elements given",
     ),
     command(
-        "LPOP key [count]", -2, "write fast", lpop, "list", "1.0.0",
+        "LPOP key [count]", -2, "write fast removes", lpop, "list", "1.0.0",
         "Remove and return the first elements of a list",
         key=ONE_KEY, access=("RW access delete",), complexity="O(N) in the count",
     ),
     command(
-        "RPOP key [count]", -2, "write fast", rpop, "list", "1.0.0",
+        "RPOP key [count]", -2, "write fast removes", rpop, "list", "1.0.0",
         "Remove and return the last elements of a list",
         key=ONE_KEY, access=("RW access delete",), complexity="O(N) in the count",
     ),
@@ -376,12 +376,12 @@ COMMANDS = (
         complexity="O(log N + M), M the elements listed",
     ),
     command(
-        "LTRIM key start end", 4, "write", ltrim, "list", "1.0.0",
+        "LTRIM key start end", 4, "write removes", ltrim, "list", "1.0.0",
         "Trim a list to a range", key=ONE_KEY, access=("RW delete",),
         complexity="O(N) in the elements removed",
     ),
     command(
-        "LREM key count element", 4, "write", lrem, "list", "1.0.0",
+        "LREM key count element", 4, "write removes", lrem, "list", "1.0.0",
         "Remove the elements that equal a value", key=ONE_KEY, access=("RW delete",),
         complexity="O(N) in the length of the list", slow_on=LONG,
     ),
@@ -407,7 +407,8 @@ COMMANDS = (
         access=("RW access delete", "RW insert"),
     ),
     command(
-        "LMPOP numkeys key... {LEFT|RIGHT} [COUNT count]", -4, "write movablekeys", lmpop, "list", "7.0.0",
+        "LMPOP numkeys key... {LEFT|RIGHT} [COUNT count]", -4, "write movablekeys removes",
+        lmpop, "list", "7.0.0",
         "Pop elements from the first non-empty list", counted=1, access=("RW access delete",),
         complexity="O(N+M), N keys and M elements",
     ),

@@ -262,7 +262,7 @@ COMMANDS = (
         key=ONE_KEY, access=ADD, complexity="O(N) in the number of members given",
     ),
     command(
-        "SREM key member...", -3, "write fast", srem, "set", "1.0.0", "Remove members from a set",
+        "SREM key member...", -3, "write fast removes", srem, "set", "1.0.0", "Remove members from a set",
         key=ONE_KEY, access=("RW delete",), complexity="O(N) in the number of members given",
     ),
     command(
@@ -289,7 +289,7 @@ COMMANDS = (
         tips="nondeterministic_output",
     ),
     command(
-        "SPOP key [count]", -2, "write fast", spop, "set", "1.0.0",
+        "SPOP key [count]", -2, "write fast removes", spop, "set", "1.0.0",
         "Remove and return random members of a set", key=ONE_KEY, access=("RW access delete",),
         complexity="O(N) in the count", tips="nondeterministic_output",
     ),

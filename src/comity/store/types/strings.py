@@ -356,13 +356,13 @@ def _decimal(text: bytes) -> long_double.Value | None:
 # fmt: off
 COMMANDS = (
     command(
-        "GET key", 2, "readonly fast", get, "string", "1.0.0", "Return the value of a key",
+        "GET key", 2, "readonly fast basic", get, "string", "1.0.0", "Return the value of a key",
         key=ONE_KEY, access=READ,
     ),
     command(
         "SET key value [NX|XX] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|"
         "PXAT unix-time-milliseconds|KEEPTTL]",
-        -3, "write denyoom", set_, "string", "1.0.0",
+        -3, "write denyoom basic", set_, "string", "1.0.0",
         "Set the value of a key, with an optional condition and time to live",
         key=ONE_KEY, access=("RW access update variable_flags",),
     ),
@@ -383,7 +383,7 @@ COMMANDS = (
         "Set the value of a key and return the old value", key=ONE_KEY, access=CHANGE,
     ),
     command(
-        "GETDEL key", 2, "write fast", getdel, "string", "6.2.0",
+        "GETDEL key", 2, "write fast removes", getdel, "string", "6.2.0",
         "Return the value of a key and delete the key", key=ONE_KEY, access=("RW access delete",),
     ),
     command(
@@ -393,12 +393,12 @@ COMMANDS = (
         slow_on=LARGE_VALUE + ", when the time to live changes",
     ),
     command(
-        "MGET key...", -2, "readonly fast", mget, "string", "1.0.0",
+        "MGET key...", -2, "readonly fast per_key", mget, "string", "1.0.0",
         "Return the values of several keys", key=ALL_KEYS, access=READ,
         complexity="O(N) in the number of keys", tips=BY_KEY,
     ),
     command(
-        "MSET {key value}...", -3, "write denyoom", mset, "string", "1.0.1",
+        "MSET {key value}...", -3, "write denyoom per_key", mset, "string", "1.0.1",
         "Set several keys atomically", key=PAIRS, access=OVERWRITE,
         complexity="O(N) in the number of keys", tips=f"{BY_KEY} {ALL_SUCCEED}",
     ),

@@ -68,13 +68,8 @@ MOST_MARKS, MARKED_NS = 100, 1_000_000_000
 IN_ORDER = frozenset({SEQUENTIAL, CAUSAL, SESSION})
 """Levels at which what a session does later is not seen before what it did earlier, whatever the keys."""
 
-PLAIN = frozenset({"get", "set"})
-"""Possible wherever there are registers, without options."""
-
-SUMS = frozenset({"del", "unlink", "exists", "touch"})
 ONE_BY_ONE = {"mget": b"GET", "mset": b"SET"}
-SEVERAL = SUMS | ONE_BY_ONE.keys()
-"""Commands on several keys that mean something key by key."""
+"""The single-key form of each `per_key` command that has a different name."""
 
 TOO_MUCH = "ERR the reply would exceed %d bytes: request fewer keys at a time"
 NOT_READ = (
@@ -164,11 +159,11 @@ class KeyedReplica(KeyedReplicaBase):
         error = self.semantics.too_large(args, keys, self._holds)
         if error and not (run.connection.importing and self._takes_over(error, args)):
             return error
-        if route.name in PLAIN and len(args) <= 3:
+        if "basic" in route.command.flags and len(args) <= 3:
             return None
         reason = self.semantics.refusal(self.protocol.atomic, args)
         if reason is None and len(keys) != 1:
-            if route.name not in SEVERAL:
+            if "per_key" not in route.command.flags:
                 reason = "it accesses several keys, and this mode replicates each key separately"
             elif run.level == LINEARIZABLE:
                 reason = "it would not be atomic on several keys; send one command per key"

@@ -205,34 +205,35 @@ COMMANDS = (
         "Increment the score of a member", key=ONE_KEY, access=CHANGE, complexity=_LOG,
     ),
     command(
-        "ZREM key member...", -3, "write fast", zrem, "sorted-set", "1.2.0",
+        "ZREM key member...", -3, "write fast removes", zrem, "sorted-set", "1.2.0",
         "Remove members from a sorted set", key=ONE_KEY, access=("RW delete",), complexity=_LOG,
     ),
     command(
-        "ZREMRANGEBYRANK key start end", 4, "write", zremrangebyrank, "sorted-set", "2.0.0",
+        "ZREMRANGEBYRANK key start end", 4, "write removes", zremrangebyrank, "sorted-set", "2.0.0",
         "Remove the members between two ranks", key=ONE_KEY, access=("RW delete",), complexity=_RANGE,
     ),
     command(
-        "ZREMRANGEBYSCORE key min max", 4, "write", zremrangebyscore, "sorted-set", "1.2.0",
+        "ZREMRANGEBYSCORE key min max", 4, "write removes", zremrangebyscore, "sorted-set", "1.2.0",
         "Remove the members between two scores", key=ONE_KEY, access=("RW delete",), complexity=_RANGE,
     ),
     command(
-        "ZREMRANGEBYLEX key min max", 4, "write", zremrangebylex, "sorted-set", "2.8.9",
+        "ZREMRANGEBYLEX key min max", 4, "write removes", zremrangebylex, "sorted-set", "2.8.9",
         "Remove the members in a lexicographical range", key=ONE_KEY,
         access=("RW delete",), complexity=_RANGE,
     ),
     command(
-        "ZPOPMIN key [count]", -2, "write fast", zpopmin, "sorted-set", "5.0.0",
+        "ZPOPMIN key [count]", -2, "write fast removes", zpopmin, "sorted-set", "5.0.0",
         "Remove and return the members with the lowest scores", key=ONE_KEY, access=("RW access delete",),
         complexity=_RANGE,
     ),
     command(
-        "ZPOPMAX key [count]", -2, "write fast", zpopmax, "sorted-set", "5.0.0",
+        "ZPOPMAX key [count]", -2, "write fast removes", zpopmax, "sorted-set", "5.0.0",
         "Remove and return the members with the highest scores", key=ONE_KEY, access=("RW access delete",),
         complexity=_RANGE,
     ),
     command(
-        "ZMPOP numkeys key... {MIN|MAX} [COUNT count]", -4, "write movablekeys", zmpop, "sorted-set", "7.0.0",
+        "ZMPOP numkeys key... {MIN|MAX} [COUNT count]", -4, "write movablekeys removes",
+        zmpop, "sorted-set", "7.0.0",
         "Pop members from the first non-empty sorted set", counted=1, access=("RW access delete",),
         complexity=_RANGE,
     ),

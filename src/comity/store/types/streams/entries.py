@@ -331,12 +331,13 @@ COMMANDS = (
         access=UPDATE, complexity=_LOG, tips="nondeterministic_output",
     ),
     command(
-        "XTRIM key {MAXLEN|MINID} [=|~] threshold [LIMIT count]", -4, "write", xtrim, "stream", "5.0.0",
+        "XTRIM key {MAXLEN|MINID} [=|~] threshold [LIMIT count]", -4, "write removes",
+        xtrim, "stream", "5.0.0",
         "Remove the oldest entries of a stream", key=ONE_KEY, access=("RW delete",),
         complexity="O(N) in the entries removed", tips="nondeterministic_output",
     ),
     command(
-        "XDEL key id...", -3, "write fast", xdel, "stream", "5.0.0", "Remove entries of a stream",
+        "XDEL key id...", -3, "write fast removes", xdel, "stream", "5.0.0", "Remove entries of a stream",
         key=ONE_KEY, access=("RW delete",), complexity=_LOG,
     ),
     command(

@@ -229,7 +229,7 @@ def _due(
 _EACH = "O(log N) for each ID"
 COMMANDS = (
     command(
-        "XACK key group id...", -4, "write fast", xack, "stream", "5.0.0",
+        "XACK key group id...", -4, "write fast removes", xack, "stream", "5.0.0",
         "Acknowledge entries for a consumer group", key=ONE_KEY, access=UPDATE, complexity=_EACH,
     ),
     command(
