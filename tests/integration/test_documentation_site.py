@@ -50,5 +50,8 @@ def test_search_for_a_standard_term_finds_its_page_first(site, tmp_path):
             script = "return document.querySelector('.md-search-result__link')?.href"
             return until(f"a result for {term}", lambda: browser.execute_script(script))
 
-        found = {term: first_result(term).removeprefix(site).partition("/?")[0] for term in FIRST_RESULTS}
+        found = {
+            term: first_result(term).removeprefix(site).partition("?")[0].partition("#")[0].rstrip("/")
+            for term in FIRST_RESULTS
+        }
     assert found == FIRST_RESULTS

@@ -102,7 +102,7 @@ def test_what_a_keyspace_cannot_give_is_refused_on_creation_with_the_reason(node
             *("KEYSPACE", "CREATE", "x", "REPLICATION", "quorum", "CONSISTENCY", "session"),
             *("OPTION", "r", "1", "OPTION", "w", "1"),
         )
-    with pytest.raises(redis.ResponseError, match=r"0 replicas"):
+    with pytest.raises(redis.ResponseError, match=r"REPLICAS must be at least 1"):
         client.execute_command("KEYSPACE", "CREATE", "x", "REPLICATION", "quorum", "REPLICAS", "0")
 
 

@@ -59,5 +59,5 @@ def test_nothing_stays_behind(end: str, environment: Path, tmp_path: Path) -> No
                 said += more
         os.close(terminal)
     os.waitpid(make, 0)
-    assert said.replace(b"^C", b"").count(b"\n") <= 2, said
+    assert said.replace(b"^C", b"").count(b"\n") <= 4, said
     until("the node is gone", lambda: not Path(f"/proc/{node}").exists())

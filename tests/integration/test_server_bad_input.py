@@ -254,7 +254,9 @@ def test_a_flag_that_cannot_be(
 def test_a_gateway_without_a_cluster_says_what_it_lacks(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    refused_at_once(capsys, ["--data", str(tmp_path / "none"), "--gateway"], ("no cluster", "--members"))
+    refused_at_once(
+        capsys, ["--data", str(tmp_path / "none"), "--gateway"], ("requires a cluster", "--members")
+    )
     assert not (tmp_path / "none").exists()
 
 

@@ -117,7 +117,7 @@ def test_what_it_declares_it_takes_and_answers_are_bounded(engine: Engine, space
 
 
 def test_an_engine_that_lacks_what_is_needed_is_refused_by_name() -> None:
-    with pytest.raises(Rejected, match="lacks compare-and-set and two keys at once"):
+    with pytest.raises(Rejected, match="does not support compare-and-set and two-key transactions"):
         SimulatedEngine.abilities._replace(compare_and_set=False, keys_at_once=1).check()
 
 

@@ -128,7 +128,7 @@ def test_what_an_engine_cannot_honour_is_refused_by_name(cluster: Cluster, name:
     ("words", "said"),
     [
         ("", "the external backend needs a URL"),
-        ("URL tikv://host", "no driver for tikv://; there are: etcd, postgresql"),
+        ("URL tikv://host", "no driver for tikv://; available drivers: etcd, postgresql"),
         ("URL etcd://127.0.0.1:1", "nothing was done"),
         ("URL postgresql://127.0.0.1:1/x", "nothing was done"),
         ("URL postgresql://me:secret@host/x", "contains a password"),
