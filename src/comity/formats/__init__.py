@@ -1,10 +1,8 @@
-"""Bytes <-> objects: what clients, peers and disks are given, and what comes back from them.
+"""Wire and disk formats: encoders and parsers for clients, peers and files.
 
-`resp` writes replies and `requests` reads commands; `frames` and `handshake` are what nodes say to one
-another; `wal` and `snapshots` are what is kept. Everything read here may be damaged or hostile: a function
-returns a whole value or raises one of `errors`, and allocates no more than it was sent. Nothing here knows
-what a value is for.
+`resp` encodes replies and `requests` parses commands. `frames` and `handshake` are the peer protocol. `wal`
+and `snapshots` are the storage formats. All input may be corrupt or hostile: a parser returns a complete
+value or raises one of `errors`, and allocates memory only in proportion to the bytes received.
 
-Bytes that are on a disk, or that an older node sends, stay readable: change a format by a new version of
-it.
+Stored data and messages from older nodes must stay readable, so change a format only by adding a version.
 """

@@ -1,22 +1,22 @@
-"""Typed errors of every format: what was wrong, where, and what to do."""
+"""Errors raised for malformed wire and disk data."""
 
 from __future__ import annotations
 
 
 class FormatError(ValueError):
-    """Bytes that are not of their format."""
+    """Data that does not conform to its format."""
 
 
 class ProtocolError(FormatError):
-    """A request that is not RESP; the text is Redis's own."""
+    """A malformed RESP request. The message matches that of Redis."""
 
 
 class FrameError(FormatError):
-    """A peer's stream that is not comity's; the link cannot go on."""
+    """Malformed data or a rejected handshake on a peer connection, which must then be closed."""
 
 
 class CorruptLog(FormatError):
-    """Damage inside the write-ahead log, where no torn write can reach."""
+    """Corruption in the write-ahead log that a torn final write cannot explain."""
 
     def __init__(self, name: str, offset: int, reason: str) -> None:
         self.name = name
@@ -29,8 +29,8 @@ class CorruptLog(FormatError):
 
 
 class CutLog(CorruptLog):
-    """The write-ahead log ends before something that was durable."""
+    """A write-ahead log that ends before data that was known to be durable."""
 
 
 class CorruptSnapshot(FormatError):
-    """A snapshot chunk that is not what its sender wrote."""
+    """A snapshot chunk that fails its checksum or cannot be decoded."""

@@ -1,4 +1,4 @@
-"""What peers send one another once a link stands: frames of messages, each frame with a checksum.
+"""Framing on established peer connections: each frame is a checksummed batch of messages.
 
 ====== ======= ===============================================================
 offset size    field, integers big-endian
@@ -8,11 +8,11 @@ offset size    field, integers big-endian
 8      length  body: msgpack, an array of [group, kind, message bytes]
 ====== ======= ===============================================================
 
-A message that would keep others waiting for long goes in parts, each in a frame of its own: a message of the
+To avoid head-of-line blocking, a large message is split into parts, one per frame. A part is a message of the
 same group and of kind `PART_KIND`, whose bytes are a msgpack array of [kind, offset, size, bytes]. Other
 frames may come between them, but no parts of another message.
 
-How a link begins is in `comity.formats.handshake`.
+The connection handshake is in `comity.formats.handshake`.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from comity.formats.parts import Parts
 HEADER_BYTES = 8
 MAX_FRAME_BYTES = 64 << 20
 MAX_MESSAGES = 0xFFFF
-"""Of one frame: more of them, however small, would take long and much memory to read."""
+"""The limit per frame. More messages, however small, would take too much time and memory to decode."""
 
 PART_KIND = 251
 PART_BYTES = 1 << 20
 
 _LONG_ARRAY = b"\xdd"
-"""How msgpack begins an array of more messages than that."""
+"""The msgpack marker of an array with more than `MAX_MESSAGES` elements."""
 
 APART_BYTES = 1 << 16
-"""So long a message is not copied into its frame, nor out of it. msgpack has its length in 4 bytes."""
+"""Messages this long are framed and parsed without copying. Their msgpack length field has 4 bytes."""
 
 _HEADER = struct.Struct(">II")
 _encode = msgspec.msgpack.Encoder().encode
@@ -53,13 +53,13 @@ _decode_long = cast("_Decode", msgspec.msgpack.Decoder(list[tuple[int, int, memo
 
 
 def encode_frame(messages: Sequence[Message]) -> bytes:
-    """The bytes of one frame."""
+    """Encode messages as one frame."""
     body = _encode(messages)
     return _HEADER.pack(len(body), crc32c(body)) + body
 
 
 def frame_pieces(messages: Sequence[Message]) -> Sequence[bytes | memoryview]:
-    """The same bytes, the last message apart where it is long."""
+    """Encode a frame as buffers for a vectored write, without copying the last message if it is large."""
     last = messages[-1][2]
     if len(last) < APART_BYTES:
         return (encode_frame(messages),)
@@ -72,7 +72,7 @@ Natural = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class _Part(msgspec.Struct, frozen=True, array_like=True):
-    """Of a message of `size` bytes those from `offset`."""
+    """One part of a split message of `size` bytes, starting at `offset`."""
 
     kind: Natural
     offset: Natural
@@ -84,7 +84,7 @@ _decode_part = msgspec.msgpack.Decoder(_Part).decode
 
 
 def encode_parts(message: Message) -> Iterator[bytes]:
-    """The frames of a message that is too large for one."""
+    """Split a large message into parts and yield one frame for each."""
     group, kind, body = message
     whole = memoryview(body)
     for offset in range(0, len(body), PART_BYTES):
@@ -93,14 +93,15 @@ def encode_parts(message: Message) -> Iterator[bytes]:
 
 
 class Joiner:
-    """Puts the messages of a link together again that came in parts. most_bytes: of one."""
+    """Reassembles the split messages of one peer connection, each of at most `max_bytes`."""
 
     def __init__(self, most_bytes: int) -> None:
         self._parts = Parts(most_bytes)
 
     def join(self, frame: list[Message]) -> list[Message]:
-        """The messages that are whole now: those of the frame, or the one whose last part it holds.
-        Raises `FrameError`."""
+        """Return the messages that this frame contains or completes. Raise `FrameError` for an
+        invalid part.
+        """
         if len(frame) != 1 or frame[0][1] != PART_KIND:
             return frame
         group, _, body = frame[0]
@@ -113,7 +114,7 @@ class Joiner:
 
 
 class FrameParser:
-    """A peer's stream -> frames. After an error it takes nothing more."""
+    """An incremental parser for the frames of a peer connection. It rejects all input after an error."""
 
     def __init__(self, max_frame_bytes: int = MAX_FRAME_BYTES) -> None:
         self.max_frame_bytes = max_frame_bytes
@@ -123,7 +124,7 @@ class FrameParser:
         self._failed = False
 
     def feed(self, data: bytes) -> list[list[Message]]:
-        """The frames completed by these bytes. Raises `FrameError`, and again ever after."""
+        """Return the frames that `data` completes. After raising `FrameError` once, always raise it."""
         if self._failed:
             raise FrameError("the stream was closed after an earlier error")
         self._parts.append(data)
@@ -170,5 +171,5 @@ class FrameParser:
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of a frame not complete yet."""
+        """The buffered bytes of an incomplete frame."""
         return self._have

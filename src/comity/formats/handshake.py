@@ -1,11 +1,12 @@
-"""How a link between peers begins: each frame holds one small message of group 0.
+"""The peer handshake, with mutual challenge-response authentication. Each
+frame holds one small message of group 0.
 
     dialler   hello                                              -> listener
     dialler   <-                        challenge                   listener
     dialler   proof: HMAC-SHA256(key, "dialler", both messages)  -> listener
     dialler   <-  proof: HMAC-SHA256(key, "listener", both messages)  listener
 
-A node without a key sends an empty proof. The listener may refuse at any time, with the reason.
+A node without a key sends an empty proof. The listener may reject the connection at any time, with a reason.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from comity.formats.versions import UNTOLD, Formats
 
 PROTOCOL_VERSION = 2
 HANDSHAKE_BYTES = 1 << 10
-"""No frame is longer before a link is proved."""
+"""The frame size limit until a connection is authenticated."""
 NONCE_BYTES = 16
 
 HELLO_KIND = 255
@@ -31,14 +32,14 @@ PROOF_KIND = 253
 REFUSAL_KIND = 252
 
 PROVED_OF_HELLO, PROVED_OF_CHALLENGE = 9, 4
-"""So many fields of these messages are part of what is proved."""
+"""The number of leading fields of each message that the HMAC covers."""
 
 DIALLER = b"comity dialler"
 LISTENER = b"comity listener"
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Who dials."""
+    """The first handshake message, which identifies the connecting node."""
 
     version: int = PROTOCOL_VERSION
     cluster: str
@@ -47,32 +48,32 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     peer: str = ""
     redis: str = ""
     directory: str = ""
-    """The name of its data directory, if it has one."""
+    """The identifier of the sender's data directory, if it has one."""
     nonce: bytes = b""
-    """Never used before."""
+    """A random value that is never reused."""
     asks: bytes = b""
-    """The nonce of another hello, to learn whether the listener has sent it; "" where nothing is asked."""
+    """The nonce of another hello, to verify that the listener sent it. Empty if there is no such query."""
     formats: Formats = UNTOLD
-    """Which the dialler reads."""
+    """The cluster formats that the connecting node can read."""
     invitation: str = ""
-    """With which a node joins, see `comity.node.control.join_tokens`."""
+    """The join token of a new node; see `comity.node.control.join_tokens`."""
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Who listens."""
+    """The listener's response to a `Hello`."""
 
     node: int
     nonce: bytes
     keyed: bool
-    """Whether it has the cluster's key, and wants to see it."""
+    """Whether the listener has the cluster key and requires proof of it."""
     sent: bool = False
-    """Whether it has sent the hello that it was asked about."""
+    """Whether the listener sent the hello whose nonce is in `Hello.asks`."""
     formats: Formats = UNTOLD
-    """Which the listener reads."""
+    """The cluster formats that the listener can read."""
 
 
 class _Opening(msgspec.Struct, frozen=True, array_like=True):
-    """What every version of a hello begins with."""
+    """The prefix that all versions of `Hello` share."""
 
     version: int
 
@@ -88,29 +89,29 @@ _refusal = msgspec.msgpack.Decoder(str)
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """The frame that opens a link."""
+    """Encode the frame that opens a peer connection."""
     return encode_frame([(0, HELLO_KIND, _encode(hello))])
 
 
 def encode_challenge(challenge: Challenge) -> bytes:
-    """The listener's answer."""
+    """Encode the listener's challenge as a frame."""
     return encode_frame([(0, CHALLENGE_KIND, _encode(challenge))])
 
 
 def encode_proof(proof: bytes) -> bytes:
-    """The frame of either's proof."""
+    """Encode either side's HMAC proof as a frame."""
     return encode_frame([(0, PROOF_KIND, _encode(proof))])
 
 
 def encode_refusal(reason: str) -> bytes:
-    """The listener's last word."""
+    """Encode the frame with which the listener rejects a connection."""
     return encode_frame([(0, REFUSAL_KIND, _encode(reason[: HANDSHAKE_BYTES // 4]))])
 
 
 def prove(key: bytes, role: bytes, hello: Hello, challenge: Challenge) -> bytes:
-    """What only a node with the key can say, in this role (`DIALLER` or `LISTENER`) on this link.
+    """Return the HMAC that proves knowledge of `key` for this handshake, in the role `DIALLER` or `LISTENER`.
 
-    What comes after the first fields is no part of it: nodes older than format 2 do not know that.
+    Only the leading fields are covered, because nodes older than format 2 do not know the later ones.
     """
     said = msgspec.structs.astuple(hello)[:PROVED_OF_HELLO]
     answered = msgspec.structs.astuple(challenge)[:PROVED_OF_CHALLENGE]
@@ -118,7 +119,7 @@ def prove(key: bytes, role: bytes, hello: Hello, challenge: Challenge) -> bytes:
 
 
 def decode_hello(frame: Sequence[Message]) -> Hello:
-    """The hello in a first frame. Raises `FrameError` where it is not one."""
+    """Decode a connection's first frame. Raise `FrameError` unless it is a hello of this protocol version."""
     body = _only(frame, HELLO_KIND, "the peer did not start with a handshake; is this a comity peer port?")
     version = _read(_opening, body, "hello").version
     if version != PROTOCOL_VERSION:
@@ -130,19 +131,21 @@ def decode_hello(frame: Sequence[Message]) -> Hello:
 
 
 def decode_challenge(frame: Sequence[Message]) -> Challenge:
-    """The listener's answer to a hello. Raises `FrameError`: the reason where it refuses."""
+    """Decode the listener's challenge. Raise `FrameError` if it is malformed or a rejection."""
     return _read(
         _challenge, _only(frame, CHALLENGE_KIND, "the peer did not answer the handshake"), "challenge"
     )
 
 
 def decode_proof(frame: Sequence[Message]) -> bytes:
-    """The other's proof, empty where it has no key. Raises `FrameError`: the reason where it refuses."""
+    """Decode the peer's proof, which is empty without a key. Raise `FrameError` if malformed or a
+    rejection.
+    """
     return _read(_proof, _only(frame, PROOF_KIND, "the peer did not authenticate"), "proof")
 
 
 def decode_refusal(frame: Sequence[Message]) -> str:
-    """Why the listener refuses, "" where the frame says something else."""
+    """Return the reason in a rejection frame, or an empty string for any other frame."""
     if len(frame) != 1 or frame[0][:2] != (0, REFUSAL_KIND):
         return ""
     return _read(_refusal, frame[0][2], "refusal")

@@ -1,4 +1,4 @@
-"""Inline commands: a line of words, for people with telnet, quoted as Redis quotes them."""
+"""Inline commands: one line of space-separated arguments, as typed in telnet, with Redis's quoting."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _UNBALANCED = "Protocol error: unbalanced quotes in request"
 
 
 def split_inline(line: bytes) -> list[bytes]:
-    r"""The words of a line, without its line end; what follows a NUL does not count.
+    r"""Split a line, given without its line ending, into arguments. Text after a NUL is ignored.
 
-    "..." knows \n \r \t \b \a \xhh and \ before any other byte; '...' knows only \'.
+    Double quotes support \n \r \t \b \a \xhh and \ before any other byte; single quotes only \'.
     Raises `ProtocolError` for unbalanced quotes.
     """
     line = line.partition(b"\0")[0]
@@ -35,7 +35,9 @@ def split_inline(line: bytes) -> list[bytes]:
 
 
 def _word(line: bytes, position: int) -> tuple[bytes, int]:
-    """The word at position and where it ends; a quote may open in its middle, and closes it."""
+    """Return the argument at `position` and its end. A quote may open mid-argument, and must end the
+    argument.
+    """
     word = bytearray()
     while position < len(line):
         byte = line[position]
@@ -52,7 +54,9 @@ def _word(line: bytes, position: int) -> tuple[bytes, int]:
 
 
 def _quoted(line: bytes, position: int, quote: int, word: bytearray) -> int:
-    """Append what stands between quotes to word; returns where the closing quote ends."""
+    """Append the unescaped content of a quoted string to `word`, and return the position after its closing
+    quote.
+    """
     while position < len(line):
         byte = line[position]
         if byte == quote:

@@ -1,4 +1,4 @@
-"""Bytes that come in parts: a value in a snapshot, a message between peers."""
+"""Reassembly of large snapshot values and peer messages that were split into parts."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from comity.formats.errors import FormatError
 
 
 class Parts:
-    """The parts of one whole after the other, kept until the last of it has come.
+    """Reassembles one split message at a time from its parts, which must arrive in order.
 
-    most_bytes: of a whole. missing: bytes that the present one lacks, 0 between two.
+    `max_bytes` limits the size of a message. `missing` is the bytes still expected, or 0 between messages.
     """
 
     __slots__ = ("_parts", "_received", "missing", "most_bytes")
@@ -20,9 +20,9 @@ class Parts:
         self._parts: list[bytes] = []
 
     def add(self, offset: int, size: int, data: bytes) -> bytes | None:
-        """The part at `offset` of a whole of `size` bytes; the whole once this was the last of it.
+        """Add the part at `offset` of a `size`-byte message, and return the message once it is complete.
 
-        Raises `FormatError` where it does not follow the part before, or cannot be.
+        Raise `FormatError` if the part is out of order or has an invalid size.
         """
         if not self.missing:
             if size > self.most_bytes:

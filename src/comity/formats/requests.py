@@ -1,13 +1,12 @@
-"""Bytes of a client -> commands: RESP arrays of strings, and inline commands.
+"""Parses a client's byte stream into commands: RESP arrays of bulk strings, and inline commands.
 
-Three readers, one meaning. A chunk that is one short request is cut at its line ends: that its headers name
-the lengths of what lies between leaves no other reading. Where a chunk is whole arrays, short and nothing
-odd, hiredis reads it; it keeps nothing from one chunk to the next. Everything else is walked by hand, header
-by header, in a buffer that holds exactly the bytes of the one command that is not complete, so that a count
-or a length takes no memory before the bytes it announces have come.
+Three paths give the same result. A chunk with one short request is split at its line ends, and its headers
+are checked against the lengths. A chunk of complete, ordinary arrays goes to hiredis, which keeps no state
+between chunks. Anything else is parsed header by header in Python, buffering only the incomplete command, so
+a declared count or length takes no memory before its bytes arrive.
 
-hiredis was made for replies. It reserves memory for counts before their elements come, and takes
-types for strings and arrays that are none in a request; chunks that may hold such are walked by hand.
+hiredis was written for replies: it preallocates for declared counts and accepts types that are invalid in a
+request. Chunks that may contain these take the Python path.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from comity.formats.errors import ProtocolError
 from comity.formats.inline import split_inline
 
 LONGEST_STRING_BYTES = 512 << 20
-"""What Redis takes: only a longer one is refused in its words."""
+"""Redis's limit on a bulk string. Only longer strings are rejected with Redis's own error text."""
 LINE_BYTES = 64 << 10
 """The longest header or inline command (Redis: PROTO_INLINE_MAX_SIZE)."""
 
@@ -29,28 +28,28 @@ _COUNT = re.compile(rb"\*(0|-?[1-9][0-9]{0,18})\r.", re.DOTALL).match
 _LENGTH = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r.", re.DOTALL).match
 _LEAST_COUNT = -(2**63)
 _LEAST_ARGUMENT_BYTES = len(b"$0\r\n\r\n")
-# Lines that hiredis reads as a string or an array though they are neither in a request, where they are lines.
+# Type markers that hiredis reads as strings or arrays at a line start, but that are invalid in a request.
 _FOREIGN = re.compile(rb"\n[+=(>~|%]").search
 _FOREIGN_COUNT = re.compile(rb"\n[>~|%]\d\d").search
 _PLUS, _EQUALS, _PARENTHESIS, _GREATER, _TILDE, _BAR, _PERCENT = b"+=(>~|%"
-# hiredis reserves 8 bytes for each element a count announces, and arrays can be nested without end. So from
-# two digits on counts are added up: in whole requests they are backed by bytes.
+# hiredis preallocates 8 bytes per declared element, and arrays can nest without limit. So counts of two or
+# more digits are summed and checked against the size of the chunk.
 _COUNT_DIGITS = 2
-# Joining is the fastest way to find out that all are bytes, while what it copies is small.
+# While the data is small, joining is the fastest way to check that all elements are bytes.
 _join = b"".join
 _CHEAP_TO_JOIN = 64 << 10
 _LONG_BYTES = 4 << 10
 _SHORT_BYTES = 512
 _SHORT = {6: b"*2", 8: b"*3"}
-"""Lines of a request of two words, or three -> the first of them."""
+"""Maps the line count of a request with two or three arguments to its expected array header."""
 _LENGTHS = [b"$%d" % size for size in range(_SHORT_BYTES)]
 
 
 class RequestParser:
-    """Commands out of a stream, in order; the first error ends it.
+    """An incremental parser of client commands, which stops at the first error.
 
-    max_request_bytes: of one command as sent, headers included. max_arguments: of one command.
-    error: set once the stream is malformed, after the commands before it were handed out.
+    `max_request_bytes` (including headers) and `max_arguments` limit each command. `error` is set once the
+    stream is malformed; the commands before that point are still returned.
     """
 
     __slots__ = (
@@ -74,37 +73,37 @@ class RequestParser:
         self.max_arguments = max_arguments
         self.error: ProtocolError | None = None
         self.stranger = False
-        """Whether the limits are as low as they are for nobody knows who sends this."""
+        """Whether the reduced limits for unauthenticated clients apply, which changes the error texts."""
         self._short_bytes = min(_SHORT_BYTES, max_request_bytes + 1) if max_arguments > 2 else 0
         self._reader = hiredis.Reader()
         # Every count over the limit has as many digits as the limit, or more.
         digits = min(_COUNT_DIGITS, len(str(max_arguments)))
         self._large_count = re.compile(rb"\*" + rb"\d" * digits).search
         self._large_counts = re.compile(rb"\*(\d{%d,19})" % digits).findall
-        # The bytes of the command that is not complete, and how far it was walked:
+        # The bytes of the incomplete command, and the parser's progress in it.
         self._buffer = bytearray()
-        self._needed = 0  # nothing can be done before the buffer holds this many
-        self._position = 0  # where its next header begins; 0: at its beginning
-        self._searched = 0  # up to here that header was searched for its end
-        self._missing = 0  # arguments not complete
+        self._needed = 0  # Parsing cannot continue until the buffer has this many bytes.
+        self._position = 0  # The offset of the next header, or 0 at the start of the command.
+        self._searched = 0  # The offset up to which that header was searched for its line end.
+        self._missing = 0  # The number of arguments still to read.
 
     def limit(self, max_request_bytes: int, max_arguments: int, *, stranger: bool) -> None:
-        """Other limits from now on; both may be 10 at the least."""
+        """Change the request limits. Both must be at least 10."""
         self.max_request_bytes, self.max_arguments, self.stranger = max_request_bytes, max_arguments, stranger
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes held of a command that is not complete: at most `max_request_bytes` and one line."""
+        """The buffered bytes of an incomplete command: at most `max_request_bytes` plus one line."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> list[list[bytes]]:
-        """The commands these bytes complete, possibly none. Never raises; see `error`."""
+        """Return the commands that `data` completes. Malformed input sets `error` instead of raising."""
         if len(data) < self._short_bytes and not self._buffer and self.error is None:
             lines = data.split(b"\r\n")
             if lines[0] == _SHORT.get(len(lines)) and not lines[-1]:
                 words = lines[2::2]
                 if lines[1:-1:2] == [_LENGTHS[len(word)] for word in words]:
-                    return [words]  # Nearly every request is such.
+                    return [words]  # The common case.
         commands: list[list[bytes]] = []
         easy = data and data[-1] == _NEWLINE and not self._buffer and not _begins_long(data)
         if easy and self._whole(data, commands):
@@ -114,20 +113,22 @@ class RequestParser:
                 while data:
                     data = self._carefully(data, commands)
             except ProtocolError as error:
-                # Its frames would keep the buffer.
+                # The traceback would keep the buffer alive.
                 self.error = error.with_traceback(None)
                 self._buffer = bytearray()
         return commands
 
-    # -- whole arrays, by hiredis
+    # -- fast path: complete arrays, parsed by hiredis
 
     def _whole(self, data: bytes, commands: list[list[bytes]]) -> bool:
-        """Read whole arrays into commands, which is empty; False, and nothing done, for anything else."""
+        """Parse complete arrays into the empty list `commands`. For other input, return False and leave it
+        empty.
+        """
         if data[0] != _ARRAY or len(data) > self.max_request_bytes or self.error is not None:
             return False
         if self._large_count(data) is not None and not self._backed(data):
             return False
-        # Single bytes are looked for first, and as numbers, because that costs next to nothing.
+        # Testing for single bytes as integers is nearly free, so do that before the regular expression.
         foreign = (
             _PLUS in data
             or _EQUALS in data
@@ -156,20 +157,22 @@ class RequestParser:
                 command = gets()
         except (hiredis.ProtocolError, TypeError):
             pass
-        # The reader may be in the middle of something; the walk begins where it began.
+        # The reader may hold partial input. Replace it, and let the slow path start over.
         self._reader = hiredis.Reader()
         commands.clear()
         return False
 
     def _backed(self, data: bytes) -> bool:
-        """Whether all counts in data are within the limit and their arguments can all be in data."""
+        """Return True if every array count in `data` is within the limit and small enough to fit in
+        `data`.
+        """
         counts = [int(count) for count in self._large_counts(data)]
         return max(counts) <= self.max_arguments and sum(counts) * _LEAST_ARGUMENT_BYTES <= len(data)
 
-    # -- anything, by hand
+    # -- slow path: any input, parsed in Python
 
     def _carefully(self, data: bytes, commands: list[list[bytes]]) -> bytes:
-        """Read what comes first; what is left to be read."""
+        """Parse a prefix of `data` into `commands`, and return the unparsed rest."""
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed:
@@ -186,7 +189,7 @@ class RequestParser:
                 self._buffer += data
                 return b""
             return data[end:]
-        # The last array of a chunk is often cut; what stands before it is whole.
+        # A chunk often ends in a partial array. The arrays before it can take the fast path.
         start = data.rfind(b"\r\n*") + 2
         whole: list[list[bytes]] = []
         if start > 2 and self._whole(data[:start], whole):
@@ -202,7 +205,7 @@ class RequestParser:
         return b""
 
     def _one(self, buffer: bytes | bytearray, start: int, commands: list[list[bytes]]) -> int:
-        """Read the command at start. Where it ends, or -1 if it is not complete."""
+        """Parse the command at `start`, and return its end offset, or -1 if it is incomplete."""
         if buffer[start] == _ARRAY:
             return self._array(buffer, start, commands)
         end = self._line_end(buffer, start, start, b"\n", "too big inline request")
@@ -215,7 +218,7 @@ class RequestParser:
         if words:
             first = words[0].lower()
             if first == b"post" or first.startswith(b"host:"):
-                # Any web page can have a browser send text to this port, as the body of a request.
+                # Block cross-protocol attacks: a web page can make a browser POST commands to this port.
                 raise _error("the request is HTTP, and this is a Redis port")
             commands.append(words)
         return end + 1
@@ -270,7 +273,9 @@ class RequestParser:
         return position
 
     def _no_header(self, buffer: bytes | bytearray, start: int, position: int) -> int:
-        """-1 if the header at position is not complete. Raises what is wrong with it otherwise."""
+        """Return -1 if the header at `position` is incomplete, and otherwise raise the matching protocol
+        error.
+        """
         first = position == start
         if position - start != self._position:
             self._position = self._searched = position - start
@@ -286,7 +291,9 @@ class RequestParser:
         raise _error("invalid bulk length")
 
     def _line_end(self, buffer: bytes | bytearray, start: int, line: int, stop: bytes, complaint: str) -> int:
-        """Where the line's last byte is, -1 if it has not come. Raises for a line too long."""
+        """Return the offset of the line terminator, or -1 if it has not arrived. Raise if the line is too
+        long.
+        """
         end = buffer.find(stop, start + self._searched)
         until = len(buffer) if end < 0 else end
         if until - line > LINE_BYTES:
@@ -299,7 +306,9 @@ class RequestParser:
 
 
 def _begins_long(data: bytes) -> bool:
-    """Whether the first command is so long that to walk over it costs less than to look at every byte."""
+    """Return True if the first command is so long that skipping by headers is cheaper than scanning its
+    bytes.
+    """
     return len(data) > _LONG_BYTES and data.find(b"\r\n*", 0, _LONG_BYTES) < 0
 
 
@@ -315,7 +324,7 @@ def _only_bytes(command: list[bytes]) -> None:
 
 
 def _encoded(commands: list[list[bytes]]) -> bytes:
-    """Commands as arrays of strings."""
+    """Encode commands as RESP arrays of bulk strings."""
     parts: list[bytes] = []
     for command in commands:
         parts.append(b"*%d\r\n" % len(command))
@@ -324,7 +333,7 @@ def _encoded(commands: list[list[bytes]]) -> bytes:
 
 
 def _arguments(buffer: bytes | bytearray) -> list[bytes]:
-    """The strings of the array at the beginning of buffer, which is there whole and was walked."""
+    """Extract the arguments of the complete, already validated array at the start of `buffer`."""
     header = _COUNT(buffer)
     assert header is not None
     position = header.end()

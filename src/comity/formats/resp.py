@@ -1,4 +1,4 @@
-"""RESP2 and RESP3: replies as bytes, requests by `RequestParser`.
+"""Encoders for RESP2 and RESP3 replies. `RequestParser` parses requests.
 
 Specification: https://redis.io/docs/latest/develop/reference/protocol-spec/
 """
@@ -13,60 +13,62 @@ _INTEGERS = [b":%d\r\n" % number for number in range(1024)]
 
 
 def simple(text: str) -> bytes:
-    """A status."""
+    """Encode a simple string (status) reply."""
     return b"+%b\r\n" % text.encode()
 
 
 def error(text: str) -> bytes:
-    """An error."""
+    """Encode an error reply, replacing line breaks with spaces."""
     return b"-%b\r\n" % text.replace("\r", " ").replace("\n", " ").encode("utf-8", "surrogateescape")
 
 
 def integer(number: int) -> bytes:
-    """An integer."""
+    """Encode an integer reply."""
     return _INTEGERS[number] if 0 <= number < 1024 else b":%d\r\n" % number
 
 
 def bulk(data: bytes) -> bytes:
-    """A string."""
+    """Encode a bulk string reply."""
     return b"$%d\r\n%b\r\n" % (len(data), data)
 
 
 def null(protocol: int) -> bytes:
-    """No value."""
+    """Return the null reply, which is a null bulk string in RESP2."""
     return b"$-1\r\n" if protocol == 2 else b"_\r\n"
 
 
 def null_array(protocol: int) -> bytes:
-    """No array."""
+    """Return the null reply, which is a null array in RESP2."""
     return b"*-1\r\n" if protocol == 2 else b"_\r\n"
 
 
 def array(items: list[bytes]) -> bytes:
-    """An array of encoded items."""
+    """Encode an array of already encoded items."""
     return b"*%d\r\n" % len(items) + b"".join(items)
 
 
 def mapping(pairs: list[tuple[bytes, bytes]], protocol: int) -> bytes:
-    """A map, or in RESP2 a flat array."""
+    """Encode already encoded pairs as a RESP3 map or a flat RESP2 array."""
     body = b"".join(part for pair in pairs for part in pair)
     return (b"*%d\r\n" % (2 * len(pairs)) if protocol == 2 else b"%%%d\r\n" % len(pairs)) + body
 
 
 def verbatim(text: bytes, protocol: int) -> bytes:
-    """Text for people."""
+    """Encode human-readable text as a RESP3 verbatim string or a RESP2 bulk string."""
     return bulk(text) if protocol == 2 else b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text)
 
 
 def page(text: str, protocol: int) -> bytes:
-    """Lines for people, which redis-cli prints as lines: in RESP2 it escapes a string of several."""
+    """Encode multi-line text so that redis-cli prints it as lines. In RESP2, it would escape a bulk
+    string.
+    """
     if protocol == 2:
         return array([simple(line) for line in text.splitlines()])
     return verbatim(text.encode(), protocol)
 
 
 def double(number: float, protocol: int) -> bytes:
-    """A float: a double in RESP3, a string in RESP2."""
+    """Encode a float as a RESP3 double or a RESP2 bulk string."""
     if number != number:  # noqa: PLR0124
         text = b"nan"
     elif number in (float("inf"), float("-inf")):
@@ -77,19 +79,19 @@ def double(number: float, protocol: int) -> bytes:
 
 
 def boolean(value: bool, protocol: int) -> bytes:
-    """A truth value: 1 or 0 in RESP2."""
+    """Encode a RESP3 boolean, or 1 or 0 in RESP2."""
     if protocol == 2:
         return integer(int(value))
     return b"#t\r\n" if value else b"#f\r\n"
 
 
 def members(items: list[bytes], protocol: int) -> bytes:
-    """A set of encoded items, in RESP2 an array."""
+    """Encode already encoded items as a RESP3 set or a RESP2 array."""
     return (b"*%d\r\n" if protocol == 2 else b"~%d\r\n") % len(items) + b"".join(items)
 
 
 def push(items: list[bytes]) -> bytes:
-    """An out-of-band message (RESP3 only)."""
+    """Encode an out-of-band push message (RESP3 only)."""
     return b">%d\r\n" % len(items) + b"".join(items)
 
 

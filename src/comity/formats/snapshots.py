@@ -1,4 +1,4 @@
-"""A piece of a snapshot: key-value pairs, or a part of one value that is too large for a piece.
+"""The snapshot chunk format: key-value pairs, or one part of a value that is too large for a chunk.
 
 ====== ======= =====================================================================
 offset size    field, integers big-endian
@@ -30,7 +30,7 @@ Natural = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
-    """Of the value of `key`, which has `size` bytes, those from `offset`."""
+    """One part of the `size`-byte value of `key`, starting at `offset`."""
 
     key: bytes
     data: bytes
@@ -45,12 +45,12 @@ _decode_part = msgspec.msgpack.Decoder(Part).decode
 
 
 def encode_chunk(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """The bytes of a piece with whole values."""
+    """Encode a chunk of complete key-value pairs."""
     return _sealed(WHOLE, _encode(pairs))
 
 
 def encode_part(part: Part) -> bytes:
-    """The bytes of a piece with a part of a value."""
+    """Encode a chunk that holds one part of a large value."""
     return _sealed(PART, _encode(part))
 
 
@@ -59,7 +59,7 @@ def _sealed(version: int, body: bytes) -> bytes:
 
 
 def decode_chunk(data: bytes) -> tuple[Pairs, Part | None]:
-    """The pairs of a piece, or the part of a value that it is. Raises `CorruptSnapshot`."""
+    """Decode a chunk into (pairs, None) or ([], part). Raise `CorruptSnapshot` if it is invalid."""
     if len(data) < _HEADER.size:
         raise CorruptSnapshot(f"a snapshot chunk of {len(data)} bytes is too short")
     version, checksum = _HEADER.unpack_from(data)

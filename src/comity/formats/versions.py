@@ -1,27 +1,26 @@
-"""The format of a cluster: one number for how its nodes write log, state, snapshots and messages.
+"""The cluster format version: one number that covers the log, stored state, snapshots and messages.
 
 ====== =============================================================================
 format what is new in it
 ====== =============================================================================
-1      everything, as it began
-2      a value's record tells its type, and is 8 bytes shorter where it never expires
-3      values with elements: hashes, lists, sets, sorted sets; and their commands
-4      keyspaces in shards, and moves of keys from one group to another
-5      transactions over several groups
-6      the history of settings, and exceptions from them for single nodes
-7      keyspaces in other engines
+1      the initial format
+2      a value's record includes its type, and is 8 bytes shorter where it never expires
+3      collections (hashes, lists, sets, sorted sets) and their commands
+4      sharded keyspaces, and key migration between groups
+5      cross-shard transactions
+6      the history of settings, and per-node overrides
+7      keyspaces in external backends
 8      each log entry names its format, so that a command can change and older entries replay as before;
        digests for CLIENT ONCE, directory names in the catalogue, clock checks, edits of large collections
 ====== =============================================================================
 
-A node reads several formats and writes one: the one that the control group has in force. The cluster goes on
-to the next when an upgrade is finalized (`comity.node.control.cluster_version`). What is written
-tells its format
-once, in the first record of a segment of the log and in the meta record of a state or a snapshot; nodes
-tell which ones they read when a link begins. So no single record or message has to tell.
+A node reads several formats and writes one: the one that is active in the metadata group. The cluster
+advances when an upgrade is finalized (`comity.node.control.cluster_version`). The format is recorded once per
+WAL segment and in the meta record of a state or snapshot, and peers exchange their supported range in the
+handshake. So individual records and messages need no version.
 
-A new format gets a line above and the next number in `READ`. Fields may be added to the end of a message or
-a record without one, where a node that does not know them can do without.
+A new format gets a line above and the next number in `SUPPORTED`. Fields may be appended to a message or
+record without a new format, provided that nodes that do not know them can ignore them.
 """
 
 from __future__ import annotations
@@ -41,11 +40,11 @@ WITH_ENGINES = 7
 WITH_ENTRY_FORMATS = 8
 
 ONCE_FINAL = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
-"""Said of what came with a format that is not in force."""
+"""The error text for a feature whose format is not active yet."""
 
 
 class Formats(NamedTuple):
-    """The formats that a node reads, from the oldest to the newest."""
+    """The inclusive range of cluster formats that a node can read."""
 
     oldest: int
     newest: int
@@ -55,11 +54,11 @@ class Formats(NamedTuple):
         return f"formats {oldest} to {self.newest}" if self.newest > oldest else f"format {self.newest}"
 
     def include(self, number: int) -> bool:
-        """Whether a node that reads these can read what is written in that one."""
+        """Return True if format `number` is in this range."""
         return self.oldest <= number <= self.newest
 
     def objection(self, number: int, what: str, reader: str = "this version of comity") -> str:
-        """Why a reader of these cannot read what has that one, and what to do about it; "" where it can."""
+        """Return why `reader` cannot read `what` in format `number` and how to fix that, or "" if it can."""
         if self.include(number):
             return ""
         needed = "a newer version" if number > self.newest else "an intermediate version"
@@ -67,7 +66,7 @@ class Formats(NamedTuple):
 
 
 READ = Formats(FIRST, 8)
-"""What this version of comity reads."""
+"""The formats that this version of comity can read."""
 
 UNTOLD = Formats(FIRST, FIRST)
-"""What a node reads that does not tell: it is older than format 2."""
+"""The formats assumed for a peer that announces none, because it predates format 2."""

@@ -1,4 +1,4 @@
-"""The write-ahead log: segments of frames, and how a torn end is told from damage.
+"""The write-ahead log: segments of frames, and how a torn tail is distinguished from corruption.
 
 A segment is a file named after the sequence of its first frame, `%020d.wal`. A frame is all records
 that became durable together:
@@ -14,18 +14,18 @@ offset size    field, integers big-endian
 24     length  body
 ====== ======= =================================================
 
-The body is msgpack, an array of [group, index, data], or that sealed (its first byte is 0xc1 then, see
-`comity.security.ciphers`), and after it one byte 0xf0 + m. Every byte of
-what is before it is XORed with m * 0x11. m is the smallest for which the body has no run of 512 zeros, or
+The body is msgpack, an array of [group, index, data], possibly encrypted (then its first byte is 0xc1, see
+`comity.security.ciphers`), followed by a trailer byte 0xf0 + m. Every byte before
+the trailer is XORed with m * 0x11. m is the smallest for which the body has no run of 512 zeros, or
 0 if there is none. So a block of 512 bytes that is all zeros, or the part of one in which a body
 ends, was never written.
 
 A frame is written only after the one before it is durable. So at a crash at most the last frame of
-the last segment is incomplete, and everything else that does not verify is damage:
+the last segment is incomplete, and everything else that does not verify is corruption:
 
-- bytes that do not verify, with a later frame that verifies behind them: damage;
-- the last frame cut short by the end of the file, or with a block never written: torn, and cut;
-- the last frame complete and not verifying: damage.
+- bytes that do not verify, followed by a frame that does: corruption;
+- the last frame cut short by the end of the file, or with a block never written: torn, and truncated;
+- the last frame complete and not verifying: corruption.
 """
 
 from __future__ import annotations
@@ -53,18 +53,18 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[int, int, bytes]]).decode
 
 _SEALED = 0xC1
-"""The first byte of a body that was sealed; msgpack never writes it."""
+"""The first byte of an encrypted body. msgpack never produces it."""
 
 LogRecord = tuple[int, int, bytes]
 """(group, log index or 0, data)."""
 
 
 Convert = Callable[[bytes, bytes], bytes]
-"""Seals, or opens, bytes that belong to a place."""
+"""Encrypts or decrypts its first argument, with the second as associated data."""
 
 
 class LogFrame(msgspec.Struct, frozen=True):
-    """A frame read back: its sequence, its offset in the segment, its records in order."""
+    """A decoded WAL frame, with its byte offset in the segment."""
 
     sequence: int
     offset: int
@@ -72,22 +72,22 @@ class LogFrame(msgspec.Struct, frozen=True):
 
 
 class Scan(msgspec.Struct, frozen=True):
-    """A segment read back."""
+    """The result of reading one WAL segment."""
 
     frames: list[LogFrame]
     valid_bytes: int
-    """Up to where it is whole."""
+    """The length of the segment's valid prefix."""
     torn_bytes: int
-    """What follows, to be cut."""
+    """The length of the torn tail, which should be truncated."""
 
 
 def segment_name(sequence: int) -> str:
-    """The file name of the segment whose first frame has that sequence."""
+    """Return the file name of the segment whose first frame has `sequence`."""
     return f"{sequence:020d}{SUFFIX}"
 
 
 def first_sequence(name: str) -> int:
-    """The inverse. Raises `CorruptLog` for a name that is not a segment's."""
+    """Return the first sequence from a segment's file name. Raise `CorruptLog` if the name is invalid."""
     digits = name.removesuffix(SUFFIX)
     if len(digits) != 20 or not (digits.isascii() and digits.isdigit()) or not name.endswith(SUFFIX):
         raise CorruptLog(name, 0, "the file name is not a valid log segment name")
@@ -95,8 +95,9 @@ def first_sequence(name: str) -> int:
 
 
 def encode_frame(sequence: int, records: Sequence[LogRecord], seal: Convert | None = None) -> bytes:
-    """The bytes of one frame. Raises `ValueError` for records that are too much for one. seal: has only who
-    has the key read them."""
+    """Encode records as one frame, encrypted by `encrypt` if given. Raise `ValueError` if they are
+    too large.
+    """
     body = _encode(records)
     if seal is not None:
         body = seal(body, _place(sequence))
@@ -119,11 +120,10 @@ def _place(sequence: int) -> bytes:
 
 
 def scan(name: str, data: bytes, expected: int | None, is_last: bool, unseal: Convert | None = None) -> Scan:
-    """Read a segment.
+    """Read and verify a segment. Raise `CorruptLog` with the file name and offset of any corruption.
 
-    expected: the sequence its first frame must have, None for the oldest segment.
-    is_last: only the last segment may end in a torn frame. unseal: reads what was sealed.
-    Raises `CorruptLog` with the name and the offset of what does not verify.
+    `expected` is the sequence of its first frame, or None for the oldest segment. Only the last segment
+    (`is_last`) may end in a torn frame. `decrypt` decrypts encrypted frames.
     """
     sequence = first_sequence(name)
     if expected is not None and sequence != expected:
@@ -159,7 +159,7 @@ def scan(name: str, data: bytes, expected: int | None, is_last: bool, unseal: Co
 
 
 def _header_at(data: bytes, offset: int) -> tuple[int, int, int] | None:
-    """(body length, sequence, body checksum) of the header at offset; None where there is none."""
+    """Return (body length, sequence, body checksum) of the header at `offset`, or None if it is invalid."""
     head = data[offset : offset + HEADER_BYTES]
     if len(head) < HEADER_BYTES or _CRC.unpack_from(head, 20)[0] != crc32c(head[:20]):
         return None
@@ -178,7 +178,7 @@ def _records(name: str, offset: int, sequence: int, body: bytes, unseal: Convert
                 raise ValueError("they are encrypted, and this node has no encryption key")
             plain = unseal(bytes(plain), _place(sequence))
         return _decode(plain)
-    except ValueError as error:  # Those of msgspec are, too.
+    except ValueError as error:  # This includes msgspec's errors.
         raise CorruptLog(
             name, offset, f"the checksum is valid but the records cannot be read: {error}"
         ) from error
@@ -187,9 +187,9 @@ def _records(name: str, offset: int, sequence: int, body: bytes, unseal: Convert
 def _judge(
     name: str, data: bytes, offset: int, sequence: int, behind: int, reason: str, torn: bool, is_last: bool
 ) -> None:
-    """Return if the frame at offset may be a torn end; raise if it is damage.
+    """Raise `CorruptLog` unless the invalid frame at `offset` can be a torn tail.
 
-    behind: from where on later frames may begin.
+    `behind` is the first offset at which a later frame could start.
     """
     if not is_last:
         raise CorruptLog(name, offset, f"{reason}, and later segments exist")
@@ -201,14 +201,14 @@ def _judge(
 
 
 def _later_frame(data: bytes, offset: int, sequence: int, start: int) -> int | None:
-    """Where a whole frame that was written after this sequence begins, at or behind start."""
+    """Return the offset of a valid frame later than `sequence`, searching from `start`, or None."""
     position = data.find(MAGIC, start)
     while position != -1:
         header = _header_at(data, position)
         if header is not None:
             length, later, checksum = header
             body = data[position + HEADER_BYTES : position + HEADER_BYTES + length]
-            # No more frames lie between than there is room for.
+            # Its sequence can exceed ours only by the number of headers that fit in between.
             between = (position - offset) // HEADER_BYTES
             if sequence < later <= sequence + between and len(body) == length and crc32c(body) == checksum:
                 return position
@@ -217,11 +217,11 @@ def _later_frame(data: bytes, offset: int, sequence: int, start: int) -> int | N
 
 
 def _header_torn(data: bytes, offset: int, sequence: int) -> bool:
-    """Whether the bytes at offset, which are no header, are what is left of one half written."""
+    """Return True if the invalid header at `offset` can be explained by a partial write."""
     block_end = (offset // BLOCK_BYTES + 1) * BLOCK_BYTES
     if not any(data[offset:block_end]):
         return True
-    # What was written of it is what had to be written.
+    # The bytes that were written must match the expected header.
     head = data[offset : min(block_end, offset + HEADER_BYTES)]
     if not MAGIC.startswith(head[:4]) or not sequence.to_bytes(8, "big").startswith(head[8:16]):
         return False
@@ -231,7 +231,9 @@ def _header_torn(data: bytes, offset: int, sequence: int) -> bool:
 
 
 def _has_unwritten_block(data: bytes, start: int, end: int) -> bool:
-    """Whether a block that begins in [start, end) is all zeros up to end. An earlier one holds a header."""
+    """Return True if a block that starts in [start, end) is all zeros up to `end`, and so was never
+    written.
+    """
     first = -(-start // BLOCK_BYTES) * BLOCK_BYTES
     return any(
         not any(data[block : min(block + BLOCK_BYTES, end)]) for block in range(first, end, BLOCK_BYTES)

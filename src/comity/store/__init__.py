@@ -1,13 +1,12 @@
-"""The replicated state machine: commands, data, time to live, exactly once, engines, snapshots.
+"""The replicated state machine: commands, data, TTLs, deduplication, storage engines and snapshots.
 
-`machine.StateMachine` applies the entries of a log; `registers` and `lattices` carry the same commands out
-on single registers, and `cells` keeps these. A command is a function in `commands/` and its entry below it;
-`table` collects the entries, and the node, the COMMAND replies and the reference read them there.
-`engines/` keep bytes on disk or in memory.
+`state_machine.StateMachine` applies log entries. For leaderless keyspaces, `registers` and `crdt` run the
+same commands on one key at a time, and `keyed_store` holds the results. A command is a handler in `commands/`
+or `types/` plus a table entry in the same module; `command_table` collects the entries. `engines/` store
+bytes on disk or in memory.
 
-What a command does may depend on the state, its arguments and the time stamped into the log, and on nothing
-else: every replica must come to the same. What the state may grow to is in `limits`, its layout in
-`layout`.
+Commands must be deterministic, so that replicas agree: a command may depend only on the state, its arguments
+and the timestamp of its log entry. `limits` bounds the state, and `layout` defines how it is stored.
 """
 
 from comity.store.batches import Answer, encode_batch, encode_proposal

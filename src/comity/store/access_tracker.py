@@ -1,4 +1,4 @@
-"""Which keys were used lately, so that a cache lets go of the others. Each replica sees its own reads."""
+"""Tracks recent key accesses for LRU and LFU eviction. Each replica sees only its own reads."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ FEWEST = 1000
 
 
 class AccessTracker:
-    """Counts reads of keys in two generations: who is in neither was not used for long."""
+    """Read counts per key, in two generations. A key in neither has not been read recently."""
 
     __slots__ = ("before", "most", "older", "recent", "since")
 
@@ -16,14 +16,14 @@ class AccessTracker:
         self.recent: dict[bytes, int] = {}
         self.older: dict[bytes, int] = {}
         self.most = FEWEST
-        """So many keys make a generation."""
+        """The number of distinct keys at which a new generation starts."""
         self.since = 0
-        """At which index of the log the generation began; what was written since counts as used."""
+        """The log index at which `recent` started. Keys written after it count as recently used."""
         self.before = 0
-        """The same of the one before."""
+        """The log index at which `older` started."""
 
     def note(self, commands: Sequence[list[bytes]], index: int) -> None:
-        """These reads were carried out."""
+        """Count the keys of read commands that were executed at log index `index`."""
         recent = self.recent
         for args in commands:
             for key in args[1:] if args[0].upper() == b"MGET" else args[1:2]:
@@ -33,11 +33,13 @@ class AccessTracker:
             self.before, self.since = self.since, index
 
     def age(self, key: bytes, written: int) -> tuple[int, int]:
-        """The lower, the longer ago it was used."""
+        """Return a sort key that puts the least recently used key first. `written` is the index of its last
+        write.
+        """
         if key in self.recent or written > self.since:
             return 2, written
         return int(key in self.older or written > self.before), written
 
     def count(self, key: bytes, written: int) -> tuple[int, int]:
-        """The lower, the more seldom it is used."""
+        """Return a sort key that puts the least frequently used key first."""
         return 2 * self.recent.get(key, 0) + self.older.get(key, 0), written

@@ -1,7 +1,7 @@
-"""Batches are applied once, and in order: what the state machine remembers of the nodes they come from.
+"""Batch deduplication: applies the batches of each proposing node (origin) once, and in order.
 
-A node numbers its batches from 1 in each of its incarnations and may send one as often as it likes. Only
-that node makes the answers, when it applies the batch itself: nothing of them is part of the state.
+A node numbers its batches from 1 in each incarnation and may resend them. Only the origin builds the replies,
+when it applies the batch itself, so replies are not part of the replicated state.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from comity.store.batches import Batch
 from comity.store.limits import ReplicatedLimits
 
 SESSIONS = 1 << 62
-"""From here on origins are sessions of clients that sign their orders. They are forgotten before any node."""
+"""Origin IDs from this value up are sessions of Byzantine-mode clients, which are evicted before any node."""
 
 
 class OriginRecord(msgspec.Struct, array_like=True, gc=False):
-    """A row as the engine holds it."""
+    """The stored form of an `OriginRow`."""
 
     incarnation: int
     last: int
@@ -28,9 +28,9 @@ class OriginRecord(msgspec.Struct, array_like=True, gc=False):
 
 
 class OriginRow:
-    """One node: its newest incarnation, and the highest sequence applied of it.
+    """The deduplication state of one origin: its newest incarnation and the last sequence applied.
 
-    used: the log index of its last batch. refusals: see `Batch`.
+    `used` is the log index of its last batch. `refusals` counts its batches that hit a lock (see `Batch`).
     """
 
     __slots__ = ("incarnation", "last", "refusals", "used")
@@ -47,7 +47,7 @@ _decode = msgspec.msgpack.Decoder(OriginRecord).decode
 
 
 class BatchDedupTable:
-    """The nodes whose batches one group has applied, by node number."""
+    """The last applied batch of each origin in one replication group."""
 
     __slots__ = ("_limits", "_stored_as_format_1", "changed", "rows")
 
@@ -58,7 +58,7 @@ class BatchDedupTable:
         self._stored_as_format_1: dict[int, None] = {}
 
     def admit(self, batch: Batch, index: int) -> OriginRow | None:
-        """The row of the batch's origin; None where the batch is of an incarnation that is over."""
+        """Return the row of the batch's origin, or None if the batch is from an earlier incarnation."""
         row = self.rows.get(batch.origin)
         if row is None or batch.incarnation > row.incarnation:
             row = self.rows[batch.origin] = OriginRow(batch.incarnation)
@@ -71,13 +71,13 @@ class BatchDedupTable:
         return row
 
     def applied(self, row: OriginRow, batch: Batch, index: int) -> None:
-        """The batch was applied."""
+        """Record that `batch` was applied at log index `index`."""
         row.last = batch.sequence
         row.used = index
         self.changed[batch.origin] = None
 
     def may_have_forgotten(self, session: int, index: int) -> bool:
-        """Whether a batch of that session may have been applied after that index, and nothing tells of it."""
+        """Return True if `session` may have applied a batch after `index` and then been evicted."""
         if session in self.rows or len(self.rows) < self._limits.origins:
             return False
         return all(row.used > index for origin, row in self.rows.items() if origin >= SESSIONS)
@@ -89,13 +89,13 @@ class BatchDedupTable:
         del self.rows[origin]
         self.changed[origin] = None
 
-    # -- in the engine
+    # -- persistence
 
     def begin_flush(self, format_1: bool = False) -> list[tuple[int, bytes | None]]:
-        """The encoded rows that changed since the last time, None for those that are gone.
+        """Return the encoded rows that changed since the last flush, with None for evicted rows.
 
-        format_1: write them as the first release reads them. Such rows are rewritten by the first flush in a
-        later format, because release 0da88543 cannot read them.
+        With `format_1`, encode them as the first release reads them. Such rows are rewritten by the first
+        flush in a later format, because release 0da88543 cannot read them.
         """
         changed, self.changed = self.changed, {}
         if format_1:
@@ -114,7 +114,7 @@ class BatchDedupTable:
         return _encode(record if row.refusals else record[:3])
 
     def load(self, records: Iterator[tuple[int, bytes]]) -> None:
-        """Take over what the engine holds."""
+        """Restore the table from stored (origin, encoded row) pairs."""
         for origin, data in records:
             record = _decode(data)
             row = self.rows[origin] = OriginRow(record.incarnation)
@@ -125,7 +125,7 @@ class BatchDedupTable:
                 self._stored_as_format_1[origin] = None
 
     def records(self) -> Iterator[tuple[int, bytes]]:
-        """(origin, encoded row) of all, by node number."""
+        """Yield (origin, encoded row) for every origin, in ID order."""
         for origin in sorted(self.rows):
             encoded = self._encoded(origin)
             assert encoded is not None

@@ -1,7 +1,7 @@
-"""What travels through the log: batches of commands, and proposals that carry them.
+"""Log payloads: batches of commands, and the proposals that carry them.
 
-A batch is encoded once, by the node whose clients sent the commands, and stays opaque bytes on its way;
-a proposal is what one turn of the leader puts into one log entry.
+A batch is encoded once, by the node whose clients sent the commands, and is forwarded as opaque bytes. The
+leader puts the batches of one event-loop turn into one proposal, which is one log entry.
 """
 
 from __future__ import annotations
@@ -17,29 +17,33 @@ Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """Commands of one node's clients, in their order."""
+    """An ordered batch of commands from the clients of one node."""
 
     origin: Natural
-    """The node."""
+    """The ID of the proposing node."""
     incarnation: Natural
-    """Which start of it."""
+    """The incarnation of the proposing node, which increases with each restart."""
     sequence: Natural
-    """From 1, per incarnation."""
+    """The batch's sequence number, from 1 in each incarnation."""
     after: Natural
-    """The batch this one must follow, 0 for none."""
+    """The sequence of the batch that must be applied before this one, or 0 for none."""
     version: Natural
-    """Of the map by which its commands came here: once the group is sealed (`COMITY.SEAL`), it takes nothing
-    that came by an older one. Any number in logs that earlier versions wrote."""
+    """The catalogue version that routed the commands. A group that was frozen for a migration (`COMITY.SEAL`)
+    rejects batches with an older version. Arbitrary in logs written by earlier releases.
+    """
     protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
     """The RESP version of the replies."""
     commands: list[list[bytes]]
-    """Each a list of arguments, the name first. Where all of them are SET with a key and a value and
-    nothing else, keys and values hold them and commands is empty."""
+    """The commands, each a list of arguments with the name first. A batch of only plain `SET key value`
+    commands may use `keys` and `values` instead, and leave this empty.
+    """
     keys: list[bytes] = []
     values: list[bytes] = []
     refusals: Natural = 0
-    """How many batches of this node its group has refused for a key that was locked, as far as the node knew:
-    what it had sent behind such a one is refused too, for the commands of a client keep their order."""
+    """How many of the origin's batches the group had rejected for a locked key, as far as the origin knew.
+    Batches sent behind a rejected one carry a stale count and are rejected too, which preserves each client's
+    order.
+    """
 
 
 class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -48,7 +52,7 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     stamp_ms: Natural
     """The leader's wall clock, unix milliseconds."""
     batches: list[memoryview]
-    """Encoded `Batch`es, where they stand in the entry."""
+    """Encoded `Batch`es, as views into the entry's payload."""
     format: Annotated[int, msgspec.Meta(ge=WITH_ENGINES, le=READ.newest)] = WITH_ENGINES
     """The cluster format under whose rules the entry is applied. Entries before format 8 name none."""
     rewind_ttl_ms: Natural | None = None
@@ -56,8 +60,11 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The replies to a batch, one a command; None where it was applied before and they are not kept. Where
-    nothing was done: `SEALED`, for its keys may be elsewhere, or `LOCKED`."""
+    """The result of a batch: one reply per command.
+
+    `replies` is None for a duplicate, whose replies are not kept. If nothing was executed, it is the sentinel
+    `FROZEN` (the keys may have migrated) or `LOCKED` (a transaction locks a key).
+    """
 
     origin: int
     incarnation: int
@@ -69,21 +76,21 @@ SEALED: list[bytes] = []
 LOCKED: list[bytes] = []
 
 PLAIN_SET = frozenset({b"SET", b"set", b"Set"})
-"""With a key and a value and nothing else, many are written, read and carried out at once."""
+"""Spellings of SET that take the fast path when the command has only a key and a value."""
 
 FEW = 4
-"""So few are not worth it."""
+"""Batches with fewer commands do not use the compact encoding of plain SETs."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 _decode_batch = msgspec.msgpack.Decoder(Batch).decode
 
 decode_proposal = msgspec.msgpack.Decoder(Proposal).decode
-"""bytes -> Proposal; raises `msgspec.MsgspecError` on anything else."""
+"""Decodes a `Proposal`. Raises `msgspec.MsgspecError` for malformed input."""
 
 
 def decode_batch(data: bytes | memoryview) -> Batch:
-    """Bytes -> Batch; raises `msgspec.MsgspecError` on anything else."""
+    """Decode a `Batch`. Raise `msgspec.MsgspecError` for malformed input."""
     batch = _decode_batch(data)
     if len(batch.keys) != len(batch.values):
         raise msgspec.ValidationError("as many values as keys were expected")
@@ -91,8 +98,8 @@ def decode_batch(data: bytes | memoryview) -> Batch:
 
 
 def is_from(data: bytes, node: int) -> bool:
-    """Whether an encoded batch names that node as its origin; the rest of it is not looked at."""
-    return data.startswith(_encode(node), 1)  # After one byte that says how many fields there are.
+    """Return True if an encoded batch has `node` as its origin, without decoding the rest."""
+    return data.startswith(_encode(node), 1)  # Skip the one-byte array header.
 
 
 def encode_batch(
@@ -105,7 +112,7 @@ def encode_batch(
     version: int = 0,
     refusals: int = 0,
 ) -> bytes:
-    """The bytes of a `Batch`."""
+    """Encode a `Batch`, using the compact form if all commands are plain SETs."""
     head = (origin, incarnation, sequence, after, version, protocol)
     last = (refusals,) if refusals else ()
     if len(commands) >= FEW and _all_plain(commands):
@@ -123,7 +130,7 @@ def _all_plain(commands: Sequence[Sequence[bytes]]) -> bool:
 def encode_proposal(
     stamp_ms: int, batches: Sequence[bytes | memoryview], cluster_format: int = READ.newest
 ) -> bytes:
-    """The bytes of a `Proposal`: the payload of a log entry."""
+    """Encode a `Proposal` as the payload of a log entry."""
     if cluster_format < WITH_ENTRY_FORMATS:
         return _encode((stamp_ms, batches))
     return _encode((stamp_ms, batches, cluster_format))

@@ -1,7 +1,7 @@
-"""The state machine of a group whose replicas do not trust one another.
+"""The state machine of a Byzantine fault-tolerant group.
 
-What they tell has to be alike to the byte, so that it can be compared: answers to signed orders, and
-snapshots. And what is in the log is only what a client may ask, whoever has put it there.
+Replies to signed requests and snapshots must be byte-identical on all replicas, so that they can be compared.
+A faulty leader can put anything into the log, so commands that clients may not send are rejected.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ from comity.store.snapshots import CheckpointSender, SnapshotChunkData
 from comity.store.state_machine import MANY, StateMachine
 
 FORMAT = WITH_TRANSACTIONS
-"""Whichever the control group has in force."""
+"""The storage format of Byzantine groups, whichever cluster format is active."""
 SESSIONS_PER_ORIGIN = 16
-"""So many times as many sessions are remembered as other groups remember nodes."""
+"""The deduplication table is this many times larger than in other groups, because it holds client
+sessions.
+"""
 ANSWER_BYTES = 32 << 20
-"""Of what the orders in one block read: every replica makes all of it."""
+"""The limit on the read replies of one block, all of which every replica has to build."""
 
 _FORBIDDEN = frozenset(INTERNAL) - {b"COMITY.EFFECTS"}
 _REFUSED = [b"(only nodes give this command)"]
@@ -41,7 +43,7 @@ def _execute_within(context: CommandContext, args: list[bytes]) -> bytes:
 
 
 class ByzantineStateMachine(StateMachine):
-    """That of one chartered keyspace."""
+    """The state machine of one Byzantine keyspace."""
 
     _sender: CheckpointSender
 
@@ -60,8 +62,10 @@ class ByzantineStateMachine(StateMachine):
         self._context.format = WITH_ENGINES  # Blocks name no format, and no catalogue finalizes one for them.
 
     def apply_block(self, index: int, term: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
-        """As `apply`. Each batch of a session is answered, in their order. Its `after` is an index that was
-        applied before it was made."""
+        """Apply a block, like `apply`, and return an answer for each session batch, in order.
+
+        The `after` field of a session batch is a log index that was applied before the batch was created.
+        """
         self._follow(index, term)
         self._left, self._reading = ANSWER_BYTES, (1 << 41, 0, 0)
         return self._apply_batches(index, stamp_ms, batches)
@@ -77,7 +81,7 @@ class ByzantineStateMachine(StateMachine):
             return Answer(batch.origin, 0, batch.sequence, [])
         if batch.after >= index or self._origins.may_have_forgotten(batch.origin, batch.after):
             return Answer(batch.origin, 0, batch.sequence, None)
-        # Nothing may depend on what this node alone has read for its stock clients.
+        # Signed replies must not depend on the reads that this node alone ran for ordinary Redis clients.
         own, context.reading = context.reading, self._reading
         self.answers_for, self._answer_bytes = None, self._left
         context.left = self._left
@@ -86,12 +90,14 @@ class ByzantineStateMachine(StateMachine):
         return answer
 
     def begin_flush(self, version: int = FORMAT) -> FlushJob | None:
-        """In one format on all replicas."""
+        """Begin a flush in `FORMAT`, ignoring `version`, so that all replicas store the same bytes."""
         return super().begin_flush(FORMAT)
 
     def checkpoint_chunk(
         self, cursor: bytes, index: int, max_bytes: int, kept: Collection[int]
     ) -> SnapshotChunkData | None:
-        """As `snapshot_chunk`, of exactly that index. kept: the checkpoints that are needed still."""
+        """Return a chunk of the snapshot at exactly `index`, and close the checkpoints that are not in
+        `kept`.
+        """
         self._sender.keep(kept)
         return self._sender.chunk(cursor, index, max_bytes, self.stamp_ms)

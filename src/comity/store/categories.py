@@ -1,4 +1,4 @@
-"""The categories that Redis's access rules know commands by, such as @read and @dangerous."""
+"""Redis ACL categories, such as @read and @dangerous."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from comity.store.command import Command
 from comity.store.command_table import TABLE
 
 _TYPES = (*("set", "sorted-set", "list", "hash", "string", "bitmap", "hyperloglog", "geo", "stream"),)
-"""The groups of commands that are categories."""
+"""Command groups that are also ACL categories."""
 
 
 def categories_of(entry: Command) -> list[str]:
-    """The categories of a command, or of a sub-command."""
+    """Return the ACL categories of a command or subcommand."""
     flags = entry.flags
     data = "write" in flags or "readonly" in flags
     chosen = {
@@ -48,4 +48,4 @@ def _all() -> dict[str, tuple[str, ...]]:
 
 
 CATEGORIES: Mapping[str, tuple[str, ...]] = MappingProxyType(_all())
-"""Each with the names of its commands, of sub-commands as `client|list`."""
+"""The command names in each ACL category. Subcommands are written as `client|list`."""

@@ -1,6 +1,6 @@
-"""What commands have done to keys, for those parts of a node that ask: caches of clients, notifications.
+"""A node-local feed of key changes, for client-side caching and keyspace notifications.
 
-Nothing of it is part of the state: each node collects it from its own apply, and only while somebody asks.
+The feed is not replicated state. Each node collects it while applying entries, and only if it has listeners.
 """
 
 from __future__ import annotations
@@ -10,53 +10,55 @@ from collections.abc import Callable
 from comity.store.layout import Cell
 
 Touched = dict[bytes, tuple[Cell, Cell]]
-"""key -> (its cell before, its cell now)."""
+"""Maps each written key to (old cell, new cell)."""
 
 EXPIRED = [b"COMITY.EXPIRED"]
-"""Stands for the command where time has deleted something."""
+"""The pseudo-command reported for deletions caused by expiry."""
 
 
 class ChangeFeed:
-    """Collects what one entry of a log does after the other, and tells it when that is applied."""
+    """Collects the key changes of each log entry, and notifies listeners once the entry is applied."""
 
     __slots__ = ("commands", "done", "emptied", "entry", "listeners", "locked", "touched", "wanted")
 
     def __init__(self) -> None:
         self.wanted = False
-        """Whether anybody listens."""
+        """Whether there are listeners. Changes are collected only while this is true."""
         self.listeners: list[Callable[[], None]] = []
         self.commands = 0
-        """How many the entry has, those of other nodes counted; 0 while none is applied."""
+        """The number of commands in the current entry, from all nodes, or 0 between entries."""
         self.entry = 0
-        """Counts entries."""
+        """The number of entries published so far."""
         self.done: list[tuple[list[bytes], Touched]] = []
-        """Each of them that has changed a key, and those within others; in order."""
+        """The commands of the current entry that changed keys, in order, including nested commands."""
         self.locked: list[bytes] = []
-        """Keys that a transaction will write: it may be acknowledged before they change here."""
+        """Keys that a prepared transaction will write. Its client may get a reply before they change here."""
         self.emptied = False
-        """Whether any key may have changed: all were deleted, or something may have been missed."""
+        """Whether any key may have changed, because of a FLUSHALL or because changes were missed."""
         self.touched: Touched = {}
-        """By the command that is being carried out."""
+        """The keys written by the command that is executing."""
 
     def listen(self, listener: Callable[[], None], wanted: bool) -> None:
-        """Tell somebody of changes from now on, or no more."""
+        """Add `listener` if `wanted` is true, and otherwise remove it."""
         if wanted != (listener in self.listeners):
             (self.listeners.append if wanted else self.listeners.remove)(listener)
         self.wanted = bool(self.listeners)
 
     def touch(self, key: bytes, before: Cell, now: Cell) -> None:
-        """A key was written."""
+        """Record a write to `key`, keeping the cell from before the command's first write."""
         first = self.touched.get(key)
         self.touched[key] = (before if first is None else first[0], now)
 
     def did(self, args: list[bytes]) -> None:
-        """A command was carried out."""
+        """Attribute the writes since the previous command to the command `args`."""
         if self.touched:
             self.done.append((args, self.touched))
             self.touched = {}
 
     def tell(self) -> None:
-        """An entry was applied, and who waits for its answers has got them."""
+        """Notify listeners of the current entry's changes, and reset. Call after the entry's replies were
+        delivered.
+        """
         if self.done or self.locked or self.emptied:
             for listener in self.listeners:
                 listener()
@@ -66,11 +68,11 @@ class ChangeFeed:
         self.entry += 1
 
     def lose(self) -> None:
-        """Something may have been missed."""
+        """Notify listeners that any key may have changed."""
         if self.wanted:
             self.emptied = True
             self.tell()
 
 
 UNWATCHED = ChangeFeed()
-"""For states that nobody asks about."""
+"""The default feed, which never has listeners."""

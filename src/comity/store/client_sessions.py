@@ -1,13 +1,12 @@
-"""Exactly once: what the state machine remembers of clients that number their requests.
+"""Client sessions: exactly-once execution of requests that carry a client ID and a sequence number.
 
-After RIFL (Lee, Park, Kejriwal, Matsushita, Ousterhout: "Implementing Linearizability at Large Scale and
-Low Latency", 2015): a request carries a client id and a sequence number; the first time it is carried
-out and its answer kept beside the data, afterwards it is answered from there. What is kept is bounded,
-and what falls out of the bounds is answered as unknown, never carried out again: see `forgotten` for how a
-client that is remembered no more is told from a new one.
+This follows RIFL (Lee, Park, Kejriwal, Matsushita, Ousterhout: "Implementing Linearizability at Large Scale
+and Low Latency", 2015). The first attempt is executed and its reply is stored with the data; retries get the
+stored reply. Storage is bounded. A retry whose reply was evicted gets an indeterminate error and is never
+executed again. `expired_sessions` distinguishes an evicted client from a new one.
 
-From format 8 on, requests are recorded as `receipts`, which carry a digest of the command. The answers that a
-row recorded earlier have no digest. They stay beside its receipts and are matched by sequence alone.
+From format 8 on, requests are recorded as `receipts`, which carry a digest of the command. Replies recorded
+earlier have no digest. They stay beside the receipts and are matched by sequence alone.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ TOO_MANY_FORGOTTEN = (
 ANSWER_DROPPED = b"INDETERMINATE the request was carried out once, but its answer is no longer kept"
 
 Kept = tuple[int, bytes | None]
-"""The RESP version and bytes of an answer; None where it was too large to keep."""
+"""A stored reply as (RESP version, bytes). The bytes are None if the reply was too large to keep."""
 
 
 class ClientRecord(msgspec.Struct, array_like=True, gc=False):
-    """A row as the engine holds it."""
+    """The stored form of a `ClientRow`."""
 
     last: int
     used: int
@@ -48,12 +47,11 @@ class ClientRecord(msgspec.Struct, array_like=True, gc=False):
 
 
 class ClientRow:
-    """One client: its highest sequence so far, when it was last used, and its last answers.
+    """The session of one client: its highest sequence, its LRU position and its latest replies.
 
-    answers: by sequence, in the order they were given. size: their bytes.
-    receipts: the requests recorded with a digest, which `last`, `answers` and `size` do not cover.
-    checked: the value of `ExpiredSessions.imports` when the client was last found to have no trace.
-    It is a cache.
+    `answers` maps sequences to replies, oldest first, and `size` is their total bytes. `receipts` holds the
+    requests recorded with a digest, which `last`, `answers` and `size` do not cover. `checked` caches the
+    value of `ExpiredSessions.imports` at which the client was last found not to have been evicted.
     """
 
     __slots__ = ("answers", "checked", "last", "receipts", "size", "used")
@@ -67,7 +65,7 @@ class ClientRow:
         self.checked = -1
 
     def record(self) -> ClientRecord:
-        """A copy that later changes do not affect."""
+        """Return a copy of the session for storage, unaffected by later changes."""
         receipts = None if self.receipts is None else self.receipts.stored()
         return ClientRecord(self.last, self.used, self.answers.copy(), receipts)
 
@@ -77,7 +75,9 @@ _decode = msgspec.msgpack.Decoder(ClientRecord).decode
 
 
 class SessionTable:
-    """The clients of one group, least recently used first. uses: how often any was used."""
+    """The client sessions of one group, least recently used first. `uses` is the logical clock of
+    that order.
+    """
 
     __slots__ = ("changed", "forgotten", "limits", "rows", "size", "uses")
 
@@ -93,9 +93,9 @@ class SessionTable:
         return len(self.rows)
 
     def find(self, client: bytes, sequence: int, now_ms: int) -> Kept | None:
-        """The kept answer to a request; None where it is to be carried out now.
+        """Return the stored reply to a request, or None if the request is new and should be executed.
 
-        Raises `CommandError` where it must not be, and what happened to it cannot be told.
+        Raise `CommandError` if it must not be executed, for example because its earlier outcome is unknown.
         """
         row = self.rows.get(client)
         if row is None:
@@ -119,14 +119,16 @@ class SessionTable:
         return None
 
     def receipts(self, client: bytes) -> Receipts | None:
-        """The receipts of a client, if it has any."""
+        """Return the receipts of a client, or None if it has none."""
         row = self.rows.get(client)
         return None if row is None else row.receipts
 
     def find_request(
         self, client: bytes, sequence: int, scope: int, digest: bytes, now_ms: int
     ) -> Kept | None:
-        """Like `find`, under the rules of format 8: any sequence may be the first, and digests must match."""
+        """Look up a request like `find`, under format 8: any sequence may be the first, and digests must
+        match.
+        """
         row = self.rows.get(client)
         if row is None:
             return self.find(client, 1, now_ms)
@@ -173,13 +175,13 @@ class SessionTable:
         return row
 
     def keep(self, client: bytes, sequence: int, protocol: int, answer: bytes, now_ms: int) -> None:
-        """A request was carried out with this answer."""
+        """Store the reply to a request that was just executed, without a digest (before format 8)."""
         row = self.rows.get(client)
         oldest, kept = sequence - self.limits.client_answers, (protocol, answer)
         if row is None or sequence != row.last + 1 or row.answers.get(oldest) != kept:
             self._keep(client, {sequence: kept}, sequence, now_ms)
             return
-        # As for a steady writer: it takes the place of an equal answer, so nothing grows.
+        # Fast path for a steady writer: the reply replaces an equal one, so no size changes.
         self.rows.move_to_end(client)
         row.used = self.uses = self.uses + 1
         row.last, row.answers[sequence], self.changed[client] = sequence, row.answers.pop(oldest), None
@@ -205,7 +207,7 @@ class SessionTable:
             self._forget_client(now_ms)
 
     def take(self, client: bytes, record: ClientRecord, now_ms: int) -> None:
-        """Remember what another group has answered a client, beside what was answered here."""
+        """Merge a client's session from a migration source into this table."""
         row = self.rows.get(client) or ClientRow()
         last = max([row.last, *record.answers])
         passed = last - self.limits.client_answers
@@ -226,7 +228,7 @@ class SessionTable:
             self._enforce_limits(now_ms)
 
     def since(self, used: int) -> list[tuple[bytes, ClientRecord]]:
-        """The clients that were used since this was the number of `uses`."""
+        """Return the sessions used since `uses` had the value `used`, least recently used first."""
         found = [
             (client, row.record())
             for client, row in takewhile(lambda item: item[1].used > used, reversed(self.rows.items()))
@@ -257,10 +259,10 @@ class SessionTable:
         self.changed[client] = None
         self.forgotten.add(client, now_ms)
 
-    # -- in the engine
+    # -- persistence
 
     def begin_flush(self) -> list[tuple[bytes, ClientRecord | None]]:
-        """Copies of the rows that changed since the last time, None for those that are gone."""
+        """Return copies of the sessions that changed since the last flush, with None for evicted ones."""
         changed, self.changed = self.changed, {}
         return [(client, self._record(client)) for client in changed]
 
@@ -269,7 +271,7 @@ class SessionTable:
         return None if row is None else row.record()
 
     def load(self, records: Iterator[tuple[bytes, bytes]], uses: int) -> None:
-        """Take over what the engine holds: (client id, encoded record) in any order."""
+        """Restore the table from stored (client ID, encoded record) pairs, in any order."""
         self.uses = uses
         rows = [(client, _decode(data)) for client, data in records]
         for client, record in sorted(rows, key=lambda row: row[1].used):
@@ -282,25 +284,25 @@ class SessionTable:
                 self.size += row.receipts.size
 
     def records(self) -> Iterator[tuple[bytes, bytes]]:
-        """(client id, encoded record) of all, least recently used first."""
+        """Yield (client ID, encoded record) for every session, least recently used first."""
         for client, row in self.rows.items():
             yield client, encode_record(row.record())
 
 
 def encode_record(record: ClientRecord) -> bytes:
-    """The bytes of a row in the engine."""
+    """Encode a client session for the storage engine."""
     return _encode(compact(record))
 
 
 def compact(record: ClientRecord) -> object:
-    """A record ready for encoding. One without receipts has the three fields of the formats before 8."""
+    """Return a record ready for encoding. One without receipts has the three fields of formats before 8."""
     return record if record.receipts is not None else (record.last, record.used, record.answers)
 
 
 def for_keyspace(record: ClientRecord, prefix: bytes) -> ClientRecord:
-    """A record as it passes between the keyspace with this key prefix and a group of another keyspace.
+    """Convert a record that migrates between the keyspace with key prefix `prefix` and another keyspace.
 
-    An answer without a digest may belong to either keyspace, so it must not be replayed there. It becomes a
+    A reply without a digest may belong to either keyspace, so it must not be replayed there. It becomes a
     floor, which makes the outcome of its sequence unknown.
     """
     if not record.last:

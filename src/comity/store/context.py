@@ -1,4 +1,4 @@
-"""What commands work on: the keys of one group, at the time and index of the entry being applied."""
+"""The execution context of commands: one group's keys, at the time and index of the entry being applied."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ from comity.store.values.value import HASH, Kind, Value, new_value
 from comity.store.write_back_cache import WriteBackCache
 
 WATCH_BUCKETS = 1024
-"""Deletions are remembered for WATCH by hash bucket: a deletion of another key in the bucket of a watched
-absent key aborts a transaction that need not have been, once in that many deletions."""
+"""WATCH tracks deletions per hash bucket. If a watched key is absent, deleting another key in its bucket
+aborts the transaction needlessly, about once in this many deletions.
+"""
 
 WRONG_TYPE = b"WRONGTYPE Operation against a key holding the wrong kind of value"
 
@@ -44,24 +45,24 @@ TOO_MANY_VISITED = (
 NOT_REMEMBERED = b"ERR what may differ between nodes is not remembered by CLIENT ONCE: send this by itself"
 
 Counters = tuple[int, int, int]
-"""(draw, made, visited) of a `CommandContext`."""
+"""The (random_counter, generated_bytes, visited) counters of a `CommandContext`."""
 
 
 class CommandContext(WriteBackCache):
-    """The keys of a group, as a command sees them.
+    """The keys of a replication group, as command handlers read and write them.
 
-    now_ms: the time, as stamped into the log, unix milliseconds; what expires at or before it does not
-    exist. index: of the log entry being applied. protocol: 2 or 3, the RESP version of the reply; null
-    and null_array: "nothing" in it. draw: differs between the random choices of one entry.
-    keys: how many cells there are, expired ones included until they are reclaimed.
-    sealed: see `Batch.version`.
-    catalogue, catalogue_version: opaque, changed by one internal command; no client's command touches them.
-    execute: carries out one command, for those that contain commands.
-    left: how many bytes of answers to reads are still made; 0 and less where nobody wants any. made: bytes
-    that the commands of the entry have made of almost nothing, see `ReplicatedLimits.made_per_entry`.
-    visited: keys and elements that they have looked at. Every replica carries out all writes, and only some
-    do the reads, which therefore have counters of their own (`reading`), unless all replicas need the answer
-    (`once`).
+    `now_ms` is the log's time in Unix milliseconds; a key that expires at or before it does not exist.
+    `index` is the log index being applied. `protocol` is the RESP version of replies, and `null` and
+    `null_array` are its null replies. `random_counter` separates the random choices within one entry. `keys`
+    counts keys, including expired ones that are not reclaimed yet. `frozen_version` is the oldest
+    `Batch.version` accepted. `catalogue` is opaque here and is changed only by COMITY.CATALOGUE. `execute`
+    runs a nested command.
+
+    Three counters bound the work of an entry (see `ReplicatedLimits`). `reply_budget` is the bytes left for
+    read replies; at 0 or below, reads are skipped. `generated_bytes` is the data produced from small inputs,
+    and `visited` the keys and elements scanned. Every replica executes writes, but only some execute reads,
+    so reads use the separate `read_counters`. The exception is a read inside CLIENT ONCE (`once`), whose
+    reply is state.
     """
 
     __slots__ = (
@@ -100,7 +101,7 @@ class CommandContext(WriteBackCache):
     )
 
     whole = True
-    """Whether these are all keys of a group."""
+    """Whether this context holds all keys of a group, rather than a fetched subset."""
 
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int, clients: SessionTable) -> None:
         super().__init__(engine, prefix, cache_bytes)
@@ -108,20 +109,20 @@ class CommandContext(WriteBackCache):
         self.clients = clients
         self.expiry = ExpiryIndex(engine, prefix)
         self.field_expiry = ExpiryIndex(engine, prefix, FAMILY_FIELDS)
-        """The first field to expire of each hash."""
+        """An index of hashes by the expiry time of their earliest field."""
         self.buckets = [0] * WATCH_BUCKETS
         self.catalogue = b""
         self.catalogue_version = 0
         self.sealed = 0
         self.ledger = TxnTable()
-        """Of transactions over several groups."""
+        """The locks and outcomes of cross-shard transactions."""
         self.keys = 0
         self.now_ms = 0
         self.index = 0
         self.format = READ.newest
         """The cluster format of the entry being applied, see `Proposal.format`."""
         self.expired = self.evicted = 0
-        """How many keys have gone for their time or their number, since this replica started."""
+        """The numbers of keys expired and evicted since this replica started."""
         self.draw = 0
         self.limits = clients.limits
         self.rows.allow(self.limits.node_entries)
@@ -131,11 +132,11 @@ class CommandContext(WriteBackCache):
         self.reading: Counters = (0, 0, 0)
         self.once = False
         self.order: OrderedIndex | None = None
-        """The keys in their own order, where they are kept in it."""
+        """The keys in byte order. Maintained only in range-partitioned keyspaces."""
         self.awaited: set[bytes] = set()
-        """Keys for whose values clients of this node wait."""
+        """Keys on which clients of this node are blocked."""
         self.arrived: dict[bytes, None] = {}
-        """Those of them to which something came."""
+        """The blocked keys that have changed, so that their clients should retry."""
         self.protocol = 2
         self.null = b"$-1\r\n"
         self.null_array = b"*-1\r\n"
@@ -143,10 +144,10 @@ class CommandContext(WriteBackCache):
         self.keys_in: Callable[[list[bytes]], list[bytes]]
         self.flush_all: Callable[[], None]
         self.try_out: Callable[[CommandContext, Sequence[list[bytes] | bytes], int, int], Any]
-        """See `scripts.trial.try_out`."""
+        """Runs commands without applying them; see `scripts.overlay.speculate`."""
 
     def speak(self, protocol: int) -> None:
-        """Reply in that RESP version from now on."""
+        """Set the RESP version of subsequent replies."""
         if protocol != self.protocol:
             self.protocol = protocol
             self.null = b"_\r\n" if protocol == 3 else b"$-1\r\n"
@@ -155,14 +156,14 @@ class CommandContext(WriteBackCache):
     # -- reading
 
     def cell(self, key: bytes) -> Cell | None:
-        """The cell of a key; None where it does not exist or is expired."""
+        """Return the cell of a key, or None if the key is missing or expired."""
         cell = self.dirty.get(key) or self.load(key)
         if cell[0] is None or 0 < cell[2] <= self.now_ms:
             return None
         return cell
 
     def string(self, key: bytes) -> Cell | None:
-        """The cell of a key that may hold no other value than a string."""
+        """Return the cell of a string key, or None if it is missing. Raise WRONGTYPE for other types."""
         cell = self.dirty.get(key) or self.load(key)
         if cell[0] is None or 0 < cell[2] <= self.now_ms:
             return None
@@ -171,7 +172,7 @@ class CommandContext(WriteBackCache):
         return cell
 
     def get(self, key: bytes) -> bytes | None:
-        """The string at a key; None where it does not exist or is expired."""
+        """Return the string at a key, or None if it is missing. Raise WRONGTYPE for other types."""
         cell = self.dirty.get(key) or self.load(key)
         if 0 < cell[2] <= self.now_ms:
             return None
@@ -181,7 +182,9 @@ class CommandContext(WriteBackCache):
         return data
 
     def value(self, key: bytes, kind: Kind) -> Value | None:
-        """What a key holds that may hold no other kind of value, to be read; None where it does not exist."""
+        """Return the collection at a key for reading, or None if it is missing. Raise WRONGTYPE for another
+        kind.
+        """
         cell = self.dirty.get(key) or self.load(key)
         if cell[0] is None or 0 < cell[2] <= self.now_ms:
             return None
@@ -191,15 +194,20 @@ class CommandContext(WriteBackCache):
         return value
 
     def live(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
-        """(xxh3_64(key) || key, cell) of every key that exists, in hash order, from that hash on."""
+        """Yield (xxh3_64(key) || key, cell) for each unexpired key, in hash order from the hash
+        `position`.
+        """
         now_ms = self.now_ms
         for place, cell in self.walk(position):
             if not 0 < cell[2] <= now_ms:
                 yield place, cell
 
     def make(self, size: int) -> None:
-        """Raise `CommandError` where a command would make so many bytes, and that is too much: by itself, or
-        after those that were made in this entry already. Before it has done anything."""
+        """Count `size` generated bytes, or raise `CommandError` if they exceed the command's or the entry's
+        limit.
+
+        Call this before changing any state, so that a rejected command has no effect.
+        """
         if size > self.limits.answer_bytes:
             raise CommandError(TOO_MUCH_AT_ONCE % self.limits.answer_bytes)
         if self.made and self.made + size > self.limits.made_per_entry:
@@ -207,33 +215,38 @@ class CommandContext(WriteBackCache):
         self.made += size
 
     def visit(self, count: int) -> None:
-        """Raise `CommandError` where too many keys or elements were looked at already to go on with so many.
-        Before the command has done anything."""
+        """Count `count` scanned keys or elements, or raise `CommandError` if the entry has used up its limit.
+
+        Call this before changing any state, so that a rejected command has no effect.
+        """
         if self.visited >= self.limits.visited_per_entry:
             raise CommandError(TOO_MANY_VISITED)
         self.visited += count
 
     def survey(self, count: int) -> None:
-        """The same for what may differ between nodes, and is no answer that all of them could remember."""
+        """Count scanned keys for a command whose reply may differ between replicas, and so cannot be in
+        CLIENT ONCE.
+        """
         if self.once:
             raise CommandError(NOT_REMEMBERED)
         self.visit(count)
 
     def begin(self) -> None:
-        """A log entry, or a run of reads, begins: nothing was made yet."""
+        """Reset the work counters at the start of a log entry or a run of reads."""
         self.draw = self.made = self.visited = 0
         self.reading = (1 << 40, 0, 0)
 
     def random_word(self) -> int:
-        """A number below 2**64 that the entry and `draw` determine. For reads: not all replicas make them."""
+        """Return a 64-bit pseudo-random number determined by the log index and `random_counter`."""
         self.draw += 1
         return xxh3_64_intdigest(b"%d %d" % (self.index, self.draw))
 
     # -- writing
 
     def put(self, key: bytes, data: Any, expires_ms: int = 0) -> None:
-        """Make the key hold this string, or value, and expire then (0: never). A time that has come deletes
-        it."""
+        """Store a string or collection that expires at `expires_ms` (0 for never). A past time deletes the
+        key.
+        """
         if 0 < expires_ms <= self.now_ms:
             old = self._remove(key)
             if data.__class__ is not bytes and data is not old[0]:
@@ -248,7 +261,7 @@ class CommandContext(WriteBackCache):
         elif old[0].__class__ is not bytes and old[0] is not data:
             self._forgotten(key, old[0])
             if old[0].kind.may_be_empty:
-                self.arrive(key)  # Who waits for entries of a stream is told that it is none any more.
+                self.arrive(key)  # Wake clients blocked on the stream that was replaced.
         if data.__class__ is not bytes and old[0] is not data:
             if data.kind is HASH and data.facts:
                 self.field_expiry.add(data.facts, key)
@@ -260,17 +273,17 @@ class CommandContext(WriteBackCache):
                 self.expiry.add(expires_ms, key)
 
     def arrive(self, key: bytes) -> None:
-        """Something came to a key for which a client may wait."""
+        """Mark a key as changed, so that clients blocked on it retry."""
         if key in self.awaited:
             self.arrived[key] = None
 
     def discard(self, value: Value) -> None:
-        """A new value is not kept after all."""
+        """Free the rows of a newly built collection that will not be stored."""
         if value.rows.number:
             self.rows.forget(value.rows.number)
 
     def put_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """`put(key, value)` for each of them, in order, in less time."""
+        """Store plain strings in order. Equivalent to calling `put` for each pair, but faster."""
         dirty, index = self.dirty, self.index
         changes = self.changes
         grown = 0
@@ -288,10 +301,12 @@ class CommandContext(WriteBackCache):
         self.weight += grown
 
     def change(self, key: bytes, kind: Kind) -> Value:
-        """What a key holds, to be changed and then kept; something new and empty where it does not exist."""
+        """Return a mutable version of the collection at a key, or a new empty one. Call `save` after changing
+        it.
+        """
         value = self.value(key, kind)
         if value is None:
-            self.delete(key)  # It may be one whose time has come.
+            self.delete(key)  # The key may be expired but not yet reclaimed.
             return new_value(kind, self.rows)
         if value.epoch != self.rows.epoch:
             value = value.owned()
@@ -302,7 +317,9 @@ class CommandContext(WriteBackCache):
         return value
 
     def keep(self, key: bytes, value: Value) -> None:
-        """Have the key hold what was changed; a value that nothing is left in goes."""
+        """Store a collection obtained from `for_update`. An empty collection is deleted, unless it is a
+        stream.
+        """
         old = self.dirty.get(key) or self.load(key)
         root = value.trees[0].root
         if not (root.values or root.keys or value.kind.may_be_empty):
@@ -315,7 +332,7 @@ class CommandContext(WriteBackCache):
         if old[0] is value and old[1] == self.index:
             if self.changes.wanted:
                 self.changes.touch(key, old, old)
-            return  # As this entry kept it before; what it weighs is found out by the next one.
+            return  # Already saved by this entry. A later entry updates its weight.
         self.store(key, (value, self.index, old[2]))
         if old[0] is None:
             self.keys += 1
@@ -327,7 +344,7 @@ class CommandContext(WriteBackCache):
         value.size, value.counted = size, value.weight
 
     def _expire_fields(self, key: bytes, value: Value, first_ms: int) -> None:
-        """The first field of a hash expires then, 0 for none."""
+        """Update a hash's entry in `field_expiry` to `first_ms`, its earliest field expiry (0 for none)."""
         if first_ms != (value.facts or 0):
             if value.facts:
                 self.field_expiry.remove(value.facts, key)
@@ -336,14 +353,14 @@ class CommandContext(WriteBackCache):
             value.facts = first_ms
 
     def _forgotten(self, key: bytes, value: Value) -> None:
-        """A value is no more."""
+        """Free the rows and the field expiry entry of a deleted collection."""
         if value.rows.number:
             self.rows.forget(value.rows.number)
         if value.kind is HASH and value.facts:
             self.field_expiry.remove(value.facts, key)
 
     def take(self, key: bytes) -> Cell:
-        """Have a key hold nothing, so that what it held can be given to another; the cell."""
+        """Remove a key and return its cell, keeping the value's rows so that RENAME can reuse them."""
         cell = self._remove(key, forgets=False)
         if cell[0].__class__ is Value and cell[0].kind is HASH and cell[0].facts:
             self.field_expiry.remove(cell[0].facts, key)
@@ -351,7 +368,7 @@ class CommandContext(WriteBackCache):
         return cell
 
     def _remove(self, key: bytes, forgets: bool = True) -> Cell:
-        """Make the key hold nothing; the cell before."""
+        """Remove a key and return its old cell. With `forgets` false, the value's rows are not freed."""
         old = self.dirty.get(key) or self.load(key)
         if old[0] is not None:
             if forgets and old[0].__class__ is not bytes:
@@ -360,14 +377,14 @@ class CommandContext(WriteBackCache):
             if self.order is not None:
                 self.order.remove(key)
             if old[0].__class__ is not bytes and old[0].kind.may_be_empty:
-                self.arrive(key)  # Who waits for entries of a stream is told that it is gone.
+                self.arrive(key)  # Wake clients blocked on the deleted stream.
             if old[2]:
                 self.expiry.remove(old[2], key)
             self.store(key, ABSENT)
         return old
 
     def delete(self, key: bytes) -> bool:
-        """Delete the key; whether it existed."""
+        """Delete a key, and return True if it existed and had not expired."""
         old = self._remove(key)
         if old[0] is None:
             return False
@@ -375,7 +392,9 @@ class CommandContext(WriteBackCache):
         return not 0 < old[2] <= self.now_ms
 
     def reclaim(self, most: int) -> int:
-        """Delete keys whose time has come, the earliest first; how many were."""
+        """Delete up to `limit` expired keys, earliest first, stopping at a locked key. Return the number
+        deleted.
+        """
         for count in range(most):
             first = self.expiry.first()
             if first is None or first[0] > self.now_ms or self.ledger.blocks(first[1:], writes=True):
@@ -385,7 +404,7 @@ class CommandContext(WriteBackCache):
         return most
 
     def reclaim_fields(self, most: int) -> None:
-        """Remove fields whose time has come, the earliest first."""
+        """Remove up to `limit` expired hash fields, earliest first, stopping at a locked key."""
         while most > 0:
             first = self.field_expiry.first()
             if first is None or first[0] > self.now_ms or self.ledger.blocks(first[1:], writes=True):
@@ -395,7 +414,7 @@ class CommandContext(WriteBackCache):
             self.keep(first[1], value)
 
     def restart(self, engine: Engine) -> None:
-        """Delete all keys: go on, empty, above an engine that holds none."""
+        """Drop all keys and continue on `engine`, which must be empty."""
         super().restart(engine)
         self.expiry = ExpiryIndex(engine, self.prefix)
         self.field_expiry = ExpiryIndex(engine, self.prefix, FAMILY_FIELDS)
@@ -405,7 +424,7 @@ class CommandContext(WriteBackCache):
         self.buckets = [self.index] * WATCH_BUCKETS
 
     def settle(self, engine: Engine) -> None:
-        """What was handed over to be flushed is in this engine now, and nothing else."""
+        """Finish a flush, and read from `engine` from now on. It must hold exactly the flushed state."""
         self.engine = self.expiry.engine = self.field_expiry.engine = self.rows.engine = engine
         self.end_flush()
         self.expiry.end_flush()
@@ -414,8 +433,11 @@ class CommandContext(WriteBackCache):
     # -- watching
 
     def version(self, key: bytes) -> tuple[int, int]:
-        """What WATCH remembers of a key: (version, 0 where it does not exist; index of the last deletion
-        that may have been of this key)."""
+        """Return the (version, last deletion) pair that WATCH compares.
+
+        The version is 0 for a missing key. The last deletion is the log index of the latest one in the key's
+        bucket.
+        """
         cell = self.dirty.get(key) or self.load(key)
         deleted = self.buckets[xxh3_64_intdigest(key) % WATCH_BUCKETS]
         if cell[0] is None:
@@ -425,7 +447,7 @@ class CommandContext(WriteBackCache):
         return cell[1], deleted
 
     def unchanged(self, key: bytes, version: int, deleted: int) -> bool:
-        """Whether nothing happened to the key since `version` gave these two."""
+        """Return True if a key has not changed since `version()` returned (`version`, `deleted`) for it."""
         if version:
             cell = self.dirty.get(key) or self.load(key)
             return bool(cell[1] == version and cell[0] is not None and not 0 < cell[2] <= self.now_ms)
@@ -433,6 +455,6 @@ class CommandContext(WriteBackCache):
 
 
 def checked_length(size: int, most: int = MAX_STRING_BYTES) -> None:
-    """Raise where a string would become longer than Redis allows."""
+    """Raise `CommandError` if a string of `size` bytes would exceed `limit`."""
     if size > most:
         raise CommandError(TOO_LONG)

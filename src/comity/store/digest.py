@@ -1,4 +1,4 @@
-"""A digest of the whole state of a group, however it lies in memory and in the engine."""
+"""Digests of a group's logical state, independent of how it is cached and stored."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from comity.store.meta import encode_buckets
 
 DIGEST_BYTES = 32
 SAMPLED, SAMPLED_BYTES = 100, 1 << 20
-"""Keys in a sample, and elements of each; and what they may hold."""
+"""A sample covers at most this many keys and elements per key, and about this many bytes."""
 
 
 def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) -> bytes:
-    """Of everything that replicas which applied the same entries must agree on."""
+    """Return a digest of all state on which replicas that applied the same entries must agree."""
     state = blake2b(digest_size=DIGEST_BYTES)
     encode = msgspec.msgpack.Encoder().encode
     state.update(encode((context.keys, context.expiry.count, stamp_ms, context.clients.uses)))
@@ -40,7 +40,7 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
 
 
 def sample_of(context: CommandContext, index: int) -> bytes:
-    """Of how many keys there are, and of a few of them: others at each index. Takes no time to speak of."""
+    """Return a cheap digest of the key counts and of a small sample of keys, which varies with `index`."""
     encode = msgspec.msgpack.Encoder().encode
     state = blake2b(encode((index, context.keys, context.expiry.count)), digest_size=DIGEST_BYTES)
     room = SAMPLED_BYTES

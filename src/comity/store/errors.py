@@ -11,10 +11,10 @@ class StoreError(Exception):
 
 
 class EngineError(StoreError):
-    """An engine cannot be opened, read or written.
+    """A storage engine could not be opened, read or written.
 
-    what: what went wrong, where: the path, advice: what to do about it. damage: whether it is of no use to
-    try again. full: whether the disk has no room.
+    `what` describes the failure, `where` is the path, and `advice` is the remedy. `damage` is true if
+    retrying is pointless, and `full` is true if the disk is out of space.
     """
 
     def __init__(
@@ -29,18 +29,15 @@ class EngineError(StoreError):
 
 
 class StateError(StoreError):
-    """What the engine holds is not a state this version can read; the replica must not start."""
+    """The stored state is unreadable or inconsistent, so the replica must not run."""
 
 
 class SnapshotError(StoreError):
-    """A snapshot chunk of a peer that does not fit what was staged before it, or cannot be read here."""
+    """A received snapshot chunk is unreadable, or does not follow the chunks staged before it."""
 
 
 class CommandError(StoreError):
-    """A command cannot be carried out; its text goes to the client as an error reply.
-
-    text: as Redis words it, with its prefix and without the leading `-`.
-    """
+    """A command failed. `text` is its error reply, with the Redis error code and without the leading `-`."""
 
     def __init__(self, text: bytes) -> None:
         self.text = text

@@ -1,4 +1,4 @@
-"""How commands are carried out, whatever they are: looked up by their spelling, their arguments counted."""
+"""Command dispatch inside the state machine: name lookup, arity checks and error handling."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ _UNBOUNDED = 1 << 62
 FAULT = b"-ERR this command failed in a way nobody expected, and may have been carried out in part\r\n"
 
 ENVIRONMENT = (MemoryError, OSError, StoreError)
-"""What may go wrong on one replica and not on another."""
+"""Exceptions that can occur on one replica and not on another, and so must not become replies."""
 
 Failed = Callable[[list[bytes], Exception], bytes]
-"""The answer to a command that failed as none should. Raises what is not the command's fault."""
+"""Returns the reply to a command that raised an unexpected exception, or re-raises an environment error."""
 
 _Callable = tuple[Apply, int, int, bool]
-"""How a command is carried out, its least and most arguments, and whether it changes anything."""
+"""(handler, minimum argument count, maximum argument count, whether the command writes)."""
 
 
 def _callables(commands: list[tuple[bytes, Command]]) -> dict[bytes, _Callable]:
@@ -64,13 +64,15 @@ IN_READ = _callables([item for item in (*TABLE.items(), *INTERNAL.items()) if "r
 
 _NEVER_WITHIN = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {TAKE, PATCH, KEEP}
 _WITHIN = {name: entry for name, entry in IN_LOG.items() if entry[3] and name.upper() not in _NEVER_WITHIN}
-"""Those that change something, and may be in others."""
+"""Write commands that may be nested in EXEC or CLIENT ONCE."""
 
 
 def carry_out(
     ctx: CommandContext, commands: Sequence[list[bytes]], answers: list[bytes], failed: Failed
 ) -> None:
-    """Carry out the commands of a batch and add their answers; reads only while there is room for these."""
+    """Execute the commands of a batch and append their replies. Reads run only while the reply
+    budget lasts.
+    """
     append = answers.append
     entry_of = IN_LOG.get
     changes = ctx.changes
@@ -96,7 +98,9 @@ def carry_out(
 
 
 def read_all(ctx: CommandContext, commands: Sequence[list[bytes]], left: int, failed: Failed) -> list[bytes]:
-    """Carry out reads. left: stop after the answer with which all are that long, or took as long to make."""
+    """Execute read commands and return their replies. Stop once they cost `left` bytes, counting scan work
+    too.
+    """
     answers: list[bytes] = []
     append = answers.append
     entry_of = IN_READ.get
@@ -119,8 +123,11 @@ def read_all(ctx: CommandContext, commands: Sequence[list[bytes]], left: int, fa
 
 
 def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Carry out one command, whatever it is; the reply may be an error. A read that nobody wants the answer
-    of, or for whose answer there is no room, is not carried out."""
+    """Execute one command and return its reply, which may be an error.
+
+    A read is skipped if the reply budget is used up. The budget is 0 on replicas that do not reply to the
+    client.
+    """
     if not args:
         return _EMPTY_COMMAND
     entry = IN_LOG.get(args[0]) or IN_LOG.get(args[0].upper())
@@ -148,7 +155,7 @@ def _carried_out(ctx: CommandContext, apply: Apply, args: list[bytes]) -> bytes:
 
 
 def execute_within(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Carry out a command that another contains: one that clients can send, and that contains none."""
+    """Execute a command nested in another. Reject EXEC, CLIENT and most internal commands."""
     entry = _WITHIN.get(args[0]) if args else None
     if entry is not None and entry[1] <= len(args) <= entry[2]:
         answer = _carried_out(ctx, entry[0], args)
@@ -162,7 +169,7 @@ def execute_within(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def keys_in(args: list[bytes]) -> list[bytes]:
-    """The keys of a command. An unknown or malformed command has none."""
+    """Return the keys of a command. An unknown or malformed command has none."""
     entry = find(args[0])
     return keys_of(entry, args) if entry is not None and arity_fits(entry, len(args)) else []
 
@@ -174,7 +181,7 @@ def _wrong_arity(args: list[bytes]) -> bytes:
 
 
 def refuse_read(args: list[bytes]) -> bytes:
-    """Why a command cannot be carried out where only reads are."""
+    """Return the error reply for a command that is not a well-formed read."""
     if not args:
         return _EMPTY_COMMAND
     if find(args[0]) is None:
@@ -183,8 +190,10 @@ def refuse_read(args: list[bytes]) -> bytes:
 
 
 def guarded(ctx: CommandContext, args: list[bytes], apply: Apply | None = None) -> bytes:
-    """Carry out a command, whatever becomes of it. Only what the machine below does wrong is raised. apply:
-    how, where that is known, and it changes something."""
+    """Execute a command, turning every exception but an environment error into an error reply.
+
+    If the command is a write whose handler is known, pass that as `apply` to skip the lookup.
+    """
     try:
         return execute(ctx, args) if apply is None else apply(ctx, args)
     except CommandError as error:

@@ -1,8 +1,8 @@
-"""Clients of CLIENT ONCE that the table keeps no more: that they were there is still known.
+"""Tombstones of CLIENT ONCE sessions that were evicted from the session table.
 
-A request of a forgotten client must not be taken for the first of a new one. So each leaves a trace of 16
-bytes in the engine, filed under the period in which it was forgotten. A period goes as a whole when its time
-is over, by the stamps in the log: the same on every replica.
+A retry from an evicted client must not be mistaken for the first request of a new one. So each eviction
+stores a 16-byte hash of the client ID (a "trace") under the current time period. Whole periods expire by the
+log's timestamps, identically on every replica.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from comity.store.engines import Engine
 from comity.store.limits import ReplicatedLimits
 
 PERIODS = 4
-"""So many make up the time for which a client is known to be forgotten; the one under way comes on top."""
+"""The retention time is divided into this many periods. The current period is kept in addition."""
 
 TRACE_BYTES = 16
 PERIOD_BYTES = 4
 
 Period = tuple[int, int, bytes]
-"""(number, how many traces it has, their exclusive or): what two replicas must have in common."""
+"""(period number, tombstone count, XOR of the tombstones): a summary on which replicas must agree."""
 
 
 class ExpiredSessions:
-    """The traces of one group, and which periods have any."""
+    """The tombstones of one group's evicted client sessions, grouped by time period."""
 
     __slots__ = ("_added", "_engine", "_family", "_flushing", "_limits", "_over", "_periods", "imports")
 
@@ -39,20 +39,20 @@ class ExpiredSessions:
         self._added: dict[bytes, None] = {}
         self._flushing: dict[bytes, None] = {}
         self._over = False
-        """Whether the engine holds periods whose time is over."""
+        """Whether the engine still holds expired periods, which the next flush deletes."""
         self.imports = 0
-        """How often this replica has taken traces from another group since it started."""
+        """The number of times this replica has merged tombstones from another group since it started."""
 
     def __len__(self) -> int:
         return sum(count for count, _ in self._periods.values())
 
     @property
     def full(self) -> bool:
-        """Whether no more clients can be forgotten, so that none may begin."""
+        """Whether the tombstone limit is reached, in which case new sessions are rejected."""
         return len(self) >= self._limits.forgotten_clients
 
     def add(self, client: bytes, now_ms: int) -> None:
-        """The table has just forgotten this client."""
+        """Add a tombstone for a client whose session was just evicted."""
         period = self._pass(now_ms)
         trace = _trace(client)
         count, mixed = self._periods.get(period, (0, 0))
@@ -60,7 +60,7 @@ class ExpiredSessions:
         self._added[layout.forgotten_place(period, trace)] = None
 
     def holds(self, client: bytes, now_ms: int) -> bool:
-        """Whether this client was forgotten, as far back as that is known."""
+        """Return True if the client's session was evicted within the retention time."""
         self._pass(now_ms)
         if not self._periods:
             return False
@@ -72,12 +72,12 @@ class ExpiredSessions:
         return any(found is not None for found in self._engine.get_many([family + place for place in places]))
 
     def expire(self, now_ms: int) -> None:
-        """Drop the periods whose time is over."""
+        """Drop the periods that are older than the retention time."""
         if self._periods:
             self._pass(now_ms)
 
     def take(self, places: Iterable[bytes], now_ms: int) -> None:
-        """Know of clients that another group has forgotten."""
+        """Merge tombstones from a migration source, each given as period || client hash."""
         self.imports += 1
         oldest = self._pass(now_ms) - PERIODS
         for place in places:
@@ -89,27 +89,28 @@ class ExpiredSessions:
                 self._added[place] = None
 
     def flushed(self, start: bytes) -> Iterator[bytes]:
-        """Of each trace that the engine has, its period and itself, in order from there on. Nothing may be
-        flushed while this is consumed."""
+        """Yield the stored tombstones (period || client hash) in order from `start`. Do not flush while
+        iterating.
+        """
         for key, _ in self._engine.scan(self._family + start, layout.after(self._family)):
             yield key[len(self._family) :]
 
     def fresh(self) -> list[bytes]:
-        """The same of those that the engine may not have yet."""
+        """Return the tombstones (period || client hash) that may not be in the engine yet."""
         return [*self._added, *self._flushing]
 
     def _pass(self, now_ms: int) -> int:
-        """Let go of periods whose time is over; the number of the one under way."""
+        """Drop expired periods and return the number of the current one."""
         now = now_ms * PERIODS // self._limits.forgotten_ms
         for period in [period for period in self._periods if period < now - PERIODS]:
             del self._periods[period]
             self._over = True
         return now
 
-    # -- in the engine
+    # -- persistence
 
     def begin_flush(self) -> tuple[list[bytes], list[tuple[bytes, bytes]]]:
-        """Engine keys to be put since the last time, and ranges of them to be deleted before."""
+        """Return the engine keys to write, and the key ranges to delete first."""
         self._flushing, self._added = self._added, {}
         cleared = []
         if self._over:
@@ -120,11 +121,11 @@ class ExpiredSessions:
         return [self._family + place for place in self._flushing], cleared
 
     def end_flush(self) -> None:
-        """What was handed over is in the engine now."""
+        """Release the tombstones that the completed flush has written."""
         self._flushing = {}
 
     def periods(self) -> list[Period]:
-        """The periods, oldest first: for the meta record, and for the digest of the state."""
+        """Return the period summaries, oldest first, for the meta record and the state digest."""
         return [
             (number, count, mixed.to_bytes(TRACE_BYTES, "big"))
             for number, (count, mixed) in sorted(self._periods.items())

@@ -1,7 +1,7 @@
-"""The expiry index: every key that expires, in (expires_ms, key) order, without holding all in memory.
+"""The expiry index: all keys with a TTL in (expires_ms, key) order, without holding them all in memory.
 
-The engine holds the index as of the last flush. Above it lie the changes since then: what was added,
-with a heap to find the first, and what was removed; and the same two of a flush that is under way.
+The engine holds the index as of the last flush. Memory holds the entries added since then (with a heap to
+find the earliest), the entries removed, and the same two sets for a flush in progress.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ READ_AHEAD = 256
 
 
 class ExpiryIndex:
-    """When keys expire. An entry is (expires_ms, key); a key is in it once at most. count: of all entries."""
+    """An ordered index of (expires_ms, key) entries, with at most one per key. `count` is their number."""
 
     __slots__ = (
         "_ahead",
@@ -43,17 +43,17 @@ class ExpiryIndex:
         self.removed: dict[Entry, None] = {}
         self.flushing_added: dict[Entry, None] = {}
         self.flushing_removed: dict[Entry, None] = {}
-        # Heaps may hold entries that are gone from these: skipped when they come to the top.
+        # The heaps may hold stale entries, which are skipped when they reach the top.
         self._heap: list[Entry] = []
         self._flushing_heap: list[Entry] = []
-        # The next entries of the engine, read ahead; everything in it before `_floor` is removed.
+        # Entries read ahead from the engine. All stored entries before `_floor` have been removed.
         self._ahead: list[Entry] = []
         self._ahead_at = 0
         self._complete = False
         self._floor: Entry = (0, b"")
 
     def add(self, expires_ms: int, key: bytes) -> None:
-        """The key expires then; it has no entry now."""
+        """Add an entry for a key that has none."""
         self.count += 1
         entry = (expires_ms, key)
         if entry not in self.removed:
@@ -67,7 +67,7 @@ class ExpiryIndex:
             self._reread(entry)
 
     def remove(self, expires_ms: int, key: bytes) -> None:
-        """The key has this entry and loses it."""
+        """Remove an entry, which must exist."""
         self.count -= 1
         entry = (expires_ms, key)
         if entry in self.added:
@@ -76,7 +76,7 @@ class ExpiryIndex:
             self.removed[entry] = None
 
     def first(self) -> Entry | None:
-        """The entry that expires first, None where no key expires."""
+        """Return the entry that expires first, or None if the index is empty."""
         heap = self._heap
         while heap and heap[0] not in self.added:
             heappop(heap)
@@ -123,7 +123,7 @@ class ExpiryIndex:
         self._complete = False
 
     def begin_flush(self) -> tuple[dict[Entry, None], dict[Entry, None]]:
-        """Hand over (added, removed) since the last flush; they stay as they are until `end_flush`."""
+        """Return the entries (added, removed) since the last flush. They stay unchanged until `end_flush`."""
         self.flushing_added, self.added = self.added, {}
         self.flushing_removed, self.removed = self.removed, {}
         self._flushing_heap = list(self.flushing_added)
@@ -132,12 +132,12 @@ class ExpiryIndex:
         return self.flushing_added, self.flushing_removed
 
     def end_flush(self) -> None:
-        """What was handed over is in the engine now."""
+        """Release the entries that the completed flush has written."""
         first = min(self.flushing_added, default=self._floor)
         changed = bool(self.flushing_added or self.flushing_removed)
         self.flushing_added = {}
         self.flushing_removed = {}
         self._flushing_heap = []
         if changed:
-            # What was read ahead may hold entries that are removed now and that nothing else names.
+            # The read-ahead buffer may hold entries whose removal is no longer recorded in memory.
             self._reread(first)

@@ -1,4 +1,4 @@
-"""Flushing: what changed since the last time, written to the engine by another thread."""
+"""Flush jobs, which write a state machine's changes to the storage engine on another thread."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ from comity.store.values.records import encode_cell, encode_cell_of_format_1
 
 
 class FlushJob:
-    """One flush: made on the loop by `StateMachine.begin_flush`, run anywhere, ended on the loop.
+    """One flush. It is created and ended on the event loop, and may run on any thread.
 
-    Everything it holds stays as it is while it runs. index: the state it writes is as of that entry. version:
-    the format in which it writes cells.
+    Its data does not change while it runs. It writes the state as of log index `index`, in format `version`.
     """
 
     __slots__ = (
@@ -87,10 +86,10 @@ class FlushJob:
         self.written = False
 
     def run(self) -> None:
-        """Write it, in any thread, with no other write to the engine under way. Raises `EngineError`.
+        """Write the changes to the engine, or raise `EngineError`. No other write may be in progress.
 
-        The engine consumes the encoding in slices and lets other threads run between them, yet all of it
-        is one atomic write with the position it belongs to.
+        The engine encodes and writes in slices so that other threads can run, but the data and its log
+        position are still one atomic write.
         """
         self._engine.write(self._puts(), self.clears)
         self.sender.close_idle(self.stamp_ms)

@@ -13,13 +13,15 @@ from functools import lru_cache
 from comity.store.errors import CommandError
 
 MAX_PATTERN_BYTES = 4096
-"""A long pattern takes minutes to compile, and as long as it is remembered a hundred times its own memory."""
+"""Longer patterns can take minutes to compile, and a cached one takes about 100 times its own size."""
 MOST_COMPARED = 1 << 24
-"""A set may be compared with every byte of a key: so many comparisons take some tenths of a second."""
+"""The limit on key bytes times character sets in one match. Reaching it takes a few tenths of a second."""
 
 
 def matcher(pattern: bytes) -> Callable[[bytes], object | None]:
-    """A function that is truthy for the keys that match. Raises `CommandError` for too long a pattern."""
+    """Return a predicate for the keys that match `pattern`. Raise `CommandError` if the pattern is
+    too long.
+    """
     if len(pattern) > MAX_PATTERN_BYTES:
         raise CommandError(b"ERR a pattern has at most %d bytes" % MAX_PATTERN_BYTES)
     return _compiled(pattern)
@@ -36,7 +38,7 @@ def _compiled(pattern: bytes) -> Callable[[bytes], object | None]:
 
     def matches(key: bytes) -> bool:
         size = len(key)
-        if not size:  # As Redis 7.0 has it.
+        if not size:  # Redis 7.0 matches the empty key only against these.
             return pattern in (b"", b"*")
         if size < least or not begins(key):
             return False
@@ -59,7 +61,7 @@ def _compiled(pattern: bytes) -> Callable[[bytes], object | None]:
 
 
 def _stretches(pattern: bytes) -> list[list[bytes]]:
-    """What stands between the stars: a regular expression for each byte of a key."""
+    """Split a pattern at its stars. Each segment is a list with one regular expression per key byte."""
     stretches: list[list[bytes]] = [[]]
     position = 0
     while position < len(pattern):

@@ -1,4 +1,4 @@
-"""The replies to COMMAND and its sub-commands, made from the table."""
+"""Replies to COMMAND and its subcommands, generated from the command table."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _FLAGS = (
     "no_auth",
     "allow_busy",
 )
-"""In the order in which Redis lists them."""
+"""The command flags, in the order in which Redis lists them."""
 
 MOST_NAMES = 1000
 
@@ -66,7 +66,7 @@ HELP = (
 
 
 def command(args: list[bytes], protocol: int) -> bytes:
-    """The reply to COMMAND with these arguments (its name the first) for a RESP version."""
+    """COMMAND: return the reply to `args` in RESP version `protocol`."""
     if len(args) == 1:
         return array([_info(entry, protocol) for entry in _public()])
     container = TABLE[b"COMMAND"]
@@ -94,7 +94,9 @@ def _named(name: bytes) -> Command | None:
 
 
 def _names(args: list[bytes]) -> list[bytes]:
-    """Those behind the sub-command: what is said of each is a hundred times as long."""
+    """Return the names after the subcommand. They are limited because each yields a reply about 100 times
+    longer.
+    """
     if len(args) > 2 + MOST_NAMES:
         raise CommandError(b"ERR %b accepts at most %d names" % (b" ".join(args[:2]).upper(), MOST_NAMES))
     return args[2:]
@@ -157,7 +159,7 @@ def _info(entry: Command, protocol: int) -> bytes:
 
 
 def _places(entry: Command) -> tuple[int, int, int]:
-    """Where its keys are, as far as that is always the same."""
+    """Return (first key, last key, step) for the keys of a command that are at fixed positions."""
     if not entry.counted:
         return entry.first_key, entry.last_key, entry.step
     return (entry.first_key, entry.first_key, 1) if entry.first_key < entry.counted else (0, 0, 0)

@@ -1,9 +1,8 @@
-"""The state of one replica of a keyspace of registers: `replica.Cells` above an engine shared with others.
+"""Storage for one replica of a leaderless keyspace: implements `replica.Cells` on a shared engine.
 
-Unlike the state machine of a log it is not told what to apply: its core puts what it likes, a turn's worth
-at a time. Each turn's puts are one record of the write-ahead log, numbered from 1 without a gap; flushes
-write the newest values to the engine together with the number they are as of; after a crash the records
-above that number are put again.
+There is no replicated log to apply. The protocol core writes values directly, and the writes of each
+event-loop turn form one WAL record, numbered consecutively from 1. A flush stores the latest values with the
+number of the last record they include. Recovery replays the records after that number.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from comity.store.write_back_cache import WriteBackCache
 GENERATION = 2
 UNSAVED_BYTES = 32 << 20
 CLIENT = b"k"
-"""The first byte of a client's key, before the key itself."""
+"""The prefix that distinguishes client keys from the protocol's own keys."""
 
 Put = tuple[bytes, bytes | None]
 
@@ -36,10 +35,10 @@ _decode = msgspec.msgpack.Decoder(list[tuple[bytes, bytes | None]]).decode
 
 
 class KeyedStore:
-    """Cells of one group.
+    """The key-value state of one replica of a leaderless group.
 
-    applied: the number of the last record put. flushed: the number the engine's content is as of. durable:
-    the number that survives a crash of this process without the log.
+    `applied` is the number of the last WAL record, `flushed` the last one written to the engine, and
+    `durable` the last one that survives a crash without the WAL.
     """
 
     def __init__(self, group: int, engine: Engine, limits: StoreLimits | None = None) -> None:
@@ -57,21 +56,23 @@ class KeyedStore:
         self._prefix = layout.generation_prefix(group, GENERATION)
         self._cells = WriteBackCache(engine, self._prefix, self.limits.cache_bytes)
         self._turn: dict[bytes, bytes | None] = {}
-        """What this turn put: of a cell put more than once, what it holds in the end."""
+        """The writes of the current turn, with the last value for each key."""
         self.written: dict[bytes, None] | None = None
-        """The keys of clients that were written, while somebody wants to know."""
+        """The client keys written, for a migration to copy. None while not tracking."""
         self.unsaved: dict[bytes, None] | None = None
-        """The same for a back-up, unless they have become too many."""
+        """The client keys written since the last backup pass. None while not tracking, or after an
+        overflow.
+        """
         self._unsaved_bytes = 0
         self._handled = 0
-        """Bytes of values that this turn read and put."""
+        """Bytes of values read and written in the current turn."""
         self._job: FlushJob | None = None
         self._sender = SnapshotSender(engine, group, 0)
 
     # -- replica.Cells
 
     def get(self, key: bytes) -> bytes | None:
-        """The value at a key, None for none."""
+        """Return the value at a key, or None."""
         cells = self._cells
         value: bytes | None = (cells.dirty.get(key) or cells.load(key))[0]
         if value is not None:
@@ -79,17 +80,17 @@ class KeyedStore:
         return value
 
     def peek(self, key: bytes) -> bytes | None:
-        """The value at a key, without counting it as work of the core in this turn."""
+        """Return the value at a key without charging it to the current turn's budget."""
         value: bytes | None = (self._cells.dirty.get(key) or self._cells.load(key))[0]
         return value
 
     @property
     def puts(self) -> Iterable[Put]:
-        """What this turn has put so far."""
+        """The writes of the current turn so far."""
         return self._turn.items()
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """Store a value, or with None remove it; part of this turn's record."""
+        """Store a value, or delete the key if `value` is None, as part of the current turn's WAL record."""
         if self.written is not None and key[:1] == CLIENT:
             self.written[key[1:]] = None
         if self.unsaved is not None and key[:1] == CLIENT and key not in self.unsaved:
@@ -107,7 +108,7 @@ class KeyedStore:
 
     @property
     def full(self) -> bool:
-        """Whether this turn has read and put as much as one should."""
+        """Whether the current turn has used up its budget of bytes read and written."""
         return self._handled > self.limits.turn_bytes
 
     def _put(self, key: bytes, value: bytes | None) -> None:
@@ -115,20 +116,20 @@ class KeyedStore:
         self._keys += (value is not None) - (old[0] is not None)
 
     def walk(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
-        """(hash, key, value) from that hash on, in order of (hash, key)."""
+        """Yield (hash, key, value) in that order, starting at the hash `position`."""
         for item in self.look(position):
             self._handled += len(item[2])
             yield item
 
     def look(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
-        """The same for who only looks on: no part of what the core does in this turn."""
+        """Iterate like `walk`, without charging the current turn's budget."""
         for place, cell in self._cells.walk(position):
             value = cell[0]
             assert value is not None
             yield int.from_bytes(place[: layout.HASH_BYTES], "big"), place[layout.HASH_BYTES :], value
 
     def written_at(self, key: bytes) -> int:
-        """The number of the record that last wrote a cell."""
+        """Return the number of the WAL record that last wrote a key."""
         return (self._cells.dirty.get(key) or self._cells.load(key))[1]
 
     def __len__(self) -> int:
@@ -140,14 +141,14 @@ class KeyedStore:
         return self._cells.weight
 
     def take_unsaved(self) -> list[bytes] | None:
-        """The keys of clients that were written since this was last asked; None where that is not known."""
+        """Return the client keys written since the previous call, or None if they were not all tracked."""
         keys, self.unsaved, self._unsaved_bytes = self.unsaved, {}, 0
         return None if keys is None else [key[1:] for key in keys]
 
     # -- the log
 
     def record(self) -> tuple[int, bytes] | None:
-        """The end of a turn: (number, data) of what it put, for the write-ahead log; None for nothing."""
+        """End the turn and return its WAL record as (number, data), or None if it wrote nothing."""
         self._handled = 0
         if not self._turn:
             return None
@@ -158,7 +159,9 @@ class KeyedStore:
         return self.applied, _encode([*puts.items()])
 
     def restore(self, records: Iterable[tuple[int, bytes]]) -> None:
-        """Put again what the log holds above the engine's content. Raises `StateError` for other records."""
+        """Replay the WAL records that the engine lacks. Raise `StateError` for a gap or an
+        unreadable record.
+        """
         for number, data in records:
             if number <= self.applied:
                 continue
@@ -178,15 +181,18 @@ class KeyedStore:
                 self._put(key, value)
             self.applied = number
 
-    # -- flushing, as of the state machine
+    # -- flushing, with the same interface as `StateMachine`
 
     def dirty_bytes(self) -> int:
-        """About how much memory waits to be flushed; 0 if and only if nothing does."""
+        """Return the approximate bytes of unflushed data. The result is 0 only if there is nothing
+        to flush.
+        """
         return 0 if self.applied == self.flushed else 1 + self._cells.bytes_to_flush()
 
     def begin_flush(self, version: int = READ.newest) -> FlushJob | None:
-        """The work of writing to the engine what is not in it yet, in that format; None for none, or while
-        the last has not ended."""
+        """Return a job that flushes in format `version`, or None if there is no work or a flush or turn is
+        open.
+        """
         if self._job is not None or self.applied == self.flushed or self._turn:
             return None
         self._version = max(self._version, version)
@@ -223,7 +229,7 @@ class KeyedStore:
         return self._job
 
     def end_flush(self, job: FlushJob) -> None:
-        """The job has run: the engine holds what it was given."""
+        """Finish a flush whose job has run."""
         if job is not self._job or not job.written:
             raise StateError(f"group {self.group}: a flush ended that was not begun or has not run")
         self._job = None
@@ -231,13 +237,15 @@ class KeyedStore:
         self._cells.end_flush()
 
     def synced(self) -> None:
-        """The engine was synced after the last flush that ended had run: what it wrote is durable."""
+        """Mark the last completed flush as durable. Call after the engine was synced."""
         self.durable = self.flushed
 
-    # -- looking inside
+    # -- inspection
 
     def clients(self, value_of: Callable[[bytes], bytes | None], position: int = 0) -> Iterator[Put]:
-        """(client's key, client's value) of every key of clients that exists, in the order of hashes."""
+        """Yield (key, value) for every existing client key in hash order, decoding stored values with
+        `value_of`.
+        """
         for _, key, cell in self.look(position):
             if key[:1] == CLIENT:
                 value = value_of(cell)
@@ -245,14 +253,14 @@ class KeyedStore:
                     yield key[1:], value
 
     def digest(self, value_of: Callable[[bytes], bytes | None]) -> bytes:
-        """A digest of what clients' keys hold, equal on replicas that hold the same; visits every key."""
+        """Return a digest of all client keys and values, for comparing replicas. This scans every key."""
         state = blake2b(digest_size=32)
         for pair in self.clients(value_of):
             state.update(_encode(pair))
         return state.digest()
 
     def stats(self) -> dict[str, int]:
-        """Counters and sizes, for people and metrics."""
+        """Return counters and sizes for status output and metrics."""
         cells = self._cells
         return {
             "cells": self._keys,
@@ -267,10 +275,10 @@ class KeyedStore:
         }
 
     def erase(self) -> None:
-        """Remove everything the engine holds of this group, for a keyspace that is no more."""
+        """Delete all of this group's data from the engine, after its keyspace was dropped."""
         first, last = layout.GENERATION_META, layout.GENERATION_LAST
         self.engine.write((), [layout.generation_range(self.group, first, last)])
 
     def close(self) -> None:
-        """Let go of the engine, which others may go on using."""
+        """Release this group's resources. The shared engine stays open."""
         self._sender.close()

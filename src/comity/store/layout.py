@@ -1,14 +1,14 @@
-"""Where things lie in the engine: keys and values of cells, the expiry index and the tables.
+"""The key layout in the storage engine. A cell is the record of one client key.
 
 group u32 | generation u16 | family u8 | ...          all big-endian, so that bytes sort as numbers
 cells    ... | xxh3_64(key) u64 | key             -> a record, see values/records.py
 expiry   ... | expires_ms u64 | key               -> (empty)
-clients  ... | client id                          -> msgpack, see clients.py
-origins  ... | node u64                           -> msgpack, see origins.py
-forgotten .. | period u32 | trace 16 bytes        -> (empty), see forgotten.py
-fields   ... | expires_ms u64 | key               -> (empty), of each hash the first field to expire
+clients  ... | client id                          -> msgpack, see client_sessions.py
+origins  ... | node u64                           -> msgpack, see batch_dedup.py
+forgotten .. | period u32 | trace 16 bytes        -> (empty), see expired_sessions.py
+fields   ... | expires_ms u64 | key               -> (empty), the earliest field expiry of each hash
 rows     ... | value u64 | row u32                -> msgpack, see values/rows.py
-order    ...                                      -> msgpack, see order.py
+order    ...                                      -> msgpack, see ordered_index.py
 Generation 0 holds the meta record of the group, generations 1 and up its data: one is current, a
 second one may be arriving as a snapshot, others are leftovers to be cleared.
 """
@@ -55,33 +55,33 @@ ROW_BYTES = 12
 
 
 def generation_prefix(group: int, generation: int) -> bytes:
-    """What the engine keys of one generation of one group begin with."""
+    """Return the prefix of all engine keys in one generation of a group."""
     return _prefix(group, generation)
 
 
 def group_start(group: int) -> bytes:
-    """What is not above any engine key of a group."""
+    """Return the lower bound of a group's engine keys."""
     return _prefix(group, 0)
 
 
 def group_of(engine_key: bytes) -> int:
-    """Whose engine key it is."""
+    """Return the ID of the group that owns an engine key."""
     return int.from_bytes(engine_key[:4], "big")
 
 
 def generation_range(group: int, first: int, last: int) -> tuple[bytes, bytes]:
-    """The range [start, end) of the generations first to last, both included."""
+    """Return the key range [start, end) of the generations `first` to `last`, inclusive."""
     end = _prefix(group, last + 1) if last < GENERATION_LAST else _after_group(group)
     return _prefix(group, first), end
 
 
 def group_range(group: int) -> tuple[bytes, bytes]:
-    """The range [start, end) of all engine keys of a group."""
+    """Return the range [start, end) of all engine keys of a group."""
     return generation_range(group, GENERATION_META, GENERATION_LAST)
 
 
 def other_generations(group: int, generation: int) -> list[tuple[bytes, bytes]]:
-    """The ranges of everything in a group's generations but that one."""
+    """Return the key ranges of all of a group's data generations except `generation`."""
     spans = []
     if generation > GENERATION_FIRST:
         spans.append(generation_range(group, GENERATION_FIRST, generation - 1))
@@ -95,61 +95,63 @@ def _after_group(group: int) -> bytes:
 
 
 def meta_key(group: int) -> bytes:
-    """Where the meta record of a group is."""
+    """Return the engine key of a group's meta record."""
     return _prefix(group, GENERATION_META) + bytes((FAMILY_META,))
 
 
 def family_prefix(prefix: bytes, family: int) -> bytes:
-    """What the engine keys of a family of the generation with that prefix begin with."""
+    """Return the prefix of one key family within the generation that has the prefix `prefix`."""
     return prefix + bytes((family,))
 
 
 def keys_range(prefix: bytes) -> tuple[bytes, bytes]:
-    """The range [start, end) of the cells of a generation and of when they expire."""
+    """Return the key range [start, end) that covers a generation's cells and its expiry index."""
     return family_prefix(prefix, FAMILY_CELLS), family_prefix(prefix, FAMILY_EXPIRY + 1)
 
 
 def after(prefix: bytes) -> bytes:
-    """The end of the range of keys that begin with `prefix` (whose last byte is below 255)."""
+    """Return the exclusive upper bound of the keys that start with `prefix`, whose last byte must be below
+    255.
+    """
     return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
 def cell_key(family: bytes, key: bytes) -> bytes:
-    """The engine key of a cell; family is `family_prefix` of its generation."""
+    """Return the engine key of a client key's cell. `family` is the prefix from `family_prefix`."""
     return family + xxh3_64_digest(key) + key
 
 
 def row_key(family: bytes, number: int) -> bytes:
-    """The engine key of a row of a large value."""
+    """Return the engine key of one row (tree node) of a large collection."""
     return family + number.to_bytes(ROW_BYTES, "big")
 
 
 def rows_of(family: bytes, value: int) -> tuple[bytes, bytes]:
-    """The range [start, end) of the rows of a value."""
+    """Return the key range [start, end) of all rows of the collection with ID `value`."""
     return row_key(family, value << 32), row_key(family, value + 1 << 32)
 
 
 def expiry_key(family: bytes, expires_ms: int, key: bytes) -> bytes:
-    """The engine key of an entry of the expiry index."""
+    """Return the engine key of an entry of the expiry index."""
     return family + _expires(expires_ms) + key
 
 
 def decode_expiry_key(family: bytes, engine_key: bytes) -> tuple[int, bytes]:
-    """The inverse: (expires_ms, key)."""
+    """Decode an engine key of the expiry index into (expires_ms, key)."""
     start = len(family)
     return int.from_bytes(engine_key[start : start + 8], "big"), engine_key[start + 8 :]
 
 
 def period(number: int) -> bytes:
-    """What the places of the traces of that period begin with, behind the prefix of their family."""
+    """Return the prefix, within their family, of the session tombstones of period `number`."""
     return _period(number)
 
 
 def forgotten_place(number: int, trace: bytes) -> bytes:
-    """Where, in its family, the trace of a client lies that was forgotten in that period."""
+    """Return the key, within its family, of a session tombstone in period `number`."""
     return _period(number) + trace
 
 
 def origin_key(prefix: bytes, origin: int) -> bytes:
-    """The engine key of a node's row."""
+    """Return the engine key of a node's batch deduplication record."""
     return family_prefix(prefix, FAMILY_ORIGINS) + origin.to_bytes(8, "big")

@@ -1,4 +1,4 @@
-"""The bounds of a state machine: what is the same on every replica, and what each chooses."""
+"""State machine limits: those that must match on all replicas, and those local to one."""
 
 from __future__ import annotations
 
@@ -14,58 +14,61 @@ FORMAT_1_REQUEST_BYTES = 64 << 20
 """The default limit on a request in format 1, and so the longest string in a gossip keyspace."""
 
 COPIES_PER_MADE = 16
-"""To copy so many bytes takes about as long as to make, log and flush one: time is bounded like memory."""
+"""Copying this many bytes costs about as much as generating, logging and flushing one, and is
+charged as one.
+"""
 
 KEY_OVERHEAD_BYTES = 200
-"""What a key costs in memory beyond its own bytes and those of its value: objects and table slots."""
+"""The memory that a key costs beyond its name and value: Python objects and dict slots."""
 
 
 VISITED_BYTES = 128
-"""To look at a key, where all are listed, takes about as long as to answer with so many bytes."""
+"""Scanning one key takes about as long as producing this many bytes of reply."""
 
 
 class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Bounds that decide what the state becomes. Every replica of a group must have the same ones, so a
-    node does not configure them; tests make them small."""
+    """Limits that affect the replicated state. All replicas must agree, so only tests change them."""
 
     client_answers: int = 64
-    """Answers remembered for each client of CLIENT ONCE, a window of that many sequences."""
+    """The number of latest replies stored for each CLIENT ONCE session."""
     client_answer_bytes: int = 64 << 10
-    """Bytes of answers kept for one client."""
+    """The bytes of replies stored for one client."""
     clients: int = 10_000
-    """How many clients are remembered, the least recently used goes."""
+    """The number of client sessions. The least recently used one is evicted first."""
     clients_answer_bytes: int = 32 << 20
-    """Bytes of answers kept for all clients."""
+    """The bytes of replies stored for all clients together."""
     client_id_bytes: int = 128
     """The longest client id."""
     forgotten_ms: int = 24 * 3600 * 1000
-    """How long a client that is remembered no more is known to be one, at least."""
+    """The minimum time for which an evicted session's tombstone is kept."""
     forgotten_clients: int = 10_000_000
-    """How many of them; beyond it no new client may begin."""
+    """The number of session tombstones. At this limit, new sessions are rejected."""
     origins: int = 256
-    """How many nodes are remembered of which batches came."""
+    """The number of nodes in the batch deduplication table."""
     node_entries: int = 128
-    """Elements of a value that has no rows of its own."""
+    """The number of elements that a collection holds inline before it is split into rows."""
     reclaimed_per_entry: int = 64
     """Expired keys deleted by one log entry at most."""
     made_per_entry: int = 64 << 20
-    """Bytes that the commands of one log entry make of almost nothing: zeros before the offset of
-    SETRANGE, copies, and old values handed out by commands that overwrite them; a part of what they change
-    a little (APPEND). One that alone makes more is carried out, up to `answer_bytes`; those after it in the
-    entry are refused, and did nothing."""
+    """The bytes that one log entry may generate from small inputs.
+
+    This counts SETRANGE padding, copies, old values returned by overwrites, and a fraction of each value
+    edited in place (APPEND). A single command may exceed it, up to `answer_bytes`. Later commands in the
+    entry are then rejected without effect.
+    """
     visited_per_entry: int = 250_000
-    """Keys and elements that the commands of one log entry look at. One that alone looks at more is carried
-    out; those after it are refused, and did nothing."""
+    """The keys and elements that one log entry may scan. A single command may exceed this; later commands in
+    the entry are then rejected without effect.
+    """
     answer_bytes: int = 128 << 20
-    """The longest answer that is put together from several values, and all answers together to what one
-    batch reads between its writes."""
+    """The maximum size of a reply built from several values, and of all read replies in one logged batch."""
     string_bytes: int = MAX_STRING_BYTES
     """The longest string that APPEND and SETRANGE make."""
     refuses_forgotten: bool = True
     """Whether CLIENT ONCE refuses a client id that was dropped from the table, or treats it as new."""
 
     def of_format_1(self) -> ReplicatedLimits:
-        """The limits for entries logged in format 1. Later limits would refuse acknowledged writes."""
+        """Return the limits for entries logged in format 1. Later limits would reject acknowledged writes."""
         unlimited = 1 << 62
         return msgspec.structs.replace(
             self,
@@ -78,12 +81,12 @@ class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StoreLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Bounds of one replica."""
+    """The limits of one replica's store."""
 
     cache_bytes: int = 64 << 20
-    """Memory of the working set of decoded values above the engine, not counting what waits to be flushed."""
+    """The size of the cache of decoded values, not counting unflushed data."""
     turn_bytes: int = 32 << 20
-    """Values that a keyspace of registers reads and writes in one turn."""
+    """The bytes of values that a leaderless keyspace reads and writes in one event-loop turn."""
     snapshot_views: int = 2
-    """Snapshots served to other replicas at the same time."""
+    """The number of snapshots that may be open for other replicas at the same time."""
     replicated: ReplicatedLimits = ReplicatedLimits()

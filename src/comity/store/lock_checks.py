@@ -1,4 +1,4 @@
-"""Which keys a command concerns, where some are locked: see `ledger`."""
+"""Checks whether commands touch keys that a cross-shard transaction has locked (see `txn_table`)."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from comity.store.scripts.overlay import ANY_KEYS
 from comity.store.txn_table import TxnTable
 
 LOOKS = frozenset({SEE, FETCH, VERSIONS})
-"""What nodes ask on behalf of clients."""
+"""Internal read commands that nodes send on behalf of clients."""
 
 Concern = tuple[Sequence[bytes] | None, bool]
-"""(keys, None for all there are; whether it may change them)."""
+"""(keys, whether they may be written). None stands for all keys."""
 
 
 def touches_locked(ledger: TxnTable, batch: Batch) -> bool:
-    """Whether any command of a batch has to wait for a transaction."""
+    """Return True if any command of a batch conflicts with a transaction's locks."""
     if batch.keys and ledger.blocks(batch.keys, writes=True):
         return True
     return any(is_blocked(ledger, args) for args in batch.commands)
 
 
 def is_blocked(ledger: TxnTable, args: list[bytes]) -> bool:
-    """Whether a command has to wait for a transaction that has locked a key of it."""
+    """Return True if a command conflicts with a transaction's locks."""
     return any(ledger.blocks(keys, writes) for keys, writes in concerns(args))
 
 
 def concerns(args: list[bytes]) -> Iterator[Concern]:
-    """What a command is about, and those that it contains."""
+    """Yield the key accesses of a command and of the commands nested in it."""
     name = args[0].upper() if args else b""
     if name == b"EXEC":
         watches, commands = contained(args)

@@ -13,7 +13,7 @@ Value = tuple[int, int]
 
 SIGNIFICAND_BITS = 64
 LEAST_EXPONENT = -16445
-"""Of the smallest positive number; anything finer is rounded to a multiple of 2**this."""
+"""The exponent of the smallest positive number. Finer values are rounded to a multiple of 2**this."""
 
 OVERFLOW_BITS = 16384
 """Magnitudes of 2**this and more are infinite."""
@@ -33,8 +33,9 @@ class Infinite(ArithmeticError):
 
 
 def parse(text: bytes) -> Value:
-    """The number written there, as C's strtold reads it. Raises ValueError where it is not one (or is out
-    of range), `Infinite` for a spelled-out infinity."""
+    """Parse a number like C's strtold. Raise `Infinite` for "inf", and `ValueError` if invalid or out of
+    range.
+    """
     if not 0 < len(text) <= MAX_TEXT_BYTES:
         raise ValueError("empty or too long")
     match = _DECIMAL.fullmatch(text)
@@ -90,7 +91,7 @@ def _integer(digits: bytes) -> int:
 
 
 def add(left: Value, right: Value) -> Value:
-    """The rounded sum. Raises `Infinite`."""
+    """Return the rounded sum. Raise `Infinite` on overflow."""
     exponent = min(left[1], right[1])
     total = (left[0] << (left[1] - exponent)) + (right[0] << (right[1] - exponent))
     if total == 0:
@@ -103,7 +104,7 @@ def add(left: Value, right: Value) -> Value:
 
 
 def text_of(value: Value) -> bytes:
-    """As Redis writes it: at most 17 decimals, no trailing zeros, never an exponent."""
+    """Format a value like Redis: at most 17 decimals, no trailing zeros and no exponent."""
     significand, exponent = value
     magnitude = abs(significand)
     scaled = magnitude * 10**DECIMALS
@@ -131,7 +132,7 @@ def _decimal_text(number: int) -> bytes:
 
 
 def _rounded(numerator: int, denominator: int, exponent: int) -> Value:
-    """Numerator / denominator * 2**exponent, rounded to nearest, ties to even; both are positive."""
+    """Return numerator / denominator * 2**exponent for positive inputs, rounded to nearest, ties to even."""
     shift = numerator.bit_length() - denominator.bit_length() - SIGNIFICAND_BITS
     if shift > 0:
         denominator <<= shift

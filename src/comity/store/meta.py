@@ -1,4 +1,4 @@
-"""The meta record of a group: where its state is in the log, and what is counted rather than looked up."""
+"""The meta record of a group: its applied log position and its counters."""
 
 from __future__ import annotations
 
@@ -12,36 +12,36 @@ from comity.store.errors import REPLACE, StateError
 
 
 class Meta(msgspec.Struct, array_like=True, kw_only=True):
-    """Written in the same atomic write as the state it describes."""
+    """A group's metadata, written atomically with the state that it describes."""
 
     version: int
-    """The newest format that anything of the state is written in, see `comity.formats.versions`."""
+    """The newest format used by any part of the state; see `comity.formats.versions`."""
     applied: int
     term: int
     members: bytes
-    """The position in the log."""
+    """The encoded membership as of the entry at (`applied`, `term`)."""
     stamp_ms: int
-    """The time."""
+    """The log's time, in Unix milliseconds."""
     generation: int
-    """Which one holds the data."""
+    """The key generation that holds the current data; see `layout`."""
     keys: int
     expires: int
     uses: int
     malformed: int
-    """Counters."""
+    """The number of log entries and batches that could not be decoded."""
     buckets: bytes
     """The index of the last deletion in each bucket of keys, u64 big-endian each."""
     catalogue_version: int = 0
     catalogue: bytes = b""
-    """Of all keyspaces, in the state of the group that keeps it."""
+    """The encoded keyspace catalogue. Only the metadata group has one."""
     forgotten: list[tuple[int, int, bytes]] = []
-    """See `forgotten.Period`."""
+    """The summaries of evicted client sessions; see `expired_sessions.Period`."""
     weight: int = -1
-    """About how much memory all keys would take; -1 where nobody has counted."""
+    """The approximate memory size of all keys, or -1 if unknown."""
     sealed: int = 0
-    """See `Batch.version`."""
+    """The catalogue version at which the group was frozen for a migration; see `Batch.version`."""
     ledger: bytes = b""
-    """See `comity.store.txn_table`."""
+    """The encoded `TxnTable`."""
 
 
 EMPTY = Meta(
@@ -58,21 +58,21 @@ EMPTY = Meta(
     buckets=b"",
     weight=0,
 )
-"""Of a group without any state."""
+"""The meta record of a group that has no stored state."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Meta).decode
 
 
 def encode_meta(meta: Meta) -> bytes:
-    """As it is written in its format."""
+    """Encode a meta record, omitting the fields that its format version does not have."""
     fields = msgspec.structs.astuple(meta)
     unknown = sum(meta.version < number for number in (WITH_ELEMENTS, WITH_SHARDS, WITH_TRANSACTIONS))
     return _encode(fields[: len(fields) - unknown])
 
 
 def decode_meta(data: bytes, group: int) -> Meta:
-    """The inverse of `encode_meta`. Raises `StateError`."""
+    """Decode a meta record. Raise `StateError` if it is corrupt or has an unsupported format."""
     try:
         meta = _decode(data)
     except msgspec.MsgspecError as error:
@@ -86,7 +86,7 @@ def decode_meta(data: bytes, group: int) -> Meta:
 
 
 def encode_buckets(buckets: list[int]) -> bytes:
-    """Indexes as u64, big-endian."""
+    """Encode the WATCH buckets' log indexes as big-endian u64 values."""
     words = array("Q", buckets)
     if byteorder == "little":
         words.byteswap()
@@ -94,7 +94,7 @@ def encode_buckets(buckets: list[int]) -> bytes:
 
 
 def decode_buckets(data: bytes) -> list[int]:
-    """The inverse."""
+    """Decode the output of `encode_buckets`."""
     words = array("Q", data)
     if byteorder == "little":
         words.byteswap()

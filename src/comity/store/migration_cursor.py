@@ -1,7 +1,7 @@
-"""Keys that leave a group for another while they are written: what is left to be brought there.
+"""Tracks which keys a live migration still has to copy.
 
-All are brought once, in the order of their hashes, and again whenever they have changed since. What changes
-is learned when it is flushed, for then it is handed over anyway: so nothing is done for it with each write.
+Every key is copied once, in hash order, and again after each change. Changes are discovered from the dirty
+set at flush time, so tracking adds no cost to individual writes.
 """
 
 from __future__ import annotations
@@ -14,44 +14,45 @@ from comity.store.context import CommandContext
 from comity.store.layout import HASH_BYTES, Cell
 
 LOOKED_AT = 4096
-"""So many keys are looked at in one step, where few of them leave."""
+"""The maximum number of keys scanned in one step, which matters when few keys match the prefix."""
 
 MOST_BYTES = 1 << 20
-"""Of values, in one step; the last of them may be longer."""
+"""The target size of the values in one step. The last value may exceed it."""
 
 FLUSHES = 3
-"""So many may wait to be looked at: each keeps what it has written in memory."""
+"""The maximum number of flushed dirty sets that wait to be scanned. Each keeps its values in memory."""
 
 MOST_AGAIN = 1_000_000
-"""Keys that may be left to be handed out again, beside twice those that there are."""
+"""The backlog of keys to recopy may exceed twice the group's key count by this much."""
 
 Brought = list[tuple[bytes, Cell | None]]
-"""Keys with what they hold now, None where they are no more."""
+"""Keys with their current cells, or None for deleted keys."""
 
 
 class MigrationCursor:
-    """The keys of one group that begin with some prefix, on their way out."""
+    """An iterator over the keys with a given prefix that a migration source still has to send."""
 
     def __init__(self, context: CommandContext, prefix: bytes) -> None:
         self.context = context
         self.prefix = prefix
         self.emptied = False
-        """Whether all keys were deleted or replaced meanwhile, or too many changed: then there is no telling
-        which are to be handed out."""
+        """Whether tracking was lost, because all keys were deleted or replaced or the backlog overflowed."""
         self.forgotten: list[bytes] = []
-        """Traces of clients that were forgotten meanwhile."""
+        """Tombstones of the client sessions evicted during the migration."""
         self.walked = False
-        """Whether each was handed out once."""
+        """Whether the initial scan of all keys is complete."""
         self._position = 0
         self._known = context.index
-        """As of that entry of the log, all changes were learned."""
+        """The log index up to which all changes have been queued."""
         self._gone: set[bytes] = set()
-        """Keys that were handed out as gone since the last flush: of those it is not told when they went."""
+        """Keys sent as deleted since the last flush. Deleted cells have no version to compare with
+        `_known`.
+        """
         self._flushed: deque[Iterator[bytes]] = deque()
         self._again: dict[bytes, None] = {}
 
     def flushes(self) -> None:
-        """What has changed is about to be flushed, and stays as it is."""
+        """Capture the dirty set just before a flush, after which it no longer changes."""
         self.forgotten += self.context.clients.forgotten.fresh()
         if self.emptied:
             return
@@ -59,7 +60,7 @@ class MigrationCursor:
         self._gone = set()
         if len(self._flushed) <= FLUSHES:
             return
-        # Nobody takes them, as long as a target is away.
+        # Nothing is consuming changes (a target may be down). Keep only the keys, to release the values.
         for fresh in self._flushed:
             self._again.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
         self._flushed.clear()
@@ -67,7 +68,7 @@ class MigrationCursor:
             self.lose()
 
     def lose(self) -> None:
-        """Keys have changed, and nobody knows which."""
+        """Give up tracking, because it is no longer known which keys have changed."""
         self.emptied = True
         self._flushed.clear()
         self._again.clear()
@@ -78,23 +79,25 @@ class MigrationCursor:
                 yield key
 
     def again(self, keys: Iterable[bytes]) -> None:
-        """These have to be handed out once more."""
+        """Queue keys to be sent again."""
         self._again.update(dict.fromkeys(keys))
 
     def rewind(self) -> None:
-        """All have to."""
+        """Restart the scan, so that all keys are sent again."""
         self.walked, self._position = False, 0
 
     def look(self) -> int:
-        """Learn of all that has changed until now; how many keys that are."""
+        """Queue the unflushed changes, and return the number of queued keys."""
         fresh = self._fresh(self.context.dirty, self._known, self._gone)
         self._again.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
         self._known = self.context.index
         return len(self._again)
 
     def next(self, most: int) -> Brought:
-        """Some of the keys that are left, at most so many, and fewer where they hold much. None are left once
-        it has `walked` and `rests`."""
+        """Return up to `limit` keys to send, or fewer if their values are large.
+
+        No keys remain once both `walked` and `is_drained` are true.
+        """
         found = self._changed(most)
         room = MOST_BYTES - _size_of(found)
         if not self.walked and len(found) < most and room > 0:
@@ -103,7 +106,7 @@ class MigrationCursor:
 
     @property
     def rests(self) -> bool:
-        """Whether nothing is known that has to be handed out again."""
+        """Whether no known changes are waiting to be sent."""
         return not (self._again or self._flushed)
 
     def _changed(self, most: int) -> Brought:
@@ -118,7 +121,7 @@ class MigrationCursor:
                 break
         handed_out: Brought = []
         size = 0
-        # Twice as many each time: nobody knows how large they are before they are read.
+        # Double the read size each time, because the sizes of the values are unknown until they are read.
         while self._again and len(handed_out) < most and size < MOST_BYTES:
             keys = list(islice(self._again, min(len(handed_out) + 1, most - len(handed_out))))
             for key in keys:
@@ -150,6 +153,6 @@ class MigrationCursor:
 
 
 def _size_of(found: Brought) -> int:
-    """About how many bytes these keys hold."""
+    """Return the approximate total size of the values in `found`."""
     held = [cell[0] for _, cell in found if cell is not None]
     return sum([len(data) if data.__class__ is bytes else data.weight for data in held if data is not None])

@@ -1,7 +1,7 @@
-"""What happens to keys, by the names that Redis has for it: for keyspace notifications.
+"""Derives Redis keyspace notification events from key changes.
 
-https://valkey.io/topics/notifications/ has the list. An event has the name of its command, unless it is
-below.
+https://valkey.io/topics/notifications/ lists the events. An event is named after its command, unless a table
+below overrides that.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from comity.store.commands.migration import GONE
 from comity.store.layout import Cell
 
 Event = tuple[str, str, bytes]
-"""(its class, as `notify-keyspace-events` has it, its name, the key)."""
+"""(event class as in `notify-keyspace-events`, event name, key)."""
 
 CLASSES = {
     "string": "$",
@@ -27,7 +27,7 @@ CLASSES = {
     "geo": "z",
     "stream": "t",
 }
-"""By the group of a command; all others are `g`."""
+"""The event class of each command group. Other groups have the class `g`."""
 
 _NAMES = {
     "set": "SET SETNX SETEX PSETEX GETSET MSET MSETNX BITOP",
@@ -61,20 +61,20 @@ PAIRS = {
     b"RPOPLPUSH": ("rpop", "lpush"),
     b"BRPOPLPUSH": ("rpop", "lpush"),
 }
-"""Of commands that move something: what happens to the first key, and to the second."""
+"""The events for the source and the destination key of commands that move data."""
 
 SIDES = {b"LEFT": "lpop", b"RIGHT": "rpop", b"MIN": "zpopmin", b"MAX": "zpopmax"}
-"""Where the commands take from that are told it."""
+"""The event for each direction argument of LMPOP, ZMPOP and their blocking variants."""
 
 SILENT = frozenset({b"XREADGROUP", b"XACK", b"XCLAIM", b"XAUTOCLAIM", GONE})
-"""They change what is known of the consumers of a stream, and not the stream; or where keys are."""
+"""Commands without events: they change only consumer group state, or remove migrated keys."""
 
 REPLACING = frozenset({"set", "del", "expire"})
-"""Where nothing is left of a key, it was deleted, and nothing else has happened to it."""
+"""Events that are reported only as `del` if the key no longer exists afterwards."""
 
 
 def events_of(args: list[bytes], touched: Touched) -> Iterator[Event]:
-    """What a command has done to the keys that it touched."""
+    """Yield the notification events for the keys that a command changed."""
     name = args[0].upper()
     if name in SILENT:
         return

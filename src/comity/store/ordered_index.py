@@ -1,9 +1,8 @@
-"""The keys of a group in their own order, where their keyspace is partitioned by range.
+"""An index of a group's keys in byte order, for range-partitioned keyspaces.
 
-The cells lie in the order of hashes, which is of no use to who asks for the keys between two others. So these
-groups keep a tree beside them, of the kind that large values are made of: every key, with when it expires. It
-changes with the cells and is flushed with them. Its root is a record of its own, its rows are among those of
-the values.
+Cells are stored in hash order, which cannot serve range scans. So these groups also keep a B-tree (`Tree`)
+from each key to its expiry time, which is updated and flushed with the cells. Its root has its own record,
+and its other nodes are stored among the rows of large collections.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from comity.store.values.rows import Packed, Rows, ValueRows, encode, packed, un
 from comity.store.values.tree import Tree
 
 AT_ONCE = 128
-"""So many keys are fetched at a time by who begins with the last."""
+"""The number of keys read at a time in a reverse scan."""
 
 
 class _Record(msgspec.Struct, array_like=True):
-    """The root, and what `ValueRows` knows."""
+    """The stored root of the index, with the fields of its `ValueRows`."""
 
     number: int
     last: int
@@ -33,7 +32,9 @@ _decode = msgspec.msgpack.Decoder(_Record).decode
 
 
 class OrderedIndex:
-    """All keys that have a cell, expired ones too. record: what `record` gave, None for no keys."""
+    """All keys of a group in byte order, including expired ones. It is restored from the output of
+    `record`.
+    """
 
     __slots__ = ("_changed", "_tree")
 
@@ -50,21 +51,21 @@ class OrderedIndex:
         return len(self._tree)
 
     def put(self, key: bytes, expires_ms: int) -> None:
-        """There is this key, and it expires then (0: never)."""
+        """Add or update a key that expires at `expires_ms` (0 for never)."""
         self._tree.put(key, expires_ms)
         self._changed = True
 
     def remove(self, key: bytes) -> None:
-        """A key that was there is no more."""
+        """Remove a key, which must be in the index."""
         self._tree.drop(key)
         self._changed = True
 
     def every(self, step: int) -> list[bytes]:
-        """The first key, and each one so many behind another."""
+        """Return every `step`-th key, starting with the first."""
         return [self._tree.at(position)[0] for position in range(0, len(self._tree), step)]
 
     def record(self) -> bytes | None:
-        """What a flush writes beside the rows; None where nothing has changed since the last one."""
+        """Return the encoded root for a flush, or None if the index has not changed since the last call."""
         if not self._changed:
             return None
         self._changed = False
@@ -72,8 +73,9 @@ class OrderedIndex:
         return encode((nodes.number, nodes.last, nodes.held, packed(self._tree.root)))
 
     def between(self, start: bytes, end: bytes, backwards: bool) -> Iterator[tuple[bytes, int]]:
-        """(key, when it expires) of all keys from `start` up to `end`, which is not among them. backwards:
-        the last one first. Nothing may be changed meanwhile."""
+        """Yield (key, expires_ms) for the keys in [start, end). The index must not change during the
+        iteration.
+        """
         tree = self._tree
         low, high = tree.rank(start), tree.rank(end)
         if not backwards:

@@ -43,12 +43,12 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def digest_of(request: object) -> bytes:
-    """The digest of a command, or of a list of commands."""
+    """Return the digest of a command or of a list of commands."""
     return blake2b(_encode(request), digest_size=DIGEST_BYTES).digest()
 
 
 def scope_of(keys: Sequence[bytes]) -> int:
-    """The scope of a command with these keys: a hash of what precedes the first colon of its first key."""
+    """Return the scope of a command with these keys: a hash of its first key's prefix before the colon."""
     if not keys:
         return ANY_SCOPE
     name, colon, _ = keys[0].partition(b":")
@@ -66,7 +66,7 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StoredReceipts(msgspec.Struct, array_like=True, gc=False):
-    """`Receipts` as they are stored, and sent to another group."""
+    """The form in which `Receipts` are stored and sent to another group."""
 
     own: list[Receipt]
     inherited: list[Receipt]
@@ -94,18 +94,18 @@ class Receipts:
         yield from self.own.values()
 
     def stored(self) -> StoredReceipts:
-        """A copy that later changes do not affect."""
+        """Return a copy for storage, unaffected by later changes."""
         return StoredReceipts(list(self.own.values()), list(self.inherited.values()), self.floors.copy())
 
     def find(self, sequence: int, scope: int, digest: bytes) -> Receipt | None:
-        """The receipt of exactly this request."""
+        """Return the receipt of exactly this request, or None."""
         receipt = self.own.get((sequence, scope))
         if receipt is not None and receipt.digest == digest:
             return receipt
         return self.inherited.get((sequence, digest))
 
     def floor(self, scope: int) -> int:
-        """The highest sequence that may have been executed in a scope without a receipt being kept."""
+        """Return the highest sequence in `scope` that may have been executed although no receipt is kept."""
         floors = self.floors
         if scope == ANY_SCOPE:
             return max(floors.values(), default=0)

@@ -1,4 +1,4 @@
-"""The reference of commands in the documentation, made from the table.
+"""Generates the command reference page from the command table.
 
 Run as `python -m comity.store.reference > docs/reference/commands.md`.
 """
@@ -143,7 +143,7 @@ value, in whatever order the writes arrive. Each element of a hash, set or sorte
 
 
 def render() -> str:
-    """The whole page, as Markdown."""
+    """Return the whole page as Markdown."""
     parts = [_INTRODUCTION]
     for group, title in _GROUPS.items():
         entries = [entry for entry in TABLE.values() if entry.group == group]
@@ -159,7 +159,7 @@ def render() -> str:
 
 
 def _merged() -> str:
-    """What writes mean where replicas are merged."""
+    """Return the section that describes how each write merges in gossip keyspaces."""
     alike: dict[str, list[str]] = {}
     for entry in TABLE.values():
         if entry.first_key and "write" in entry.flags and not entry.subcommands:

@@ -1,10 +1,10 @@
-"""The commands on one key as functions from a value to a value, for protocols that replicate registers.
+"""Single-key commands as functions from old value to new value, for protocols that replicate registers.
 
-The same functions of the command table that the state machine runs are run here on a key alone. What a
-register holds beside the value: when it expires, and the latest time it was changed at, so that time never
-runs backwards for a key whoever changes it. kind u8 | changed_ms u64 | expires_ms u64 | data.
+The state machine's command handlers run here on a context with one key. A register is encoded as `kind u8 |
+changed_ms u64 | expires_ms u64 | data`. Storing the time of the last change keeps a key's time from going
+backwards when another node changes it.
 
-A payload never leaves the node that was asked: what travels are the values. So it is no bytes.
+Only values are replicated. A payload stays on the node that received the request, so it is never encoded.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _decode_parts = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_deadline: Callable[[msgspec.Raw], int | None] = msgspec.msgpack.Decoder(int | None).decode
 
 MAX_REGISTER_BYTES = 16 << 20
-"""Unlike commands in a log, a register travels as a whole with every change."""
+"""The size limit of a register, which is replicated in full on every change."""
 
 TOO_LARGE = (
     b"-ERR the value would exceed %d bytes, the limit in a leaderless keyspace; use a raft, chain "
@@ -53,7 +53,7 @@ _MOST_HELD = 1 << 62
 
 
 def reaches(args: Sequence[bytes]) -> int:
-    """How long a command makes a value that may be shorter: SETRANGE and SETBIT fill it to their offset."""
+    """Return the length to which a SETRANGE or SETBIT pads its value, or 0 for other commands."""
     name = args[0].upper()
     if len(args) != 4 or name not in (b"SETRANGE", b"SETBIT") or not args[3]:
         return 0
@@ -66,28 +66,30 @@ Payload = tuple[int, Sequence[list[bytes]], bytes]
 
 
 def payload_of(protocol: int, commands: Sequence[list[bytes]], key: bytes) -> Payload:
-    """The payload of commands on one key, carried out in this order and at once."""
+    """Return the payload for commands that run on one key, in order and atomically."""
     return protocol, commands, key
 
 
 def client_data(value: bytes) -> bytes:
-    """The string in a register's value."""
+    """Return the data of a register without its header."""
     return value[_HEADER.size :]
 
 
 def type_of(value: bytes) -> bytes:
-    """As TYPE calls it."""
+    """Return the type of a register's value, as TYPE reports it."""
     return KINDS[value[0]].name if value and value[0] in KINDS else b"string"
 
 
 def expires_ms(value: bytes | None) -> int:
-    """When what is in a register expires, Unix milliseconds; 0 for never."""
+    """Return a register's expiry time in Unix milliseconds, or 0 for never."""
     expires: int = _HEADER.unpack_from(value)[2] if value and len(value) >= _HEADER.size else 0
     return expires
 
 
 def first_deadline(value: bytes) -> int:
-    """When a register or the first of its hash fields expires, 0 for never. It does not decode the fields."""
+    """Return the earliest expiry of a register or its hash fields (0 for never), without decoding
+    the fields.
+    """
     expires = expires_ms(value)
     if value[:1] != _HASH:
         return expires
@@ -99,27 +101,27 @@ def first_deadline(value: bytes) -> int:
 
 
 class _Nothing(ExpiryIndex):
-    """An expiry index of a register: the register itself knows when it expires."""
+    """A no-op expiry index, because a register stores its own expiry time."""
 
     def __init__(self) -> None:
         super().__init__(MemoryEngine(), b"")
 
     def add(self, expires_ms: int, key: bytes) -> None:
-        """Nothing to remember."""
+        """Ignore the entry."""
 
     def remove(self, expires_ms: int, key: bytes) -> None:
-        """Nothing to forget."""
+        """Ignore the removal."""
 
 
 class _Nowhere(Created):
-    """What came into being: nobody lists the keys of a register."""
+    """A no-op index of created keys, because a register's context is never scanned."""
 
     def add(self, key: bytes) -> None:
-        """Nothing to remember."""
+        """Ignore the key."""
 
 
 class Registers:
-    """`replica.RegisterSemantics`: what commands do to one key. Not for several threads at once."""
+    """Implements `replica.RegisterSemantics` with the Redis commands. Not thread-safe."""
 
     def __init__(self) -> None:
         limits, engine = ReplicatedLimits(), MemoryEngine()
@@ -136,8 +138,9 @@ class Registers:
     def change(
         self, payload: Payload | Reclaim, value: bytes | None, now_ms: int
     ) -> tuple[bytes | None, bytes]:
-        """(value after, reply): see `replica.RegisterSemantics.change`. Raises `ValueError` for a value that
-        is none."""
+        """Return (new value, reply); see `replica.RegisterSemantics.change`. Raise `ValueError` for a corrupt
+        value.
+        """
         if isinstance(payload, Reclaim):
             return value and self.unexpired(value, payload.before_ms), OK
         protocol, commands, key = payload
@@ -174,7 +177,9 @@ class Registers:
         return _HEADER.pack(kind, context.now_ms, expires_ms) + data, reply
 
     def unexpired(self, value: bytes, before_ms: int) -> bytes | None:
-        """A register without what expired at or before that time; None if nothing remains."""
+        """Return a register without the data that expired at or before `before_ms`, or None if nothing
+        remains.
+        """
         if not 0 < first_deadline(value) <= before_ms:
             return value
         if 0 < self.expiry(value)[1] <= before_ms:
@@ -187,7 +192,7 @@ class Registers:
         return _HEADER.pack(HASH.number, max(changed_ms, before_ms), expires) + record
 
     def expiry(self, value: bytes | None) -> tuple[int, int]:
-        """When the first of a value expires, and when all of it has; 0 for never."""
+        """Return the times at which the first part and the whole of a value expire, each 0 for never."""
         first = last = expires_ms(value)
         if value and value[0] == HASH.number:
             with suppress(ValueError, TypeError, IndexError):
@@ -197,12 +202,12 @@ class Registers:
         return first, last
 
     def overwrites(self, payload: Payload) -> bool:
-        """Whether it is a SET without options."""
+        """Return True if the payload is a single SET without options."""
         args = payload[1][0]
         return len(payload[1]) == 1 and len(args) == 3 and args[0].upper() == b"SET"
 
     def blind(self, payload: Payload) -> bool:
-        """Whether value after and reply are the same whatever the value before."""
+        """Return True if neither the new value nor the reply depends on the old value."""
         commands = payload[1]
         return _is_blind(commands[0]) if len(commands) == 1 else all(map(_is_blind, commands))
 
@@ -210,7 +215,9 @@ class Registers:
 def _at_once(
     args: list[bytes], key: bytes, value: bytes | None, now_ms: int
 ) -> tuple[bytes | None, bytes] | None:
-    """What the most frequent commands do, as they would in `execute`; None for all others."""
+    """Execute a plain GET or SET directly and return (new value, reply). Return None to use the
+    general path.
+    """
     name = args[0]
     if len(args) < 2 or args[1] != key:
         return None
@@ -245,7 +252,9 @@ def _cell_of(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
 
 
 def _whole(value: Value) -> Value:
-    """Raises `ValueError` unless all of it is in its record: others can write to an engine too."""
+    """Return `value`, or raise `ValueError` if it is not self-contained. Other programs can write to a
+    backend.
+    """
     for tree in value.trees:
         root = tree.root
         if root.counts is not None or (tree.valued and root.keys and len(root.keys) != len(root.values)):
@@ -256,7 +265,7 @@ def _whole(value: Value) -> Value:
 
 
 def _is_blind(args: list[bytes]) -> bool:
-    """Whether a command overwrites, with a reply that tells nothing of what was there."""
+    """Return True if a command overwrites its key and its reply does not depend on the old value."""
     name = args[0].upper() if args else b""
     if name == b"SET":
         return len(args) >= 3 and not any(option.upper() in _KEEPS_OR_ASKS for option in args[3:])

@@ -1,4 +1,4 @@
-"""Replies that the state machine gives most, made faster than a general encoder can."""
+"""Fast encoders for the state machine's most common replies."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ _HEADERS = tuple(b"$%d\r\n" % size for size in range(4097))
 
 
 def bulk(data: bytes) -> bytes:
-    """A string: one lookup and one join."""
+    """Encode a bulk string, using a precomputed header for short ones."""
     size = len(data)
     return b"".join((_HEADERS[size] if size <= 4096 else b"$%d\r\n" % size, data, b"\r\n"))
 
 
 def error(text: bytes) -> bytes:
-    """An error, from a text with its prefix; line ends in it become spaces."""
+    """Encode an error reply from `text`, which includes the error code. Line breaks become spaces."""
     return b"-%b\r\n" % text.translate(_LINE)
 
 
@@ -24,7 +24,7 @@ _LINE = bytes(32 if byte in b"\r\n" else byte for byte in range(256))
 
 
 def translated(reply: bytes, protocol: int) -> bytes:
-    """The same reply for the other RESP version, as far as the replies of data commands differ: nulls."""
+    """Convert the nulls in a stored reply to RESP version `protocol`. Other types are left unchanged."""
     out: list[bytes] = []
     position = 0
     while position < len(reply):

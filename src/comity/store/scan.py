@@ -1,7 +1,7 @@
-"""KEYS, SCAN and the like: which keyspace a pattern is about, and the keys of cells.
+"""Helpers for KEYS, SCAN and DBSIZE: routing a pattern to a keyspace, and counting leaderless keys.
 
-A pattern is about the keyspace named by what it has before its first colon, where that is literal: `carts:*`
-and `carts:1[0-9]` are about `carts`. Any other is about all keyspaces, as commands without a key are.
+A pattern with a literal prefix before its first colon targets that keyspace: `carts:*` and `carts:1[0-9]`
+target `carts`. Any other pattern targets all keyspaces, as commands without a key do.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from comity.store.keyed_store import CLIENT
 from comity.store.limits import ReplicatedLimits
 
 Walk = Callable[[int], Iterator[tuple[int, bytes, bytes]]]
-"""(hash, key, cell) from a hash on, in the order of hashes: `CellStore.walk`."""
+"""Yields (hash, key, stored value) in hash order from a given hash, like `KeyedStore.walk`."""
 Shown = Callable[[bytes], bool]
-"""Whether there is a key, for clients, where a cell holds this."""
+"""Returns True if clients see a key for a stored value, which may instead be a tombstone or expired."""
 
 LISTING = frozenset({"keys", "scan"})
 """The commands that take a pattern."""
@@ -27,14 +27,14 @@ LOOKING = LISTING | {"dbsize", "randomkey"}
 ANSWER_BYTES = ReplicatedLimits().answer_bytes
 
 SPREAD = 0x9E37_79B9_7F4A_7C15
-"""Successive multiples of it, modulo 2**64, are far from one another (Knuth, TAOCP 3, 6.4)."""
+"""Successive multiples of this, modulo 2**64, are evenly spread (Knuth, TAOCP 3, 6.4)."""
 
 COUNTED_EXACTLY = 10_000
-"""So many cells are visited to count keys; beyond that the rest is estimated."""
+"""Key counts are exact up to this many stored values, and extrapolated beyond it."""
 
 
 def keyspace_of_pattern(pattern: bytes) -> bytes | None:
-    """The keyspace that a pattern names; None where it names none."""
+    """Return the keyspace that a pattern's literal prefix names, or None."""
     name = bytearray()
     position = 0
     while position < len(pattern):
@@ -52,7 +52,7 @@ def keyspace_of_pattern(pattern: bytes) -> bytes | None:
 
 
 def keyspace_of(args: Sequence[bytes]) -> bytes | None:
-    """The keyspace that a KEYS or SCAN command names; None for none, and for a malformed command."""
+    """Return the keyspace that a KEYS or SCAN command targets, or None if it names none or is malformed."""
     if args[0].upper() == b"KEYS":
         return keyspace_of_pattern(args[1])
     try:
@@ -62,8 +62,9 @@ def keyspace_of(args: Sequence[bytes]) -> bytes | None:
 
 
 def count_cells(walk: Walk, shown: Shown, most: int = COUNTED_EXACTLY) -> tuple[int, bool]:
-    """(how many keys there are, whether that is exact). Hashes are spread evenly, so of the rest there are as
-    many as of those visited, in proportion."""
+    """Return (key count, whether it is exact). After `limit` values, extrapolate from the hash
+    range covered.
+    """
     found = 0
     for visited, (place, key, cell) in enumerate(walk(0)):
         if visited >= most:

@@ -1,4 +1,4 @@
-"""What the commands mean to protocols that replicate registers: which are possible, and how they travel."""
+"""Command semantics for leaderless keyspaces: which commands are allowed, and how they become payloads."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ from comity.store.registers import (
 )
 
 OVERWRITES = frozenset({b"SET", b"SETEX", b"PSETEX", b"MSET", b"DEL", b"UNLINK"})
-"""Commands that change a key whatever it held: all that is safe where a write does not see other writes."""
+"""Commands that change a key regardless of its value. Only these are safe without atomic
+read-modify-write.
+"""
 
 _OPTIONS_THAT_LOOK = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
 
@@ -43,8 +45,11 @@ KEY_TOO_LONG = (
 
 
 class Semantics:
-    """The commands as one kind of protocol sees them. kind: "register" or "lattice"; meaning: what the core
-    is given."""
+    """A common interface to register and CRDT semantics.
+
+    `kind` is "register" or "lattice", and `meaning` is the implementation that is passed to the protocol
+    core.
+    """
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -53,12 +58,12 @@ class Semantics:
         self.first_deadline: Callable[[bytes], int] = (
             self.meaning.deadline if isinstance(self.meaning, CrdtSemantics) else first_deadline
         )
-        """When a value or the first of its hash fields expires, 0 for never."""
+        """Returns the earliest expiry time of a value or its hash fields, or 0 for never."""
         self._most_bytes = MAX_REGISTER_BYTES if register else MAX_LATTICE_BYTES
         self._too_large = TOO_LARGE if register else TOO_LARGE_FOR_LATTICES
 
     def payload(self, protocol: int, commands: list[list[bytes]], key: bytes) -> Payload | LatticePayload:
-        """The payload of commands on one key."""
+        """Return the payload for commands on one key."""
         if self.kind == "lattice":
             return lattice_payload_of(protocol, commands)
         return payload_of(protocol, commands, key)
@@ -66,10 +71,11 @@ class Semantics:
     def too_large(
         self, args: Sequence[bytes], keys: Sequence[bytes], exempt: Callable[[bytes], bool]
     ) -> bytes | None:
-        """The error for a command that would store too large a value or create too long a key, or None.
+        """Return the error for a command that would store too large a value or create too long a key, or
+        None.
 
-        Commands that only read, expire or delete are never refused for a key. exempt: whether an overlong key
-        may be written nevertheless.
+        Commands that only read, expire or delete are never rejected for a key. `exempt` returns True for an
+        overlong key that may be written nevertheless.
         """
         longest = max(map(len, args))
         if longest > self._most_bytes:
@@ -86,25 +92,26 @@ class Semantics:
         return None
 
     def exists(self, value: bytes, now_ms: int) -> bool:
-        """Whether a client sees a key that holds this at that time."""
+        """Return True if a key with this stored value is visible to clients at `now_ms`."""
         type_name, expires_ms = self.describe(value)
         return bool(type_name) and not 0 < expires_ms <= now_ms
 
     def describe(self, value: bytes) -> tuple[bytes, int]:
-        """The type of a value, empty if clients see no key, and when all of it has expired, 0 for never."""
+        """Return a value's type (empty if clients see no key) and when all of it expires (0 for never)."""
         if isinstance(self.meaning, CrdtSemantics):
             return self.meaning.type_name(value), self.meaning.deadline(value)
         return type_of(value), self.meaning.expiry(value)[1] if first_deadline(value) else 0
 
     def read(self, commands: list[list[bytes]], key: bytes, value: bytes | None) -> bytes:
-        """The reply of commands that change nothing, as if nothing had expired."""
+        """Return the reply of read-only commands on `value`, ignoring expiry."""
         if isinstance(self.meaning, CrdtSemantics):
             return self.meaning.read(lattice_payload_of(2, commands), value, 0)
         return self.meaning.change(payload_of(2, commands, key), value, 0)[1]
 
     def refusal(self, atomic: bool, args: Sequence[bytes]) -> str | None:
-        """Why a command cannot be carried out here, None where it can. atomic: whether the protocol changes
-        a register in one step."""
+        """Return why a command is not supported, or None. `atomic` says whether the protocol has
+        read-modify-write.
+        """
         command = find(args[0]) or INTERNAL.get(args[0])
         if self.kind == "lattice":
             error = lattice_refusal(args[0].upper())

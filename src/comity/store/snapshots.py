@@ -1,8 +1,8 @@
-"""Snapshots between replicas: read from a point-in-time view, staged beside the current state.
+"""Snapshot transfer: sent from a point-in-time view, and staged beside the receiver's current state.
 
-A snapshot is the meta record and every key of the current generation, in the order of their bytes, cut
-into chunks. A value larger than a chunk is cut too, into chunks of its own. A cursor is where the next chunk
-starts, so a transfer goes on where it stopped: a key, or a place within the value of one.
+A snapshot is the meta record and every engine key of the current generation, in byte order, split into
+chunks. A value larger than a chunk is split into chunks of its own. A cursor (a key, or an offset within a
+key's value) marks the start of the next chunk, so transfers can resume.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from comity.store.limits import MAX_STORED_BYTES
 from comity.store.meta import Meta, decode_meta, encode_meta
 
 IDLE_MS = 300_000
-"""A view that nobody reads from for so long is closed: it keeps the engine from reclaiming space."""
+"""A view is closed after this long without a read, because it keeps the engine from reclaiming space."""
 
 MAX_VALUE_BYTES = MAX_STORED_BYTES + (1 << 20)
-"""No value of any key has more, with all that is stored beside it."""
+"""The maximum size of an engine value, including its header."""
 
 _META = b""
 _END = b"\xff"
 
 _within = Struct(">BQ")
-"""Before the key in a cursor within its value: 0, with which no key begins, and the offset."""
+"""The prefix of a cursor that points into a value: a 0 byte, which starts no key, and the offset."""
 
 
 class SnapshotChunkData(msgspec.Struct, frozen=True):
-    """A piece of a snapshot, as `replica.SnapshotChunk` carries it."""
+    """A snapshot chunk, with the fields that `replica.SnapshotChunk` carries."""
 
     index: int = msgspec.field(name="index")
     term: int = msgspec.field(name="term")
@@ -48,21 +48,21 @@ class SnapshotChunkData(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class _Open:
-    """A view being served."""
+    """An engine view from which a snapshot is being served."""
 
     view: EngineView
     meta: Meta
     cut: tuple[bytes, bytes] = (b"", b"")
-    """The value that is being sent in parts, and its key."""
+    """The (key, value) that is being sent in parts."""
     readers: int = 0
     """Transfers begun and not finished."""
     used_ms: int = 0
 
 
 class SnapshotSender:
-    """The snapshots of one group that other replicas are reading, a few at a time.
+    """Serves one group's snapshots to other replicas, keeping a limited number of views open.
 
-    Its methods are for one thread at a time, with no write to the engine under way.
+    Only one thread may call it at a time, and no engine write may be in progress.
     """
 
     def __init__(self, engine: Engine, group: int, most: int) -> None:
@@ -75,10 +75,11 @@ class SnapshotSender:
         return len(self._open)
 
     def chunk(self, cursor: bytes, snapshot: int, max_bytes: int, now_ms: int) -> SnapshotChunkData | None:
-        """The piece at a cursor, of `max_bytes` at most beside what surrounds them.
+        """Return the chunk at `cursor`, with about `max_bytes` of data, or None if the snapshot is
+        unavailable.
 
-        b"" starts the newest snapshot there is, if that has applied index `snapshot` at least; later
-        cursors belong to the snapshot of exactly that index. None where there is no such snapshot.
+        An empty cursor starts the newest snapshot, provided that it includes index `snapshot`. Later cursors
+        belong to the snapshot at exactly that index.
         """
         opened = self._begin(snapshot) if not cursor else self._open.get(snapshot)
         if opened is None:
@@ -111,7 +112,7 @@ class SnapshotSender:
         return meta
 
     def _part(self, opened: _Open, cursor: bytes, max_bytes: int) -> SnapshotChunkData | None:
-        """The part of a value at a cursor within it."""
+        """Return the chunk for a cursor that points into a large value."""
         meta = opened.meta
         place = cursor[_within.size :]
         if opened.cut[0] != place:
@@ -125,7 +126,7 @@ class SnapshotSender:
         if end < len(value):
             next_cursor = _within.pack(0, end) + place
         else:
-            next_cursor = place + b"\0"  # What follows it, if anything does.
+            next_cursor = place + b"\0"  # The smallest key after this one.
             opened.cut = (b"", b"")
         data = encode_part(Part(place, value[offset:end], offset, len(value)))
         return SnapshotChunkData(meta.applied, meta.term, meta.members, next_cursor, data)
@@ -157,21 +158,21 @@ class SnapshotSender:
         self._open.pop(index).view.close()
 
     def close_idle(self, now_ms: int) -> None:
-        """Close what nobody has read from for long."""
+        """Close the views that have not been read for `IDLE_TIMEOUT_MS`."""
         for index in [index for index, opened in self._open.items() if now_ms - opened.used_ms > IDLE_MS]:
             self._close(index)
 
     def close(self) -> None:
-        """Close all."""
+        """Close all views."""
         for index in [*self._open]:
             self._close(index)
 
 
 class CheckpointSender(SnapshotSender):
-    """Snapshots of exactly the index that is asked for, alike on all replicas, and to be read many times."""
+    """Serves Byzantine checkpoints: snapshots at an exact index, identical on all replicas and reusable."""
 
     def _told(self, meta: Meta) -> Meta:
-        return msgspec.structs.replace(meta, generation=0, weight=-1)  # Each replica has its own.
+        return msgspec.structs.replace(meta, generation=0, weight=-1)  # These differ between replicas.
 
     def _begin(self, snapshot: int) -> _Open | None:
         if snapshot not in self._open:
@@ -179,18 +180,19 @@ class CheckpointSender(SnapshotSender):
         return self._open.get(snapshot)
 
     def _finish(self, index: int) -> None:
-        """It stays until `keep` says otherwise."""
+        """Leave the view open for other readers. Only `retain` closes a finished checkpoint."""
 
     def keep(self, indexes: Collection[int]) -> None:
-        """Close all others."""
+        """Close all checkpoints except those at `indexes`."""
         for index in [index for index in self._open if index not in indexes]:
             self._close(index)
 
 
 class SnapshotReceiver:
-    """The snapshot that one group is receiving, in a generation of its own beside the current one.
+    """Stages an incoming snapshot in its own key generation, beside the group's current one.
 
-    Received generations are odd, the one a group begins with is even. generation: 0 while nothing is staged.
+    Received generations are odd, and a group's initial one is even. `generation` is 0 while nothing is
+    staged.
     """
 
     def __init__(self, engine: Engine, group: int) -> None:
@@ -215,10 +217,10 @@ class SnapshotReceiver:
         data: bytes,
         current: int,
     ) -> None:
-        """Write a chunk to the engine; b"" as the cursor discards what was staged before.
+        """Write a chunk to the engine. An empty cursor discards what was staged before.
 
-        current: the generation in use. Raises `SnapshotError` where the chunk does not follow the one
-        before or cannot be read; the snapshot has to begin anew then.
+        `current` is the generation in use. Raise `SnapshotError` if the chunk is unreadable or out of order;
+        the transfer must then restart.
         """
         try:
             self._stage(index, term, members, cursor, next_cursor, data, current)
@@ -261,7 +263,7 @@ class SnapshotReceiver:
         self._expected = next_cursor
 
     def _join(self, part: Part) -> list[tuple[bytes, bytes]]:
-        """The key and its whole value, once this is the last part of it."""
+        """Add a part of a large value. Return [(key, value)] after the last part, and otherwise []."""
         if self._parts.missing and part.key != self._cut:
             raise SnapshotError("the parts of a value arrived out of order")
         self._cut = part.key
@@ -269,13 +271,13 @@ class SnapshotReceiver:
         return [] if value is None else [(part.key, value)]
 
     def complete(self) -> Meta:
-        """The meta record of the complete snapshot."""
+        """Return the meta record of the staged snapshot. Raise `SnapshotError` if it is incomplete."""
         if self._meta is None or self._expected != b"" or self._parts.missing:
             raise SnapshotError("the snapshot to install is not complete")
         return self._meta
 
     def end(self) -> None:
-        """The snapshot is the caller's, or nobody's, from now on."""
+        """Reset the receiver after the staged snapshot was installed or discarded."""
         self._forget()
 
 

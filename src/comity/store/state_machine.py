@@ -1,7 +1,7 @@
-"""The state machine of one group: committed entries in, replies out, the same on every replica.
+"""The deterministic state machine of one replication group: committed entries in, replies out.
 
-What it holds at an index is decided by the log alone: which commands, in which order, at which stamped
-time. Caches, flushes, restarts and snapshots change where the state lies and never what it is.
+The state at an index depends only on the log: its commands, their order and their timestamps. Caches,
+flushes, restarts and snapshots change where the state is stored, never its content.
 """
 
 from __future__ import annotations
@@ -39,23 +39,25 @@ from comity.store.snapshots import SnapshotChunkData, SnapshotReceiver, Snapshot
 from comity.store.txn_table import TxnTable
 
 MANY_MISSES = 8
-"""So many cells read from the engine one by one in a batch make the next batch read its cells ahead."""
+"""After a batch with more cache misses than this, the next batch prefetches its keys."""
 
 MANY = 1 << 62
 
 VALUE_BITS = 20
-"""Of the number of a value with rows: which one of its entry it is."""
+"""A large collection's ID is the log index that created it, followed by a counter of this many bits."""
 
 
 class StateMachine:
-    """The data of one group, above an engine it shares with others.
+    """The replicated data of one group, stored in an engine that it shares with other groups.
 
-    applied, applied_term, members: position and encoded membership as of the last entry. stamp_ms: the
-    time as stamped into the log so far. flushed: the index the engine's content is as of. durable: the
-    index that survives a crash of this process. malformed: entries and batches that were not readable
-    and therefore did nothing, on any replica. answers_for: the (node, incarnation) whose batches are answered
-    here; None for every node's. Others' reads are not carried out. faults: commands that failed as no command
-    should, the last one's error in `fault`. ordered: whether keys are kept in their own order, too.
+    `applied`, `applied_term` and `members` are the index, term and encoded membership as of the last entry,
+    and `stamp_ms` is the log's time. `flushed` is the last index written to the engine, and `durable` the
+    last one that survives a crash. `malformed` counts undecodable entries and batches, which every replica
+    skips.
+
+    Only batches from the (node, incarnation) in `answers_for` get replies and have their reads executed; None
+    means all batches. `faults` counts unexpected exceptions in commands, and `fault` describes the last one.
+    `ordered` enables the index of keys in byte order.
     """
 
     def __init__(
@@ -81,14 +83,14 @@ class StateMachine:
         self._receiver = SnapshotReceiver(engine, group)
         self._job: FlushJob | None = None
         self.carried = 0
-        """How many commands the last entry had carried out."""
+        """The number of commands that the last entry executed."""
         self._reads = 0
         self.uses: AccessTracker | None = None
-        """Told of reads, where what is used seldom is to go."""
+        """Records reads, if the keyspace evicts by LRU or LFU."""
         self.awaited: set[bytes] = set()
-        """Keys for whose values clients of this node wait; whoever serves them changes it."""
+        """Keys on which clients of this node are blocked. The node maintains this set."""
         self.departures: list[MigrationCursor] = []
-        """Told of what changes, while keys leave for another group."""
+        """The cursors of outgoing migrations, which are notified of flushes."""
         self.format_1_until = 0
         """The last index that was logged in format 1. Entries up to it keep the limits of format 1."""
         self._load()
@@ -97,7 +99,7 @@ class StateMachine:
             engine.write((), leftovers)
 
     def _load(self) -> None:
-        """Take the engine's content as the state, forgetting what was above it."""
+        """Load the state from the engine, discarding all unflushed changes."""
         data = self.engine.get(layout.meta_key(self.group))
         meta = EMPTY if data is None else decode_meta(data, self.group)
         prefix = layout.generation_prefix(self.group, meta.generation)
@@ -112,7 +114,7 @@ class StateMachine:
         context.keys = meta.keys
         context.expiry.count = meta.expires
         if context.field_expiry.first() is not None:
-            context.field_expiry.count = MANY  # Nobody has counted them.
+            context.field_expiry.count = MANY  # The exact count is not stored; it only has to stay nonzero.
         if self.ordered:
             order = layout.family_prefix(prefix, layout.FAMILY_ORDER)
             context.order = OrderedIndex(context.rows, self.engine.get(order))
@@ -151,22 +153,24 @@ class StateMachine:
             yield key[len(start) :], value
 
     def _leftovers(self) -> list[tuple[bytes, bytes]]:
-        """Ranges of generations that are not in use and not empty: of a snapshot that was not installed."""
+        """Return the non-empty key ranges of unused generations, such as a snapshot that was never
+        installed.
+        """
         spans = layout.other_generations(self.group, self._generation)
         return [span for span in spans if next(iter(self.engine.scan(*span)), None) is not None]
 
     def watch(self, changes: ChangeFeed) -> None:
-        """Tell of what is done to keys from now on."""
+        """Report key changes to `changes` from now on."""
         self.changes = self._context.changes = changes
 
     # -- the log
 
     def apply(self, index: int, term: int, payload: bytes) -> list[Answer]:
-        """Apply a COMMAND entry; the answers to its batches, applied now or before, where they are wanted.
+        """Apply a COMMAND entry, and return the answers to the batches that `answers_for` selects.
 
-        Content that cannot be read does nothing and is counted, on every replica alike; the error of a
-        command is its reply, whatever the error: an entry that stopped one replica would stop all of them,
-        and again at every start. Only what the machine below does wrong (memory, disk) is raised.
+        Undecodable content is counted and skipped, identically on every replica. Any exception in a command
+        becomes its reply, because an entry that crashed one replica would crash them all, at every start.
+        Only environment errors (memory, disk) are raised.
         """
         self._follow(index, term)
         try:
@@ -256,7 +260,7 @@ class StateMachine:
         if self.changes.wanted:
             self.changes.commands += count
         many = self._misses > MANY_MISSES
-        # What is prefetched was missed too: otherwise only every second batch would be.
+        # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
         self._misses = -context.misses
         if many:
             context.prefetch(batch.keys or [args[1] for args in commands if len(args) > 1])
@@ -269,7 +273,7 @@ class StateMachine:
             votes = [args for args in commands if args and args[0] == PREPARE]
             if not votes:
                 carry_out(context, commands, answers, self._failed)
-            else:  # What is beside a vote has seen no lock of it.
+            else:  # Prepare last: the other commands were checked before these locks existed.
                 others = [args for args in commands if not args or args[0] != PREPARE]
                 carry_out(context, others, answers, self._failed)
                 voted: list[bytes] = []
@@ -282,7 +286,9 @@ class StateMachine:
         return Answer(batch.origin, batch.incarnation, sequence, answers) if wanted else None
 
     def _failed(self, args: list[bytes], error: Exception) -> bytes:
-        """A command failed as none should: on every replica alike, unless for want of memory or disk."""
+        """Return the reply to a command that raised unexpectedly. Re-raise environment errors, which are
+        local.
+        """
         if isinstance(error, ENVIRONMENT):
             raise error
         self.faults += 1
@@ -290,61 +296,61 @@ class StateMachine:
         return FAULT
 
     def advance(self, index: int, term: int, members: bytes | None = None) -> None:
-        """Go past a NOOP entry, or a MEMBERS entry with its encoded membership."""
+        """Apply a NOOP entry, or a MEMBERS entry with its encoded membership."""
         self._follow(index, term)
         if members is not None:
             self.members = members
 
     def _flush_all(self) -> None:
-        """Delete all keys. The next flush deletes those in the engine, which is asked for none until then."""
+        """Delete all keys. Reads bypass the engine until the next flush has deleted the stored keys."""
         self.lose_departures()
         self._empties = self._in_engine
         self._emptied = True
         self.changes.emptied = self.changes.wanted
         self._context.restart(MemoryEngine())
-        self._context.arrived.update(dict.fromkeys(self.awaited))  # Who waits for a stream is told.
+        self._context.arrived.update(dict.fromkeys(self.awaited))  # Wake clients blocked on streams.
 
     def arrivals(self) -> Collection[bytes]:
-        """The `awaited` keys to which something came since this was last asked."""
+        """Return and clear the blocked keys that have changed since the previous call."""
         arrived = self._context.arrived
         if arrived:
             self._context.arrived = {}
         return arrived
 
-    # -- asking
+    # -- queries
 
     @property
     def context(self) -> CommandContext:
-        """The state as it is applied: to look at, and to try something above it."""
+        """The applied state, for reading and for speculative execution on an overlay."""
         return self._context
 
     @property
     def catalogue(self) -> tuple[int, bytes]:
-        """(version, the catalogue of keyspaces), of the group that keeps it."""
+        """The (version, encoded content) of the keyspace catalogue. Only the metadata group has one."""
         return self._context.catalogue_version, self._context.catalogue
 
     @property
     def sealed(self) -> int:
-        """The version of the catalogue by which commands have to come here, see `Batch.version`."""
+        """The oldest catalogue version whose batches this group still accepts; see `Batch.version`."""
         return self._context.sealed
 
     @property
     def made(self) -> int:
-        """Bytes that the last entry made of almost nothing, see `ReplicatedLimits`."""
+        """The bytes that the last entry generated; see `ReplicatedLimits.made_per_entry`."""
         return self._context.made
 
     @property
     def visited_bytes(self) -> int:
-        """Bytes that could have been answered in the time last taken to look at keys and elements."""
+        """The scan work of the last entry or read, expressed as the equivalent bytes of reply."""
         return (self._context.visited + self._context.reading[2]) * VISITED_BYTES
 
     def refusals(self, origin: int) -> int:
-        """How many batches of a node were refused for a key that was locked, see `Batch`."""
+        """Return how many batches from `origin` were rejected for a locked key; see `Batch.refusals`."""
         row = self._origins.rows.get(origin)
         return 0 if row is None else row.refusals
 
     def last_sequence(self, origin: int, incarnation: int) -> int:
-        """The highest sequence applied of a node's incarnation, 0 for none."""
+        """Return the highest batch sequence applied from a node's incarnation, or 0 for none."""
         row = self._origins.rows.get(origin)
         return 0 if row is None or row.incarnation != incarnation else row.last
 
@@ -355,11 +361,10 @@ class StateMachine:
         draw: int | None = None,
         max_bytes: int | None = None,
     ) -> list[bytes]:
-        """Carry out readonly commands at the state as applied; the time is `stamp_ms`.
+        """Execute read-only commands on the applied state, at the time `stamp_ms`, and return their replies.
 
-        max_bytes: stop after the answer with which all are that long, or took as long to make; fewer answers
-        than commands then.
-        draw: decides random choices, together with the applied index; by default each call has another.
+        Execution stops early once the replies and the scan work amount to `max_bytes`. `draw` and the applied
+        index seed random choices; by default, each call uses a new value.
         """
         context = self._context
         context.speak(protocol)
@@ -369,7 +374,7 @@ class StateMachine:
         context.draw = draw << 32
         context.left = self._replicated.answer_bytes
         many = self._misses > MANY_MISSES
-        # What is prefetched was missed too: otherwise only every second batch would be.
+        # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
         self._misses = -context.misses
         if many:
             context.prefetch([args[1] for args in commands if len(args) > 1])
@@ -381,12 +386,16 @@ class StateMachine:
         return answers
 
     def versions(self, keys: Sequence[bytes]) -> list[tuple[int, int]]:
-        """What WATCH remembers of keys, for the internal form of EXEC: (version, last deletion)."""
+        """Return the (version, last deletion) pair of each key, which WATCH passes to the logged form of
+        EXEC.
+        """
         return [self._context.version(key) for key in keys]
 
     def count_keys(self, prefix: bytes, position: int, most: int) -> tuple[int, int]:
-        """(how many of about `most` keys from that place in the order of hashes on begin like this, the place
-        to go on from, 0 at the end)."""
+        """Scan about `limit` keys from the hash `position`, and count those that start with `prefix`.
+
+        Return the count and the position at which to continue, which is 0 at the end.
+        """
         found = 0
         last = b""
         for seen, (place, _) in enumerate(self._context.live(position)):
@@ -397,7 +406,7 @@ class StateMachine:
         return found, 0
 
     def next_expiry_ms(self) -> int | None:
-        """The earliest expiry not yet reclaimed, None where no key expires."""
+        """Return the earliest expiry time of any unreclaimed key or hash field, or None."""
         context = self._context
         first = context.expiry.first() if context.expiry.count else None
         field = context.field_expiry.first() if context.field_expiry.count else None
@@ -406,7 +415,9 @@ class StateMachine:
     # -- flushing
 
     def dirty_bytes(self) -> int:
-        """About how much memory waits to be flushed; 0 if and only if nothing does."""
+        """Return the approximate bytes of unflushed data. The result is 0 only if there is nothing
+        to flush.
+        """
         if self.applied == self.flushed:
             return 0
         context = self._context
@@ -414,8 +425,10 @@ class StateMachine:
         return 1 + context.bytes_to_flush() + rows * KEY_OVERHEAD_BYTES
 
     def begin_flush(self, version: int = READ.newest) -> FlushJob | None:
-        """The work of writing to the engine what is not in it yet, in that format; None if there is nothing
-        to write, or if the last flush has not ended. One that failed may be run again."""
+        """Return a job that flushes in format `version` or later. A job that fails may be run again.
+
+        Return None if there is nothing to write or the previous flush has not ended.
+        """
         if self._job is not None or self.applied == self.flushed:
             return None
         context = self._context
@@ -460,8 +473,10 @@ class StateMachine:
         return self._job
 
     def _needed_format(self) -> int:
-        """The oldest format in which all of this can be written: a node may have applied what the cluster
-        does in a new one before it has heard that this is in force."""
+        """Return the oldest format that can represent the current state.
+
+        A node may apply entries that use a new format before it learns that the format is active.
+        """
         if self._context.format > WITH_ENGINES:
             return self._context.format
         if self._context.ledger.encode():
@@ -491,7 +506,7 @@ class StateMachine:
         )
 
     def end_flush(self, job: FlushJob) -> None:
-        """The job has run: the engine holds what it was given."""
+        """Finish a flush whose job has run."""
         if job is not self._job or not job.written:
             raise StateError(f"group {self.group}: a flush ended that was not begun or has not run")
         self._job = None
@@ -501,17 +516,17 @@ class StateMachine:
             self._context.settle(self.engine)
 
     def synced(self) -> None:
-        """The engine was synced after the last flush that ended had run: what it wrote is durable."""
+        """Mark the last completed flush as durable. Call after the engine was synced."""
         self.durable = self.flushed
 
     # -- snapshots
 
     def snapshot_chunk(self, cursor: bytes, snapshot: int, max_bytes: int) -> SnapshotChunkData | None:
-        """A piece of the state as of the last flush that ran, for another replica.
+        """Return a chunk of the last flushed state for another replica, or None if the transfer must restart.
 
-        cursor: where it starts, b"" for the start; snapshot: at the start the index the state must have
-        applied, then the index of the snapshot that the cursor belongs to. None where there is no such
-        snapshot (any more): start again. In any thread, with no other job of this machine running.
+        For the first chunk, `cursor` is empty and `snapshot` is the minimum applied index. After that,
+        `snapshot` is the index of the snapshot being read. May run on any thread, but not concurrently with
+        another job of this state machine.
         """
         if self._job is not None and not self._job.written and not cursor:
             return None
@@ -520,26 +535,28 @@ class StateMachine:
     def stage_chunk(
         self, index: int, term: int, members: bytes, cursor: bytes, next_cursor: bytes, data: bytes
     ) -> None:
-        """Keep a received piece beside the current state. In any thread, with no other job running."""
+        """Stage a received snapshot chunk. May run on any thread, but not concurrently with another job."""
         self._receiver.stage(index, term, members, cursor, next_cursor, data, self._generation)
 
     def lose_departures(self) -> None:
-        """Keys have changed, and nobody knows which."""
+        """Notify outgoing migrations that any key may have changed."""
         for departure in self.departures:
             departure.lose()
 
     def install_staged(self, replaces: bool = False) -> None:
-        """Make the complete staged snapshot the state, durably. In any thread, with no other job running
-        and nothing applied meanwhile; reads are answered from the old state until the switch. After an
-        `EngineError` it may be called again.
-        replaces: also where the state stands further, in another history."""
+        """Durably replace the state with the staged snapshot. May be retried after an `EngineError`.
+
+        May run on any thread, but no other job may run and no entry may be applied meanwhile. Reads use the
+        old state until the switch. A snapshot that is not ahead of the state is discarded, unless `replaces`
+        is set because the state belongs to a divergent history.
+        """
         if self._job is not None:
             raise StateError(f"group {self.group}: a snapshot was to be installed during a flush")
         meta = self._receiver.complete()
         if meta.applied <= self.applied and not replaces:
             self._receiver.end()
             return
-        # The old generation goes in the next flush: until the switch it is what reads are answered from.
+        # The next flush deletes the old generation, because reads use it until the switch.
         clears = [*self._clears, layout.generation_range(self.group, self._generation, self._generation)]
         self.engine.write([(layout.meta_key(self.group), encode_meta(meta))])
         self.engine.sync()
@@ -548,17 +565,17 @@ class StateMachine:
         self._clears = clears
         self._receiver.end()
 
-    # -- looking inside
+    # -- inspection
 
     def digest(self) -> bytes:
-        """A digest of the whole logical state, equal on replicas that applied the same entries; 32 bytes.
+        """Return a 32-byte digest of the logical state, equal on replicas that applied the same entries.
 
-        Visits every key. The position in the log is not part of it.
+        This scans every key. The log position is not included.
         """
         return digest_of(self._context, self._origins, self.stamp_ms)
 
     def stats(self) -> dict[str, int]:
-        """Counters and sizes, for people and metrics."""
+        """Return counters and sizes for status output and metrics."""
         context = self._context
         return {
             "keys": context.keys,
@@ -583,11 +600,11 @@ class StateMachine:
         }
 
     def erase(self) -> None:
-        """Remove everything the engine holds of this group, for a keyspace that is no more."""
+        """Delete all of this group's data from the engine, after its keyspace was dropped."""
         self._sender.close()
         everything = layout.generation_range(self.group, layout.GENERATION_META, layout.GENERATION_LAST)
         self.engine.write((), [everything])
 
     def close(self) -> None:
-        """Let go of the engine, which others may go on using."""
+        """Release this group's resources. The shared engine stays open."""
         self._sender.close()

@@ -1,9 +1,9 @@
-"""The notation of a command's arguments, read into the form COMMAND DOCS gives them in.
+"""Parses a command's usage string into the argument tree that COMMAND DOCS returns.
 
-    key                      an argument        [x]     may be left out
-    EX seconds               a word and one     x...    once or more often
-    NX|XX                    one of them        {x y}   together
-Upper case is written as it is; anything else names a value.
+    key                      an argument        [x]     optional
+    EX seconds               token and value    x...    repeated
+    NX|XX                    alternatives       {x y}   a block
+Upper-case words are literal tokens; anything else names a value.
 """
 
 from __future__ import annotations
@@ -50,17 +50,17 @@ _KINDS = {
 
 @dataclass(frozen=True, slots=True)
 class Argument:
-    """One argument."""
+    """One argument of a command, as COMMAND DOCS describes it."""
 
     name: str
     kind: str
     """One of "key", "string", "integer", "pattern", "unix-time", "pure-token", "oneof" or "block"."""
     token: str = ""
-    """The word before it."""
+    """The literal keyword that precedes the value, such as EX."""
     flags: tuple[str, ...] = ()
     """Any of "optional" and "multiple"."""
     parts: tuple[Argument, ...] = ()
-    """Of a oneof or a block."""
+    """The children of a "oneof" or "block" argument."""
     key_index: int = 0
 
 
@@ -79,7 +79,7 @@ class _Reader:
         return word
 
     def sequence(self, closing: str) -> list[Argument]:
-        """Arguments up to the closing bracket; choices between bars become one."""
+        """Parse arguments up to the bracket `closing`. Alternatives separated by bars become one "oneof"."""
         choices: list[list[Argument]] = [[]]
         while self.peek() != closing:
             if self.peek() == "":
@@ -121,7 +121,7 @@ class _Reader:
 
 
 def parse(syntax: str) -> list[Argument]:
-    """The arguments of a notation; [] for none."""
+    """Parse a usage string into its list of arguments."""
     return _Reader(syntax).sequence("")
 
 

@@ -1,7 +1,7 @@
-"""What a group keeps of transactions over several groups: its votes, the keys that these lock, the outcomes.
+"""A participant's state in cross-shard transactions: yes votes, the locks they hold, and outcomes.
 
-The rules are those of `comity.protocols.two_phase`. All of it is part of the replicated state, and small: it
-is written whole with each flush.
+The protocol is in `comity.protocols.two_phase`. This table is replicated state. It is small, so each flush
+writes it in full.
 """
 
 from __future__ import annotations
@@ -12,25 +12,29 @@ from collections.abc import Collection, Sequence
 import msgspec
 
 Name = tuple[int, int, int]
-"""Of a transaction: the node that began it, which start of that node it was, and a number."""
+"""A transaction ID: (coordinator node, its incarnation, sequence number)."""
 
 
 class PreparedTxn(msgspec.Struct, array_like=True):
-    """A yes: what will be done, and what nobody may touch until that is decided."""
+    """A yes vote: the writes to apply on commit, and the keys that stay locked until the decision."""
 
     participants: list[int]
     reads: list[bytes]
-    """Keys that others may read and not change."""
+    """Keys with a shared lock: others may read them but not write them."""
     writes: list[bytes]
     effects: list[list[bytes]]
-    """The commands that change something."""
+    """The write commands to execute on commit."""
     tried_ms: int
     tried_index: int
-    """The time and the entry of the log as of which they were tried: so they come out the same again."""
+    """With `tried_ms`, the log position and time of the speculative run, so that a rerun gives the same
+    result.
+    """
 
 
 class TxnOutcome(msgspec.Struct, array_like=True):
-    """What has become of a transaction, for participants that may still ask. A refusal is one."""
+    """The decision on a transaction, kept for participants that may still ask. A no vote counts as
+    an abort.
+    """
 
     participants: list[int]
     committed: bool
@@ -38,7 +42,7 @@ class TxnOutcome(msgspec.Struct, array_like=True):
 
 
 class Record(msgspec.Struct, array_like=True):
-    """A ledger as the engine holds it."""
+    """The stored form of a `TxnTable`."""
 
     votes: list[tuple[Name, PreparedTxn]]
     outcomes: list[tuple[Name, TxnOutcome]]
@@ -50,8 +54,11 @@ _decode = msgspec.msgpack.Decoder(Record).decode
 
 
 class TxnTable:
-    """Of one group. released: whether keys were unlocked since somebody last looked. hindered: nodes whose
-    transactions have met a lock since then."""
+    """The prepared transactions, locks and outcomes of one group.
+
+    `released` is set when locks are released, and `blocked_coordinators` collects the nodes whose
+    transactions hit a lock. Both are local hints that the node reads and clears.
+    """
 
     __slots__ = ("_readers", "_writers", "floors", "hindered", "outcomes", "released", "votes")
 
@@ -59,7 +66,7 @@ class TxnTable:
         self.votes: dict[Name, PreparedTxn] = {}
         self.outcomes: dict[Name, TxnOutcome] = {}
         self.floors: dict[int, tuple[int, int]] = {}
-        """By node, the incarnation and number up to which nothing is voted for any more."""
+        """For each coordinator node, the (incarnation, sequence) up to which prepares are rejected."""
         self._writers: dict[bytes, Name] = {}
         self._readers: Counter[bytes] = Counter()
         self.released = False
@@ -72,7 +79,7 @@ class TxnTable:
                 self.keep(name, vote)
 
     def encode(self) -> bytes:
-        """All of it; b"" for nothing."""
+        """Encode the table. An empty table is encoded as no bytes."""
         if not (self.votes or self.outcomes or self.floors):
             return b""
         floors = sorted((node, *floor) for node, floor in self.floors.items())
@@ -81,22 +88,24 @@ class TxnTable:
     # -- locks
 
     def __bool__(self) -> bool:
-        """Whether any key is locked."""
+        """Return True if any transaction is prepared, so that keys may be locked."""
         return bool(self.votes)
 
     @property
     def open(self) -> bool:
-        """Whether anything is to be decided, or to be forgotten."""
+        """Whether any transaction is undecided or has an outcome that is not yet garbage-collected."""
         return bool(self.votes or self.outcomes)
 
     def blocks(self, keys: Collection[bytes] | None, writes: bool) -> bool:
-        """Whether somebody may not touch these keys now. keys: None for all there are."""
+        """Return True if reading `keys`, or writing them if `writes`, conflicts with a lock. None means all
+        keys.
+        """
         if keys is None:
             return bool(self._writers or (writes and self._readers))
         return any(key in self._writers or (writes and key in self._readers) for key in keys)
 
     def keep(self, name: Name, vote: PreparedTxn) -> None:
-        """Vote yes."""
+        """Record a yes vote and acquire its locks."""
         self.votes[name] = vote
         self._writers.update(dict.fromkeys(vote.writes, name))
         self._readers.update(vote.reads)
@@ -104,14 +113,18 @@ class TxnTable:
     # -- outcomes
 
     def refuses(self, name: Name) -> bool:
-        """Whether there can be no vote for it: it is decided, or so old that it may have been."""
+        """Return True if a transaction can no longer be prepared: it is decided, or so old that it may have
+        been.
+        """
         node, incarnation, number = name
         return name in self.outcomes or (incarnation, number) <= self.floors.get(node, (0, 0))
 
     def end(
         self, name: Name, committed: bool, participants: Sequence[int], now_ms: int
     ) -> PreparedTxn | None:
-        """It is decided, or refused. What was voted for, if that was not decided before."""
+        """Record a commit or abort and release the locks. Return the yes vote if the transaction was
+        prepared.
+        """
         vote = self.votes.pop(name, None)
         if vote is not None:
             for key in vote.writes:
@@ -126,8 +139,10 @@ class TxnTable:
         return vote
 
     def forget(self, name: Name, *, exactly: bool) -> None:
-        """All participants know what has become of it, and, unless `exactly` this one is meant, of all that
-        the same start of the node has begun before."""
+        """Garbage-collect an outcome that all participants know, and raise its coordinator's floor.
+
+        Unless `exactly` is set, also drop the earlier outcomes from the same coordinator incarnation.
+        """
         node, incarnation, number = name
         before = self.floors.get(node, (0, 0))
         self.floors[node] = max(before, (incarnation, number))

@@ -1,10 +1,9 @@
-"""The working set: decoded cells above the engine, the ones to be flushed, and both merged in order.
+"""A write-back cache of decoded cells (key records) in front of the storage engine.
 
-A cell is looked for in this order: dirty, being flushed, hot, cold, engine. Dirty holds what changed since
-the last flush began; it is never dropped. What was flushed becomes hot. Hot and cold are two generations
-of a cache bounded by bytes: when hot is full it becomes cold, and what nobody touched for a whole
-generation is dropped. A cell written since may still stand in hot or cold, as it was before, behind the
-dirty one: so a write touches one dict.
+Lookups try dirty, flushing, hot, cold and then the engine. Dirty holds the changes since the last flush began
+and is never evicted. Flushed cells become hot. Hot and cold are two generations of a size-bounded cache: when
+hot is full it replaces cold, which evicts the cells unused for a whole generation. A dirty cell shadows any
+stale copy in hot or cold, so a write updates only one dict.
 """
 
 from __future__ import annotations
@@ -27,8 +26,11 @@ from comity.store.values.rows import Rows
 
 
 class Created:
-    """Keys that may exist above the engine only. Their places in it are sorted when somebody gets there, a
-    256th at a time: to sort all that a busy interval made would hold everybody up."""
+    """Keys created since a flush, which scans must merge with the engine's keys.
+
+    They are bucketed by the first byte of their hash and sorted lazily, one bucket at a time, because sorting
+    them all at once would stall the event loop.
+    """
 
     __slots__ = ("_parts",)
 
@@ -36,7 +38,7 @@ class Created:
         self._parts: dict[int, list[bytes]] = {}
 
     def add(self, key: bytes) -> None:
-        """A key came into being; it may be told of more than once."""
+        """Record a newly created key. Duplicates are allowed."""
         place = xxh3_64_digest(key) + key
         part = self._parts.get(place[0])
         if part is None:
@@ -44,7 +46,7 @@ class Created:
         part.append(place)
 
     def places(self, start: bytes) -> Iterator[bytes]:
-        """xxh3_64(key) || key of each from there on, in order, perhaps with repetitions."""
+        """Yield xxh3_64(key) || key in order from `start`, possibly with duplicates."""
         for number in range(start[0], 256):
             part = self._parts.get(number)
             if part is not None:
@@ -53,7 +55,7 @@ class Created:
 
 
 class WriteBackCache:
-    """Cells by key, over one generation of one group in an engine."""
+    """A write-back cache of the cells in one generation of one group."""
 
     __slots__ = (
         "cache_bytes",
@@ -80,7 +82,7 @@ class WriteBackCache:
         self.family = layout.family_prefix(prefix, layout.FAMILY_CELLS)
         self.cache_bytes = cache_bytes
         self.changes = UNWATCHED
-        """Told of every key that is written, while somebody wants to know."""
+        """The feed to which writes are reported while it has listeners."""
         self.rows = Rows(engine, prefix, cache_bytes)
         self.hot: dict[bytes, Cell] = {}
         self.hot_bytes = 0
@@ -94,12 +96,12 @@ class WriteBackCache:
         self.flushing_created = Created()
         self.misses = 0
         self.weight = 0
-        """About how much memory all keys would take."""
+        """The approximate memory that all keys would take, whether cached or not."""
 
     # -- one key
 
     def load(self, key: bytes) -> Cell:
-        """The cell of a key that is not dirty, kept for the next time; `ABSENT` for a key without one."""
+        """Return and cache the cell of a key that is not dirty. A missing key has the cell `ABSENT`."""
         cell = self.flushing.get(key) or self.hot.get(key)
         if cell is None:
             cell = self._from_below(key)
@@ -121,7 +123,7 @@ class WriteBackCache:
         self.hot_bytes += len(key) + len(cell[0] or b"") + KEY_OVERHEAD_BYTES
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
-        """Read the cells of these keys that only the engine has, all at once."""
+        """Load the uncached cells of `keys` with a single engine call."""
         hot, cold, dirty, flushing = self.hot, self.cold, self.dirty, self.flushing
         wanted = [
             key
@@ -137,7 +139,7 @@ class WriteBackCache:
             self._warm(key, ABSENT if value is None else decode_cell(value, self.rows))
 
     def store(self, key: bytes, cell: Cell) -> Cell:
-        """Make this the cell of a key; the one before."""
+        """Write the cell of a key and return the previous one."""
         data = cell[0] or b""
         old = self.dirty.get(key)
         if old is None:
@@ -158,22 +160,22 @@ class WriteBackCache:
         return old
 
     def rotate(self) -> None:
-        """Drop what was not touched for a whole generation of the cache."""
+        """Start a new cache generation, evicting the cells that were unused for a whole generation."""
         self.cold, self.cold_bytes = self.hot, self.hot_bytes
         self.hot, self.hot_bytes = {}, 0
         if self.rows.hot_bytes:
             self.rows.rotate()
 
     def bytes_to_flush(self) -> int:
-        """About how much memory the cells hold that were written since the last flush began."""
+        """Return the approximate memory used by writes since the last flush began."""
         return self.dirty_bytes + self.rows.dirty_bytes + len(self.dirty) * KEY_OVERHEAD_BYTES
 
     # -- all keys, in the order of xxh3_64(key), then key
 
     def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
-        """(xxh3_64(key) || key, cell) of every cell that exists from that hash on, expired ones too.
+        """Yield (xxh3_64(key) || key, cell) for all keys from the hash `position` on, including expired ones.
 
-        Nothing may be written while this is consumed.
+        No key may be written during the iteration.
         """
         start = position.to_bytes(8, "big")
         above = self._above(start)
@@ -204,7 +206,7 @@ class WriteBackCache:
         return self.dirty.get(key) or self.flushing.get(key)
 
     def _above(self, start: bytes) -> Iterator[bytes]:
-        """Places of keys that may be above the engine only, each once."""
+        """Yield xxh3_64(key) || key once for each key that may not be in the engine yet, in order."""
         previous = b""
         for place in merge(self.created.places(start), self.flushing_created.places(start)):
             if place != previous:
@@ -212,14 +214,14 @@ class WriteBackCache:
                 previous = place
 
     def estimate(self, keys: int) -> int:
-        """What `weight` would be, where nobody has counted: from some of so many keys."""
+        """Estimate `weight` for a group with `keys` keys, from a sample."""
         found = [weight_of(place[layout.HASH_BYTES :], cell[0]) for place, cell in islice(self.walk(), 1000)]
         return keys * sum(found) // len(found) if found else 0
 
     # -- flushing
 
     def begin_flush(self) -> dict[bytes, Cell]:
-        """Hand over what is dirty; the dict stays as it is from now on."""
+        """Return the dirty cells for a flush. The returned dict is not modified again."""
         self.flushing, self.dirty = self.dirty, {}
         self.flushing_bytes = self.dirty_bytes + len(self.flushing) * KEY_OVERHEAD_BYTES
         self.dirty_bytes = 0
@@ -228,13 +230,13 @@ class WriteBackCache:
         return self.flushing
 
     def end_flush(self) -> None:
-        """What was handed over is in the engine now, and hot."""
+        """Move the flushed cells into the hot generation, if they fit."""
         self.rows.end_flush()
         size = self.flushing_bytes
         if 2 * (self.hot_bytes + size) > self.cache_bytes:
             self.rotate()
         if 2 * size > self.cache_bytes:
-            # Too much to keep; nor may what it stood in front of come to light.
+            # Too large to cache. Also drop the stale copies that these cells were shadowing.
             self.cold, self.cold_bytes = {}, 0
         else:
             self.hot.update(self.flushing)
@@ -243,7 +245,7 @@ class WriteBackCache:
         self.flushing_created = Created()
 
     def restart(self, engine: Engine) -> None:
-        """Forget everything and continue, empty, above another engine."""
+        """Drop all cached and dirty cells, and continue on `engine`."""
         self.engine = engine
         self.rows.restart(engine)
         self.hot, self.cold, self.dirty, self.flushing = {}, {}, {}, {}
@@ -253,7 +255,7 @@ class WriteBackCache:
 
 
 def weight_of(key: bytes, data: Any) -> int:
-    """About how much memory a key with that value would take."""
+    """Return the approximate memory size of a key with the value `data`."""
     if data is None:
         return 0
     size: int = len(data) if data.__class__ is bytes else data.counted

@@ -1,1 +1,1 @@
-"""The commands of the state machine, by data type: functions (context, arguments) -> reply."""
+"""Generic and internal command handlers: functions from (context, arguments) to an encoded reply."""

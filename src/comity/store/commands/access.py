@@ -1,4 +1,4 @@
-"""The commands about users, which the node answers itself: AUTH, ACL and COMITY.TOKEN."""
+"""Table entries for AUTH, ACL and COMITY.TOKEN, which the node handles rather than the state machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reading arguments as Redis reads them, and the errors it gives when they are not as they should be."""
+"""Redis-compatible argument parsing and argument errors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _INTEGER_DIGITS = 20
 
 
 def integer(text: bytes) -> int:
-    """A 64-bit integer in its one canonical form: no plus sign, no leading zeros, no spaces."""
+    """Parse a signed 64-bit integer in canonical form: no plus sign, leading zeros or spaces."""
     if len(text) <= _INTEGER_DIGITS:
         try:
             number = int(text)
@@ -30,7 +30,7 @@ def integer(text: bytes) -> int:
 
 
 def positive(text: bytes, wrong: bytes, least: int = 0) -> int:
-    """An integer that is not below the least. wrong: the error for anything else."""
+    """Parse an integer that is at least `minimum`, or raise `CommandError` with the text `error_text`."""
     try:
         number = integer(text)
     except CommandError:
@@ -41,15 +41,15 @@ def positive(text: bytes, wrong: bytes, least: int = 0) -> int:
 
 
 def syntax_error() -> CommandError:
-    """The options make no sense."""
+    """Return the error for invalid options."""
     return CommandError(SYNTAX)
 
 
 def expiry_error(name: bytes) -> CommandError:
-    """A time to live that is not positive, or beyond what 64 bits of milliseconds hold."""
+    """Return the error for a TTL that is not positive or overflows 64-bit milliseconds."""
     return CommandError(b"ERR invalid expire time in '%b' command" % name.lower())
 
 
 def arity_error(name: bytes) -> CommandError:
-    """Too few or too many arguments."""
+    """Return the error for a wrong number of arguments to the command `name`."""
     return CommandError(b"ERR wrong number of arguments for '%b' command" % name.lower())

@@ -1,4 +1,4 @@
-"""The command with which the control group changes its catalogue of keyspaces; no client can send it."""
+"""The internal command with which the metadata group updates the keyspace catalogue."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ NAME = b"COMITY.CATALOGUE"
 
 
 def catalogue(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
-    """COMITY.CATALOGUE version data: replace the catalogue if it has that version still; it gets the next."""
+    """COMITY.CATALOGUE version data: replace the catalogue and increment its version, if that still
+    matches.
+    """
     if integer(args[1]) != ctx.catalogue_version:
         raise CommandError(CONFLICT)
     ctx.catalogue_version += 1

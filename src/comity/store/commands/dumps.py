@@ -1,4 +1,4 @@
-"""DUMP and RESTORE: values in Redis's own form."""
+"""DUMP and RESTORE, which use Redis's RDB serialization."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, STREAM, Value, new_value
 
 VERSION = 9
-"""Of what is written: Redis 5 and later read it."""
+"""The RDB version that DUMP writes, which Redis 5 and later can read."""
 NEWEST = 80
 FOOTER_BYTES = 10
 CHECKED = 16
-"""The checksum of so many bytes takes as long as to look at a key."""
+"""Checksumming this many bytes is charged as scanning one key."""
 MOST_BYTES = 8 << 20
-"""The checksum of a longer one takes too long."""
+"""The size limit of a dump. Checksumming a larger one would take too long."""
 
 WRONG = b"ERR DUMP payload version or checksum are wrong"
 BAD = b"ERR Bad data format"
 
 
 def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """A value as Redis would keep it in a file."""
+    """DUMP: return a value serialized in Redis's format."""
     cell = ctx.cell(args[1])
     if cell is None:
         return ctx.null
@@ -67,7 +67,7 @@ def _value(ctx: CommandContext, kind: str, found: list[bytes]) -> bytes | Value:
 
 
 def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Keep what DUMP has given, here or at a Redis."""
+    """RESTORE: create a key from the output of DUMP."""
     replaces = absolute = False
     words = iter(args[4:])
     for word in words:
@@ -94,7 +94,7 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
     if len(data) <= FOOTER_BYTES or version > NEWEST or len(data) > MOST_BYTES + FOOTER_BYTES:
         raise CommandError(WRONG)
     checksum = int.from_bytes(data[-8:], "little")
-    if checksum and crc64(data[:-8]) != checksum:  # 0 stands for none, as in files of Redis.
+    if checksum and crc64(data[:-8]) != checksum:  # A checksum of 0 means none, as in RDB files.
         raise CommandError(WRONG)
     try:
         found = data[:-FOOTER_BYTES]

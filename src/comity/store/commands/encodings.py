@@ -1,4 +1,4 @@
-"""How Redis would keep a value, which some clients ask. Here there are no encodings, only their names."""
+"""Emulates OBJECT ENCODING: names the encoding that Redis would use. Storage here does not depend on it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from comity.store.errors import CommandError
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, Value
 
 HASH_BYTES = 8
-"""Before each member in a tree."""
+"""The length of the hash that precedes each member in a tree key."""
 
 LIMITS = {
     b"hash-max-listpack-entries": 128,
@@ -21,10 +21,10 @@ LIMITS = {
     b"zset-max-listpack-entries": 128,
     b"zset-max-listpack-value": 64,
 }
-"""Settings of Redis (CONFIG SET) that decide about names of encodings here, and nothing else."""
+"""Redis settings (CONFIG SET) that affect only the reported encoding names."""
 
 MOST = 1 << 17
-"""No limit is higher: to name an encoding so many elements are looked at."""
+"""The upper bound on these settings, which limits the elements scanned to name an encoding."""
 
 IGNORED = {
     b"active-expire-effort": b"1",
@@ -43,7 +43,7 @@ IGNORED = {
     b"stream-node-max-bytes": b"4096",
     b"stream-node-max-entries": b"100",
 }
-"""Settings of Redis about which nothing here has to be told: whatever they are, all is well."""
+"""Redis settings that are accepted for compatibility and have no effect."""
 
 EMBEDDED = 44
 LIST_BYTES = {-1: 4096, -2: 8192, -3: 16384, -4: 32768, -5: 65536}
@@ -58,7 +58,7 @@ def _is_integer(text: bytes) -> bool:
 
 
 def encoding_of(data: Any) -> bytes:
-    """The name of how Redis would keep a value."""
+    """Return the name of the encoding that Redis would use for a value."""
     if data.__class__ is bytes:
         return b"int" if _is_integer(data) else b"embstr" if len(data) <= EMBEDDED else b"raw"
     return _ENCODINGS.get(data.kind, _stream)(data)

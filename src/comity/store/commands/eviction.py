@@ -1,4 +1,4 @@
-"""The command by which a keyspace that is a cache lets go of keys; no client can send it."""
+"""The internal command that evicts keys from a cache keyspace."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ NAME = b"COMITY.EVICT"
 
 
 def evict(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
-    """COMITY.EVICT {key version}...: delete those that nobody has written since they were chosen."""
+    """COMITY.EVICT {key version}...: delete the keys that were not written since they were chosen for
+    eviction.
+    """
     chosen = [
         key
         for key, version in zip(args[1::2], args[2::2], strict=True)

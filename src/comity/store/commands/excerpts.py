@@ -43,7 +43,7 @@ class Excerpt(msgspec.Struct, array_like=True):
 
 
 class Fetched(msgspec.Struct, array_like=True):
-    """One key in the reply. The reply of COMITY.SEE has the same form, without excerpts."""
+    """One key in the reply to COMITY.FETCH. COMITY.SEE uses the same form, without excerpts."""
 
     version: int
     deleted: int
@@ -96,7 +96,9 @@ def _excerpt(value: Value, expires_ms: int, wanted: Collection[int], room: int) 
 
 
 def fetch(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Answer COMITY.FETCH bytes version rows key... with at most `bytes` of keys and values."""
+    """COMITY.FETCH bytes version rows key...: return keys, or excerpts of large ones, up to `bytes`
+    in total.
+    """
     if integer(args[2]) < ctx.sealed:
         return MOVED
     try:

@@ -1,4 +1,4 @@
-"""Times to live. Whether one is over is decided by the time stamped into the log, never by a local clock."""
+"""TTL commands. Expiry is decided by the log's timestamps, never by a local clock."""
 
 from __future__ import annotations
 
@@ -57,22 +57,22 @@ def _expire(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) 
 
 
 def expire(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Expire in some seconds."""
+    """EXPIRE: set a key's time to live, in seconds."""
     return _expire(ctx, args, ctx.now_ms, 1000)
 
 
 def pexpire(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Expire in some milliseconds."""
+    """PEXPIRE: set a key's time to live, in milliseconds."""
     return _expire(ctx, args, ctx.now_ms, 1)
 
 
 def expireat(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Expire at a unix time in seconds."""
+    """EXPIREAT: set a key's expiration time, in Unix seconds."""
     return _expire(ctx, args, 0, 1000)
 
 
 def pexpireat(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Expire at a unix time in milliseconds."""
+    """PEXPIREAT: set a key's expiration time, in Unix milliseconds."""
     return _expire(ctx, args, 0, 1)
 
 
@@ -86,27 +86,27 @@ def _time(ctx: CommandContext, key: bytes, base_ms: int, unit_ms: int) -> bytes:
 
 
 def ttl(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Seconds left, rounded."""
+    """TTL: return a key's time to live in seconds; -1 if it has none, -2 if the key does not exist."""
     return _time(ctx, args[1], ctx.now_ms, 1000)
 
 
 def pttl(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Milliseconds left."""
+    """PTTL: return a key's time to live in milliseconds; -1 if it has none, -2 if the key does not exist."""
     return _time(ctx, args[1], ctx.now_ms, 1)
 
 
 def expiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """When, in unix seconds, rounded."""
+    """EXPIRETIME: return a key's expiration time, in Unix seconds."""
     return _time(ctx, args[1], 0, 1000)
 
 
 def pexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """When, in unix milliseconds."""
+    """PEXPIRETIME: return a key's expiration time, in Unix milliseconds."""
     return _time(ctx, args[1], 0, 1)
 
 
 def persist(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Never expire."""
+    """PERSIST: remove a key's expiration time."""
     cell = ctx.cell(args[1])
     if cell is None or not cell[2]:
         return ZERO

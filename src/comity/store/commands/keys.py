@@ -1,4 +1,4 @@
-"""Keys, whatever they hold."""
+"""Generic commands, which work on keys of any type."""
 
 from __future__ import annotations
 
@@ -36,37 +36,37 @@ CURSOR_MAX = (1 << 64) - 1
 
 
 def delete(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Delete keys."""
+    """DEL and UNLINK: delete keys, and return how many existed."""
     if len(args) > 2:
         ctx.prefetch(args[1:])
     return number(sum(ctx.delete(key) for key in args[1:]))
 
 
 def exists(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many of the keys exist, counting repetitions."""
+    """EXISTS and TOUCH: count the keys that exist, including repetitions."""
     ctx.prefetch(args[1:])
     return number(sum(ctx.cell(key) is not None for key in args[1:]))
 
 
 def type_(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The type of the value of a key."""
+    """TYPE: return the type of a value."""
     cell = ctx.cell(args[1])
     return b"+none\r\n" if cell is None else b"+%b\r\n" % type_of(cell[0])
 
 
 def type_of(data: Any) -> bytes:
-    """What TYPE says of a value."""
+    """Return the type name of a value, as TYPE reports it."""
     return b"string" if data.__class__ is bytes else data.kind.name
 
 
 def rename(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Give a value another key, with its time to live."""
+    """RENAME: rename a key, overwriting the destination."""
     _rename(ctx, args[1], args[2], replaces=True)
     return OK
 
 
 def renamenx(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Rename, unless the new key exists."""
+    """RENAMENX: rename a key if the destination does not exist."""
     return ONE if _rename(ctx, args[1], args[2], replaces=False) else ZERO
 
 
@@ -82,7 +82,7 @@ def _rename(ctx: CommandContext, source: bytes, target: bytes, *, replaces: bool
 
 
 def copy(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Copy a value, with its time to live."""
+    """COPY: copy a value to another key."""
     replaces = False
     position = 3
     while position < len(args):
@@ -114,7 +114,7 @@ def copy(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def randomkey(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Some key: the first one at or after a random place in the order of hashes."""
+    """RANDOMKEY: return the first key at or after a random position in hash order."""
     for start in (ctx.random_word(), 0):
         for place, _ in ctx.live(start):
             return bulk(place[HASH_BYTES:])
@@ -122,7 +122,7 @@ def randomkey(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def keys(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """All keys that match a pattern."""
+    """KEYS: list all keys that match a pattern."""
     ctx.survey(ctx.keys)
     found: Iterator[bytes] = (place[HASH_BYTES:] for place, _ in ctx.live())
     if args[1] != b"*":
@@ -131,7 +131,7 @@ def keys(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def bulks(keys: Iterable[bytes], room: int) -> list[bytes]:
-    """Each of them encoded. Raises `CommandError` where they have more bytes than there is room for."""
+    """Encode keys as bulk strings. Raise `CommandError` if they exceed `room` bytes."""
     left = room
     encoded = []
     for key in keys:
@@ -143,17 +143,17 @@ def bulks(keys: Iterable[bytes], room: int) -> list[bytes]:
 
 
 class ScanOptions(msgspec.Struct, frozen=True, gc=False):
-    """What SCAN was asked: from which place in the order of hashes on, which keys."""
+    """The parsed arguments of SCAN. `position` is the cursor, a key hash."""
 
     position: int
     pattern: bytes
     type_name: bytes
-    """Empty for any."""
+    """The TYPE filter, or empty for all types."""
     count: int
 
 
 def scan_options(args: Sequence[bytes]) -> ScanOptions:
-    """The arguments of SCAN. Raises `CommandError`."""
+    """Parse the arguments of SCAN, or raise `CommandError`."""
     position = scan_cursor(args[1])
     pattern, type_name, count = b"*", b"", SCAN_COUNT
     for option_at in range(2, len(args), 2):
@@ -173,10 +173,10 @@ def scan_options(args: Sequence[bytes]) -> ScanOptions:
 
 
 def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Some keys from a cursor on, and the next cursor.
+    """SCAN: return the next cursor and some keys from the given cursor on.
 
-    A cursor is a place in the order of hashes, so none is ever stale, and whatever is there from the
-    first call to the last is returned. Keys of one hash are returned together.
+    A cursor is a position in hash order, so it never goes stale, and every key that exists throughout the
+    iteration is returned. Keys with the same hash are returned together.
     """
     options = scan_options(args)
     type_name, count = options.type_name, options.count
@@ -199,7 +199,7 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def scan_cursor(text: bytes) -> int:
-    # As C's strtoul reads it: a sign may be there, and nothing at all means 0.
+    # Parse like C's strtoul: a sign is allowed, and an empty string is 0.
     digits = text[1:] if text[:1] in (b"+", b"-") else text
     if not text:
         return 0
@@ -209,12 +209,12 @@ def scan_cursor(text: bytes) -> int:
 
 
 def dbsize(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many keys there are, counting expired ones that are not reclaimed yet."""
+    """DBSIZE: count the keys, including expired ones that are not reclaimed yet."""
     return number(ctx.keys)
 
 
 def flushall(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Delete all keys."""
+    """FLUSHALL and FLUSHDB: delete all keys of this group."""
     if len(args) > 2 or (len(args) == 2 and args[1].upper() not in (b"SYNC", b"ASYNC")):
         raise syntax_error()
     ctx.flush_all()

@@ -11,17 +11,17 @@ from comity.store.errors import CommandError
 from comity.store.replies import bulk
 
 MOST_PAIRS = 4 << 20
-"""Every byte of one string is compared with every byte of the other."""
+"""The limit on the product of the two lengths, since every pair of bytes is compared."""
 
 PAIRS = 8
-"""So many take as long as to look at a key."""
+"""Comparing this many byte pairs is charged as scanning one key."""
 
 Match = tuple[int, int, int]
-"""(where it ends in the first string, where in the second, how long it is)."""
+"""(last index in the first string, last index in the second, length)."""
 
 
 def _lengths(left: bytes, right: bytes) -> list[list[int]]:
-    """How long the subsequence of each two beginnings is."""
+    """Return the table of LCS lengths for every pair of prefixes."""
     rows = [[0] * (len(right) + 1)]
     for byte in left:
         above, row, last = rows[-1], [0], 0
@@ -33,7 +33,7 @@ def _lengths(left: bytes, right: bytes) -> list[list[int]]:
 
 
 def _matches(left: bytes, right: bytes, rows: list[list[int]]) -> list[Match]:
-    """The parts that both have, from the end to the beginning."""
+    """Backtrack through the table and return the matching runs, last first."""
     at, other = len(left), len(right)
     found: list[Match] = []
     size = 0
@@ -53,7 +53,7 @@ def _matches(left: bytes, right: bytes, rows: list[list[int]]) -> list[Match]:
 
 
 def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The longest common subsequence, its length, or where its parts are."""
+    """LCS: find the longest common subsequence of two strings."""
     wants_length = wants_places = with_length = False
     least = 0
     words = iter(args[3:])

@@ -1,4 +1,4 @@
-"""The commands by which keys go from one group to another; no client can send them."""
+"""Internal commands that migrate keys between replication groups. Clients cannot send them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ GIVE = b"COMITY.GIVE"
 SEE = b"COMITY.SEE"
 
 PART_BYTES = 256 << 10
-"""A larger value is brought in parts of about this size."""
+"""Larger collections are copied in parts of about this size."""
 
 TOO_LARGE = (
     b"ERR '%b' makes it more than the %d bytes that a command brings from several keyspaces or shards: "
@@ -36,12 +36,15 @@ TOO_LARGE = (
 )
 MALFORMED = b"ERR malformed part of a value"
 MOVED = b"-MOVED\r\n"
-"""The keys are elsewhere now, and what is still here is not what they are."""
+"""The reply to a request routed by an outdated catalogue: the local copy of the keys may be stale."""
 
 
 class Part(msgspec.Struct, array_like=True):
-    """Some of the elements of a value. kind: its type. facts: of the whole. first: whether it begins. trees:
-    the keys and values of each that has any here."""
+    """A chunk of a collection's elements.
+
+    `kind` is the type number, `facts` the collection's metadata, and `first` marks the first chunk. `trees`
+    holds (tree index, keys, values) runs.
+    """
 
     kind: int
     facts: Any
@@ -57,7 +60,7 @@ _decode_traces = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def brought(key: bytes, cell: Cell | None) -> list[list[bytes]]:
-    """The commands that have another group hold what a key holds here."""
+    """Return the commands that recreate a key in another group, or delete it there if `cell` is None."""
     if cell is None:
         return [[b"DEL", key]]
     data, _, expires_ms = cell
@@ -68,8 +71,10 @@ def brought(key: bytes, cell: Cell | None) -> list[list[bytes]]:
 
 
 def element_by_element(args: list[bytes]) -> list[list[bytes]]:
-    """The same as a `TAKE`, in commands that mean something to lattices too. Raises `CommandError` where
-    there are none."""
+    """Convert COMITY.TAKE into ordinary commands that a gossip keyspace supports. Others pass through.
+
+    Raise `CommandError` for a value that gossip keyspaces cannot hold.
+    """
     if args[0] != TAKE:
         return [args]
     part, key = _decode(args[3]), args[1]
@@ -82,7 +87,7 @@ def element_by_element(args: list[bytes]) -> list[list[bytes]]:
             % (key, kind.name)
         )
     commands = [[b"DEL", key]] if part.first else []
-    # All in one command: each takes a lattice as long as its whole value.
+    # Use one command, because each write to a CRDT costs time proportional to its whole value.
     names = [place[HASH_BYTES:] for number, places, _ in part.trees if not number for place in places]
     values = [value for number, _, some in part.trees if not number for value in some]
     if names:
@@ -101,7 +106,7 @@ def element_by_element(args: list[bytes]) -> list[list[bytes]]:
 
 
 def parts(value: Value) -> Iterator[Part]:
-    """A value, some elements at a time."""
+    """Split a collection into parts of about `PART_BYTES`."""
     part = Part(value.kind.number, value.facts, True, [])
     size = 0
     for number, tree in enumerate(value.trees):
@@ -116,7 +121,9 @@ def parts(value: Value) -> Iterator[Part]:
 
 
 def take(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.TAKE key expires part: hold a value that another group has held, or more of it."""
+    """COMITY.TAKE key expires part: store the first or next part of a collection copied from
+    another group.
+    """
     try:
         part = _decode(args[3])
         kind = KINDS[part.kind]
@@ -139,7 +146,7 @@ def take(ctx: CommandContext, args: list[bytes]) -> bytes:
         else:
             for held in values:
                 tree.insert(len(tree), held)
-    if kind is not HASH:  # Of those the keyspace keeps it, see there.
+    if kind is not HASH:  # `CommandContext.save` maintains the metadata of a hash.
         value.facts = part.facts
     if part.first:
         value.size, value.counted = value.weigh(), value.weight
@@ -149,18 +156,20 @@ def take(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def give(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.GIVE key: the commands that have another group hold what the key holds."""
+    """COMITY.GIVE key: return the commands that recreate the key in another group."""
     return bulk(_encode(brought(args[1], ctx.cell(args[1]))))
 
 
 def given(reply: bytes) -> list[list[bytes]]:
-    """The commands in its answer."""
+    """Decode the commands in a reply to COMITY.GIVE."""
     return _decode_commands(reply.partition(b"\r\n")[2][:-2])
 
 
 def see(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.SEE bytes version key...: what these keys are, and how to have them elsewhere; of no more than
-    that. version: of the map by which this group has them."""
+    """COMITY.SEE bytes version key...: return each key's version and the commands that recreate it.
+
+    `bytes` limits the total size, and `version` is the catalogue version that routed the request.
+    """
     if integer(args[2]) < ctx.sealed:
         return MOVED
     seen, left = [], integer(args[1])
@@ -174,13 +183,15 @@ def see(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def seal(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.SEAL version: take nothing any more that came by an older map."""
+    """COMITY.SEAL version: freeze a migration source by rejecting requests routed by older catalogue
+    versions.
+    """
     ctx.sealed = max(ctx.sealed, integer(args[1]))
     return OK
 
 
 def remember(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.REMEMBER clients traces: answer what these clients repeat as the group did where they were."""
+    """COMITY.REMEMBER clients traces: import a migration source's client sessions and their tombstones."""
     try:
         clients, traces = _decode_clients(args[1]), _decode_traces(args[2])
     except msgspec.MsgspecError:
@@ -192,7 +203,7 @@ def remember(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def gone(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.GONE key...: delete keys that another group has now."""
+    """COMITY.GONE key...: delete keys that have migrated to another group."""
     for key in args[1:]:
         ctx.delete(key)
     return OK

@@ -1,5 +1,4 @@
-"""OBJECT and MEMORY: what a value is like. Encodings are named as Redis would choose them: here there are
-none."""
+"""OBJECT and MEMORY, which inspect a value. Encoding names are those that Redis would report."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ _SUBCOMMANDS = (b"ENCODING", b"FREQ", b"IDLETIME", b"REFCOUNT")
 
 
 def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """What Redis would say of how a value is kept."""
+    """OBJECT: inspect a value, such as the encoding that Redis would use."""
     sub = args[1].upper()
     if sub == b"HELP" and len(args) == 2:
         return array([simple(f"OBJECT {name.decode()} <key>") for name in _SUBCOMMANDS])
@@ -25,7 +24,7 @@ def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR unknown subcommand '%b'. Try OBJECT HELP." % args[1][:128])
     if len(args) != 3:
         raise arity_error(b"object|" + sub)
-    ctx.survey(0)  # Nodes may say different things.
+    ctx.survey(0)  # The reply may differ between replicas.
     cell = ctx.cell(args[2])
     if cell is None:
         return ctx.null
@@ -40,7 +39,7 @@ def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def memory(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """About how many bytes a key takes in memory."""
+    """MEMORY: estimate the memory usage of a key."""
     sub = args[1].upper()
     if sub != b"USAGE":
         raise CommandError(b"ERR unknown subcommand '%b'. Try MEMORY USAGE." % args[1][:128])
@@ -54,7 +53,7 @@ def memory(ctx: CommandContext, args: list[bytes]) -> bytes:
     value = cell[0]
     if value.__class__ is bytes:
         return number(weight_of(args[2], value))
-    value.weigh()  # What it was last counted as depends on when this replica has read it.
+    value.weigh()  # The cached weight depends on when this replica loaded the value.
     return number(weight_of(args[2], b"") + value.weight)
 
 

@@ -32,14 +32,14 @@ _decode_placed = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
 
 def encode_part(digest: bytes, places: Sequence[int]) -> bytes:
-    """The last argument of `COMITY.ONCE` and of `COMITY.KEEP`."""
+    """Encode the last argument of `COMITY.ONCE` and of `COMITY.KEEP`."""
     return _encode(OncePart(digest, list(places)))
 
 
 def earlier_replies(ctx: CommandContext, name: bytes, encoded_part: bytes) -> list[bytes] | None:
-    """The replies to a part if the transaction was executed before, or None if it may be executed now.
+    """Return the stored replies to a part if its transaction was executed before, or None if it is new.
 
-    Raises `CommandError` if it must not be executed and its replies are not known.
+    Raise `CommandError` if it must not be executed and its replies are not known.
     """
     part, receipts = _decode_part(encoded_part), ctx.clients.receipts(name)
     matching = [receipt for receipt in receipts or () if receipt.digest == part.digest]

@@ -26,7 +26,7 @@ from comity.store.values.value import HASH, KINDS, LIST, Value
 PATCH = b"COMITY.PATCH"
 
 LARGE_BYTES = 32 << 10
-"""A lighter value always travels whole."""
+"""Collections up to this size are always sent whole."""
 
 WRONG_BASE = b"TRYAGAIN the value changed while the command was running: nothing was done; try again"
 
@@ -219,7 +219,7 @@ def _has_base(ctx: CommandContext, key: bytes, patch: Patch) -> bool:
 
 
 def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Apply COMITY.PATCH key expires patch. The key gets that expiry time, 0 for none."""
+    """COMITY.PATCH key expires patch: apply edits to a collection and set its expiry time (0 for none)."""
     try:
         patch = _decode(args[3])
     except msgspec.MsgspecError:
@@ -239,7 +239,7 @@ def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
         _edit_list(value.trees[0], patch.edits)
     else:
         _edit_keys(value, patch.edits)
-    if kind is not HASH:  # `Context.keep` maintains the facts of a hash.
+    if kind is not HASH:  # `CommandContext.save` maintains the metadata of a hash.
         value.facts = patch.facts
     ctx.keep(key, value)
     cell = ctx.cell(key)

@@ -1,4 +1,4 @@
-"""Keys between two others, in their own order."""
+"""COMITY.RANGE, which scans the keys of a range-partitioned keyspace in byte order."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from comity.store.errors import CommandError
 from comity.store.replies import bulk
 
 LIMIT = 1000
-"""So many keys are in one answer, unless somebody asks for fewer or more."""
+"""The number of keys in a reply if LIMIT is not given."""
 MOST = 10_000
-"""So many keys are looked at for one answer, expired ones too."""
+"""The maximum number of keys scanned for one reply, including expired ones."""
 MOST_BYTES = 1 << 20
-"""With so many bytes of keys an answer ends."""
+"""A reply ends once its keys reach this many bytes."""
 
 NO_LIMIT = b"ERR LIMIT must be a number above 0"
 NO_ORDER = (
@@ -27,14 +27,14 @@ NO_ORDER = (
 
 
 class RangeOptions(NamedTuple):
-    """How COMITY.RANGE was asked."""
+    """The parsed options of COMITY.RANGE."""
 
     limit: int
     backwards: bool
 
 
 def range_options(args: Sequence[bytes]) -> RangeOptions:
-    """What follows the two keys. Raises `CommandError`."""
+    """Parse the options that follow the two bounds, or raise `CommandError`."""
     limit, backwards, at = LIMIT, False, 3
     while at < len(args):
         word = args[at].upper()
@@ -50,14 +50,14 @@ def range_options(args: Sequence[bytes]) -> RangeOptions:
 
 
 def place_after(key: bytes, backwards: bool) -> bytes:
-    """Where to go on behind a key: whatever comes between it and the next one is not missed."""
+    """Return the cursor that continues a scan directly after `key`, so that no later insertion is missed."""
     return key if backwards else key + b"\0"
 
 
 def range_(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Some keys from one up to another, and where the next call goes on.
+    """COMITY.RANGE: return a continuation cursor and the next keys between two bounds.
 
-    That is a place between keys, not a key, so none is missed or given twice whatever comes or goes.
+    The cursor is a position between keys, so concurrent writes cause no key to be skipped or repeated.
     """
     limit, backwards = range_options(args)
     if ctx.order is None:

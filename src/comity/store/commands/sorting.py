@@ -1,4 +1,4 @@
-"""SORT: the elements of a list, a set or a sorted set, in an order of their own or of other keys."""
+"""SORT, which orders the elements of a list, set or sorted set by value or by other keys."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NOT_A_NUMBER = b"ERR One or more scores can't be converted into double"
 
 
 class _Options:
-    """What SORT was asked."""
+    """The parsed options of SORT."""
 
     def __init__(self, words: list[bytes], stores: bool) -> None:
         self.by = b"#"
@@ -46,7 +46,7 @@ class _Options:
 
 
 def _elements(ctx: CommandContext, key: bytes) -> tuple[list[bytes], bool, bool]:
-    """(elements, whether they have an order, whether that is one of scores)."""
+    """Return (elements, whether the collection is ordered, whether it is ordered by score)."""
     cell = ctx.cell(key)
     if cell is None:
         return [], True, False
@@ -62,7 +62,7 @@ def _elements(ctx: CommandContext, key: bytes) -> tuple[list[bytes], bool, bool]
 
 
 def _looked_up(ctx: CommandContext, pattern: bytes, element: bytes) -> bytes | None:
-    """What a pattern such as weight_* or user_*->name means for an element."""
+    """Resolve a BY or GET pattern, such as `weight_*` or `user_*->name`, for one element."""
     if pattern == b"#":
         return element
     before, star, behind = pattern.partition(b"*")
@@ -94,7 +94,7 @@ def _sorted(ctx: CommandContext, options: _Options, found: list[bytes]) -> list[
 
 
 def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The elements in order, or what belongs to them; kept in another key if wanted."""
+    """SORT and SORT_RO: sort a list, a set or a sorted set."""
     options = _Options(args[2:], stores=args[0].upper() == b"SORT")
     found, ordered, ranked = _elements(ctx, args[1])
     if options.by == b"#" or b"*" in options.by:

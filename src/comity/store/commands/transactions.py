@@ -1,8 +1,8 @@
-"""Commands that contain commands: transactions, and requests carried out exactly once.
+"""Commands that contain other commands: EXEC and CLIENT ONCE.
 
-EXEC, in the log: [EXEC, watches, commands], the latter two msgpack. watches: a list of [key, version,
-deleted], as `StateMachine.versions` gave them. commands: a list of which each item is a command (a list
-of arguments) or the bytes of a reply that the node knows already (PING and the like).
+EXEC is logged as [EXEC, watches, commands], the last two in msgpack. Each watch is [key, version, last
+deletion], from `StateMachine.versions`. Each command is a list of arguments, or the bytes of a reply that the
+node has already computed (such as for PING).
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _decode_commands = msgspec.msgpack.Decoder(list[list[bytes] | bytes]).decode
 def encode_exec(
     watches: Sequence[tuple[bytes, int, int]], commands: Sequence[Sequence[bytes] | bytes]
 ) -> list[bytes]:
-    """The command that carries out a transaction."""
+    """Return the logged form of EXEC for a transaction."""
     return [b"EXEC", _encode(watches), _encode(commands)]
 
 
 def contained(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
-    """The watched keys and the commands of a transaction; none where it cannot be read."""
+    """Return the watched keys and the commands of a logged EXEC, or empty lists if it is malformed."""
     try:
         watches, commands = _decode_watches(args[1]), _decode_commands(args[2])
     except (msgspec.MsgspecError, IndexError):
@@ -44,7 +44,9 @@ def contained(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
 
 
 def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Carry out commands in one go, unless a watched key changed. One that fails does not stop the others."""
+    """EXEC: execute the commands atomically, unless a watched key changed. An error does not stop
+    the others.
+    """
     if len(args) != 3:
         raise CommandError(MALFORMED)
     try:
@@ -59,12 +61,12 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
         answer = given if isinstance(given, bytes) else ctx.execute(ctx, given)
         ctx.left -= len(answer)
         answers.append(answer)
-    ctx.left = left  # The whole answer is counted by who asked for it.
+    ctx.left = left  # The caller charges the combined reply.
     return array(answers)
 
 
 def client(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """CLIENT ONCE id sequence command [argument ...]: carry a command out, or repeat its answer."""
+    """CLIENT ONCE id sequence command [argument ...]: execute a command, or replay its stored reply."""
     if len(args) < 2 or args[1].upper() != b"ONCE":
         raise CommandError(b"ERR only CLIENT ONCE can be in the log")
     if len(args) < 5:
@@ -85,14 +87,14 @@ def client(ctx: CommandContext, args: list[bytes]) -> bytes:
         protocol, answer = kept
         assert answer is not None
         return answer if protocol == ctx.protocol else translated(answer, ctx.protocol)
-    # Its answer is part of the state: every replica makes it, wanted or not.
+    # The reply becomes replicated state, so every replica builds it, even without a waiting client.
     left, ctx.left = ctx.left, ctx.limits.made_per_entry - ctx.made
     ctx.once = True
     answer = ctx.execute(ctx, once)
     ctx.left, ctx.once = left, False
     ctx.made += len(answer)
     if answer.startswith(b"-TRYAGAIN "):
-        return answer  # Nothing was done: when it is sent again, it is no repetition.
+        return answer  # Nothing was executed, so a retry must not count as a duplicate.
     if with_digest:
         ctx.clients.record(client_id, Receipt(sequence, scope, digest, ctx.protocol, answer), ctx.now_ms)
     else:
@@ -101,12 +103,12 @@ def client(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def watch(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """In the log, for a client that trusts no node: the versions of the keys, as EXEC wants them."""
+    """WATCH, as logged for Byzantine-mode clients: return the key versions in the form that EXEC takes."""
     return bulk(_encode([ctx.version(key) for key in args[1:]]))
 
 
 def unwatch(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Nothing: EXEC has looked at the watched keys already."""
+    """UNWATCH: do nothing, because EXEC has already checked the watched keys."""
     return OK
 
 

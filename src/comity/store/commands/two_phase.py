@@ -1,6 +1,6 @@
-"""The part of a group in a transaction over several: commands that only nodes put into the log.
+"""Internal commands for a group's part in two-phase commit. Only nodes put them into the log.
 
-See `comity.protocols.two_phase` for the protocol, and `comity.store.txn_table` for what is kept.
+See `comity.protocols.two_phase` for the protocol, and `comity.store.txn_table` for the stored state.
 """
 
 from __future__ import annotations
@@ -24,27 +24,28 @@ PREPARE = b"COMITY.PREPARE"
 DECIDE = b"COMITY.DECIDE"
 VERSIONS = b"COMITY.VERSIONS"
 ONCE = b"COMITY.ONCE"
-"""Before the commands of a part, with a name: they are done once, however often a transaction of that name is
-sent. From format 8 on, a `OncePart` follows the name."""
+"""Precedes a participant's commands with a request name, which deduplicates retried transactions. From format
+8 on, a `OncePart` follows the name.
+"""
 KEEP = b"COMITY.KEEP"
 MALFORMED = b"ERR malformed transaction"
 
 CHANGED = b"-CHANGED\r\n"
-"""A vote against it: a key is not what it was."""
+"""A no vote: a watched key has changed."""
 LOCKED = b"-LOCKED\r\n"
-"""The same: another transaction has locked a key."""
+"""A no vote: another transaction has locked a key."""
 REFUSED = b"-REFUSED\r\n"
-"""The same: somebody has asked for the vote before, or it is too old."""
+"""A no vote: this group has already aborted the transaction."""
 FORGOTTEN = b"-FORGOTTEN\r\n"
-"""There will be no vote. There may have been one: all participants know what has come of it, and it is kept
-no more."""
+"""No vote is given: the transaction is so old that its outcome may have been garbage-collected."""
 FOR_CLIENTS = b"-TOLD "
-"""The same, before the error that clients are to see: it was sent before, and what had come of it is not
-known any more; or there is no room for what it makes."""
+"""The prefix of a no vote that carries an error for the client, such as an unknown outcome or a
+work limit.
+"""
 NO_ROOM = b"-TRYAGAIN"
-"""So begins what a command is answered that is not carried out, for others have made too much at once."""
+"""The prefix of the reply to a command that was rejected because its log entry exceeded a work limit."""
 COMMITTED = b"+COMMITTED\r\n"
-"""There is nothing to vote on any more: all have voted yes."""
+"""The reply to a prepare or a vote query for a transaction that has already committed."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_versions = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
@@ -63,7 +64,7 @@ def encode_prepare(
     watches: Sequence[Read],
     commands: Sequence[Sequence[bytes] | bytes],
 ) -> list[bytes]:
-    """Have a group vote. version: of the map by which it has the keys."""
+    """Return the COMITY.PREPARE command. `version` is the catalogue version that routed the keys."""
     told = _encode((name, participants))
     return [PREPARE, told, b"%d" % version, _encode(watches), _encode(commands)]
 
@@ -78,22 +79,22 @@ def decode_prepare(args: list[bytes]) -> tuple[Name, list[int], list[list[bytes]
 
 
 def encode_ask(name: Name, participants: Sequence[int]) -> list[bytes]:
-    """Have a group say how it has voted."""
+    """Return the COMITY.ASK command, which queries a participant's vote."""
     return [b"COMITY.ASK", _encode((name, participants))]
 
 
 def encode_decide(name: Name, participants: Sequence[int], committed: bool, floor: int) -> list[bytes]:
-    """Tell a group the outcome."""
+    """Return the COMITY.DECIDE command, which sends the outcome to a participant."""
     return [DECIDE, _encode((name, participants)), b"%d" % committed, b"%d" % floor]
 
 
 def encode_forget(name: Name, *, exactly: bool) -> list[bytes]:
-    """Have a group forget outcomes."""
+    """Return the COMITY.FORGET command, which garbage-collects outcomes."""
     return [b"COMITY.FORGET", _encode((name, [])), b"%d" % exactly]
 
 
 def _named(args: list[bytes]) -> tuple[Name, list[int]]:
-    """The transaction that a command is about, and its participants."""
+    """Decode the transaction ID and the participants from a command's first argument."""
     try:
         return _decode_name(args[1])
     except msgspec.MsgspecError:
@@ -101,30 +102,34 @@ def _named(args: list[bytes]) -> tuple[Name, list[int]]:
 
 
 def versions(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.VERSIONS version key...: what WATCH remembers of them. version: of the map by which this group
-    has them."""
+    """COMITY.VERSIONS version key...: return the keys' WATCH versions, if the catalogue `version`
+    is current.
+    """
     if integer(args[1]) < ctx.sealed:
         return MOVED
     return reply_of([ctx.version(key) for key in args[2:]])
 
 
 def encode_versions(version: int, keys: Sequence[bytes]) -> list[bytes]:
-    """Have a group say in which versions keys are."""
+    """Return the COMITY.VERSIONS command for `keys`, routed by catalogue `version`."""
     return [VERSIONS, b"%d" % version, *keys]
 
 
 def reply_of(versions: Sequence[tuple[int, int]]) -> bytes:
-    """What a group answers that has keys in these versions."""
+    """Encode a reply to COMITY.VERSIONS."""
     return bulk(_encode(versions))
 
 
 def versions_in(reply: bytes) -> list[tuple[int, int]]:
-    """The inverse."""
+    """Decode a reply to COMITY.VERSIONS."""
     return _decode_versions(reply.partition(b"\r\n")[2][:-2])
 
 
 def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.PREPARE name version watches commands: vote on commands that are done if all others agree."""
+    """COMITY.PREPARE name version watches commands: run the commands speculatively, lock their keys and vote.
+
+    A yes vote is the encoded replies of the commands. A no vote is an error reply.
+    """
     try:
         watches, commands = _decode_watches(args[3]), _decode_commands(args[4])
     except msgspec.MsgspecError:
@@ -135,12 +140,12 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     if commands and isinstance(commands[0], list) and commands[0][0] == ONCE:
         once, commands = commands[0][1:], commands[1:]
     vote = ledger.votes.get(name)
-    if vote is not None:  # It was asked for twice. Nothing has changed since: the keys are locked.
+    if vote is not None:  # A duplicate prepare. The keys are locked, so a rerun gives the same replies.
         if once and (known := _answered_before(ctx, once)):
             return known
         again = ctx.try_out(ctx, commands, vote.tried_ms, vote.tried_index)
         crowded = next((reply for reply in again.replies if reply[:9] == NO_ROOM), b"")
-        return crowded or bulk(_encode(again.replies))  # It is asked again where others made too much.
+        return crowded or bulk(_encode(again.replies))  # The coordinator retries if a work limit was hit.
     outcome = ledger.outcomes.get(name)
     if outcome is not None:
         return COMMITTED if outcome.committed else REFUSED
@@ -177,8 +182,9 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _answered_before(ctx: CommandContext, once: list[bytes]) -> bytes:
-    """What commands of that name were answered when they were done; why that is not known; b"" if they were
-    not."""
+    """Return the stored replies of a retried request, a no vote if they are lost, or empty bytes if it is
+    new.
+    """
     try:
         if len(once) > 1:
             replies = earlier_replies(ctx, once[0], once[1])
@@ -195,7 +201,7 @@ def _answered_before(ctx: CommandContext, once: list[bytes]) -> bytes:
 
 
 def keep(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.KEEP name protocol answers [part]: remember what commands were answered that are done once."""
+    """COMITY.KEEP name protocol answers [part]: store the replies of a committed exactly-once transaction."""
     if len(args) > 4:
         record_replies(ctx, args[1], integer(args[2]), args[3], args[4])
     else:
@@ -204,7 +210,7 @@ def keep(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def ask(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.ASK name: how this group has voted; if it has not, it refuses, for ever."""
+    """COMITY.ASK name: return this group's vote. If it has not voted, record a permanent no."""
     name, participants = _named(args)
     if name in ctx.ledger.votes:
         return OK
@@ -212,13 +218,13 @@ def ask(ctx: CommandContext, args: list[bytes]) -> bytes:
     if outcome is not None:
         return COMMITTED if outcome.committed else REFUSED
     if ctx.ledger.refuses(name):
-        return FORGOTTEN  # It may have been committed: who asks so late must not be told that it was not.
+        return FORGOTTEN  # It may have committed, so a late query must not get an abort.
     ctx.ledger.end(name, False, participants, ctx.now_ms)
     return REFUSED
 
 
 def decide(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.DECIDE name committed floor: do what was voted on, or leave it, and unlock the keys."""
+    """COMITY.DECIDE name committed floor: apply or discard the prepared writes, and release the locks."""
     name, participants = _named(args)
     committed, floor = args[2] == b"1", integer(args[3])
     vote = ctx.ledger.end(name, committed, participants, ctx.now_ms)
@@ -230,7 +236,7 @@ def decide(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def forget(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.FORGET name exactly: nobody will ask for the outcome any more."""
+    """COMITY.FORGET name exactly: garbage-collect an outcome that all participants know."""
     ctx.ledger.forget(_named(args)[0], exactly=args[2] == b"1")
     return OK
 

@@ -1,6 +1,4 @@
-"""CRDT values behind the Redis commands: `CrdtSemantics` is what the gossip protocol is given as
-its semantics.
-"""
+"""CRDT implementations of the Redis commands. The gossip protocol uses them through `CrdtSemantics`."""
 
 from comity.store.crdt.commands import meaning, refusal
 from comity.store.crdt.payloads import Payload, payload_of

@@ -1,18 +1,18 @@
-"""The value of one key as a join semilattice: a register and a counter in one, both reset by what saw them.
+"""The basic CRDT: a register and a counter in one join semilattice, with observed-remove resets.
 
-A causal delta-state CRDT (Almeida, Shoker & Baquero 2018): what each node has done to the key is kept apart,
-under positions that only that node gives out. A write is undone by a later one that had *seen* it, and by no
-other (observed-remove, Shapiro et al. 2011): SET and DEL raise the floors of all nodes to what they have
-seen of them; whatever lies above its node's floor is alive.
+This is a causal delta-state CRDT (Almeida, Shoker & Baquero 2018). Each node's writes are kept in its own
+entry, at positions that only that node assigns. A write is undone only by a later one that had *seen* it
+(observed-remove, Shapiro et al. 2011): SET and DEL raise each node's floor to the last position they have
+seen, and only writes above their node's floor are live.
 
-- Of the registers alive, one a node at most, the reader shows that with the highest (stamp, node).
-- Increments are totals: each node's running sum for the key, at its last position and at its floor. What
-  is alive of it is the difference, so a reset takes away exactly what it had seen, and resetting twice is
-  resetting once (no anomalies of embedded counters as in Baquero, Almeida & Lerche 2016).
-- The value is the register's (0 where there is none) plus all increments alive.
+- Each node has at most one live register. Reads return the one with the highest (stamp, node).
+- Each node's running sum of increments is stored at its last position and at its floor, and only the
+  difference is live. So a reset removes exactly the increments that it saw and is idempotent, which avoids
+  the anomalies of embedded counters (Baquero, Almeida & Lerche 2016).
+- The value is that of the register (0 if there is none) plus all live increments.
 
-A position is 2c for the node's dot c, 2c-1 for "just before dot c". For one node each of floor, total,
-register and deadline is a chain ordered by position: so an entry is a lattice, and a key a map of entries.
+Position 2c is a node's dot c, and 2c-1 is "just before dot c". A node's floor, total, register and deadline
+are each totally ordered by position, so an entry is a lattice and a key is a map of entries.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ POSITION_LIMIT = 1 << 62
 STAMP_LIMIT = (1 << 64) - 1
 
 MAX_LATTICE_BYTES = 4 << 20
-"""Of one string. Each node may write one at the same time; the key then holds, and sends, them all."""
+"""The size limit of one string. After concurrent writes, a key stores and replicates one string per node."""
 
 TOO_LARGE_FOR_LATTICES = (
     b"-ERR the value would exceed %d bytes, the limit in a gossip keyspace; use a raft, chain or "
@@ -37,7 +37,7 @@ TOO_LARGE_FOR_LATTICES = (
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a node's last SET at `position` wrote, at hybrid time `stamp`."""
+    """The value of a node's last SET, with its position and hybrid logical timestamp."""
 
     position: int
     stamp: int
@@ -45,7 +45,9 @@ class Register(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Deadline(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """When the key expires (unix milliseconds, 0 for never), as a node last said at `position`."""
+    """The expiry time (Unix milliseconds, 0 for never) that a node last set, with its position and
+    timestamp.
+    """
 
     position: int
     stamp: int
@@ -53,43 +55,43 @@ class Deadline(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """All that one node has done to the key, as far as it matters."""
+    """One node's contribution to the CRDT state of a key."""
 
     node: int
     floor: int
-    """Its writes at or before this position are undone."""
+    """The node's writes at or before this position have been removed."""
     floor_total: int
     last: int
-    """Its last write."""
+    """The position of the node's last write."""
     total: int
-    """Its running sum of increments at these two."""
+    """The node's running sum of increments at `last`. `floor_total` is the sum at `floor`."""
     counted: int = 0
-    """Its last increment, 0 where none is alive."""
+    """The position of the node's last increment, or 0 if none is live."""
     register: Register | None = None
     deadline: Deadline | None = None
 
     @property
     def alive(self) -> bool:
-        """Whether anything in it is more than the memory of a removal."""
+        """Whether the entry has live data, rather than being only a tombstone."""
         return bool(self.counted or self.register is not None or self.deadline is not None)
 
 
 Entries = Mapping[int, Entry]
-"""node -> its entry."""
+"""The entry of each node, by node ID."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(list[Entry])
 
 
 def encode(entries: Entries) -> bytes:
-    """The one encoding of a state."""
+    """Encode a state canonically, so that equal states have equal bytes."""
     if len(entries) == 1:
         return _encoder.encode([*entries.values()])
     return _encoder.encode([entries[node] for node in sorted(entries)])
 
 
 def decode(state: bytes | None) -> dict[int, Entry]:
-    """The entries of a state, {} for None. Raises `ValueError` where it is none."""
+    """Decode a state, which is empty for None. Raise `ValueError` if it is malformed."""
     if state is None:
         return {}
     try:
@@ -99,7 +101,7 @@ def decode(state: bytes | None) -> dict[int, Entry]:
 
 
 def checked(found: list[Entry]) -> dict[int, Entry]:
-    """These as a state, if they can be one."""
+    """Return entries by node ID. Raise `ValueError` if one violates the position or timestamp invariants."""
     entries = {entry.node: entry for entry in found}
     for entry in entries.values():
         floor, last = entry.floor, entry.last
@@ -121,7 +123,7 @@ def _check_part(floor: int, last: int, part: Register | Deadline) -> None:
 
 
 def canonical(entry: Entry) -> Entry:
-    """The same without what lies at or below its floor."""
+    """Return an entry without the writes at or below its floor."""
     floor, last, total = entry.floor, entry.last, entry.total
     if last < floor:
         last, total = floor, entry.floor_total
@@ -139,8 +141,8 @@ def canonical(entry: Entry) -> Entry:
 
 
 def join_entries(left: Entry, right: Entry) -> Entry:
-    """The least upper bound of what is known of one node: every part at its highest position."""
-    # Who has seen all that the other tells of the node has nothing to learn from it.
+    """Return the least upper bound of two entries of one node, taking each part at its highest position."""
+    # An entry whose floor covers the other's last write subsumes it.
     if right.floor >= left.last:
         return right
     if left.floor >= right.last or left == right:
@@ -174,7 +176,7 @@ def _later_deadline(left: Deadline | None, right: Deadline | None) -> Deadline |
 
 
 def join(left: Entries, right: Entries) -> dict[int, Entry]:
-    """The least upper bound of two states."""
+    """Return the least upper bound of two states."""
     joined = dict(left)
     for node, entry in right.items():
         mine = joined.get(node)
@@ -186,7 +188,7 @@ def join(left: Entries, right: Entries) -> dict[int, Entry]:
 
 
 def winner(entries: Entries) -> Register | None:
-    """The register a reader shows: of those alive the one with the highest (stamp, node)."""
+    """Return the live register with the highest (stamp, node), or None."""
     best: tuple[int, int, Register] | None = None
     for node, entry in entries.items():
         register = entry.register
@@ -196,8 +198,7 @@ def winner(entries: Entries) -> Register | None:
 
 
 def expiry_ms(entries: Entries) -> int:
-    """When the key expires, 0 for never: the last word by (stamp, node). A SET without a time to live has the
-    word "never"."""
+    """Return the key's expiry time (0 for never), last writer wins. A SET without a TTL counts as "never"."""
     last_word = (-1, 0, -1, 0)
     for node, entry in entries.items():
         if entry.register is not None:
@@ -208,7 +209,7 @@ def expiry_ms(entries: Entries) -> int:
 
 
 def newest_stamp(entries: Entries) -> int:
-    """The highest stamp in it, -1 for none."""
+    """Return the highest timestamp in a state, or -1 if there is none."""
     newest = -1
     for entry in entries.values():
         for part in (entry.register, entry.deadline):
@@ -218,7 +219,7 @@ def newest_stamp(entries: Entries) -> int:
 
 
 def content(entries: Entries) -> bytes | None:
-    """The string that a client sees, expired or not; None where there is no key."""
+    """Return the string value of a state, ignoring expiry, or None if the key does not exist."""
     counts = [entry.total - entry.floor_total for entry in entries.values() if entry.counted]
     register = winner(entries)
     if not counts:
@@ -228,13 +229,15 @@ def content(entries: Entries) -> bytes | None:
     try:
         base = integer(register.value)
     except CommandError:
-        # A concurrent SET made it text. The increments wait: they count again if a number wins later.
+        # A concurrent SET stored a non-integer. The increments are kept and count again if an integer wins.
         return register.value
     return b"%d" % (base + sum(counts))
 
 
 def visible(entries: Entries, now_ms: int) -> tuple[bytes, int] | None:
-    """(string, deadline) as a client sees it at that time; None where there is no key or it has expired."""
+    """Return (string, expiry time) as clients see it at `now_ms`, or None if the key is missing or
+    expired.
+    """
     data = content(entries)
     if data is None:
         return None
@@ -243,10 +246,10 @@ def visible(entries: Entries, now_ms: int) -> tuple[bytes, int] | None:
 
 
 def without_removals(entries: Entries) -> dict[int, Entry]:
-    """Without entries that only remember removals.
+    """Return a state without its tombstone entries.
 
-    Nobody misses them once everybody has seen all of the state: what arrives later has seen the removals
-    too, so it says the same with them and without. A node whose entry is gone starts another one just before
-    its next dot, above every floor that is remembered anywhere.
+    This is safe once the state is causally stable: every later delta has seen the removals too, so it merges
+    the same way without them. A node whose entry was dropped starts a new one just before its next dot, above
+    every floor stored anywhere.
     """
     return {node: entry for node, entry in entries.items() if entry.alive}

@@ -1,12 +1,11 @@
-"""A key as a map of cells (`cell`): one for the key itself, and one for every element of its value.
+"""The CRDT state of a key: a map with one `cell` for the key itself and one per collection element.
 
-The key's own has the string or the number, and when all of it expires. Each other is named by the type of the
-value and the element: a member of a set, a field of a hash with its value or number, a member of a sorted set
-with its score. So what holds for a cell holds for an element: a removal undoes what it had seen and nothing
-else, increments add up, and of two writes at the same time the later shows.
+The key's own cell holds its string or counter and its expiry time. The others are named by type and element,
+and hold a set member, a hash field's value or counter, or a sorted set member's score. So each element merges
+like a key: a removal undoes only what it saw, increments add up, and the later of two concurrent writes wins.
 
-Clients who make different types of one key at the same time make both. The string is seen, or else the hash,
-the set, the sorted set; the others show when that is deleted, if the deletion had not seen them.
+Concurrent writes of different types to one key are all kept. Clients see the first of string, hash, set and
+sorted set; the next appears after a deletion that had not seen it.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[bytes, list[Entry]]).decode
 
 _MAPS = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
-"""First bytes of maps in MessagePack; a key without elements is written as its own cell, an array."""
+"""The first bytes of msgpack maps. A key without elements is encoded as an array instead: its own cell."""
 
 _MAP_HEADERS = {0xDE: 3, 0xDF: 5}
 _ENCODED_KEY = _encode(KEY)
@@ -45,19 +44,19 @@ _NO_ROWS.allow(0)
 
 
 def name_of(kind: Kind, element: bytes) -> bytes:
-    """The name of an element's cell."""
+    """Return the name of the cell for a collection element."""
     return bytes((kind.number,)) + element
 
 
 def encode(cells: Cells) -> bytes:
-    """The one encoding of a state."""
+    """Encode a state canonically, so that equal states have equal bytes."""
     if len(cells) == 1 and KEY in cells:
         return cell.encode(cells[KEY])
     return _encode({name: [cells[name][node] for node in sorted(cells[name])] for name in sorted(cells)})
 
 
 def decode(state: bytes | None) -> Cells:
-    """The cells of a state, {} for None. Raises `ValueError` where it is none."""
+    """Decode a state, which is empty for None. Raise `ValueError` if it is malformed."""
     if state is None or state[:1] == b"" or state[0] not in _MAPS:
         entries = cell.decode(state)
         return {KEY: entries} if entries else {}
@@ -69,7 +68,7 @@ def decode(state: bytes | None) -> Cells:
 
 
 def has_own_cell(state: bytes) -> bool:
-    """Whether a state has the cell that holds the deadline, without decoding it: `KEY` sorts first."""
+    """Return True if an encoded state has the key's own cell, without decoding it: `KEY` sorts first."""
     if not state or state[0] not in _MAPS:
         return True
     return state.startswith(_ENCODED_KEY, _MAP_HEADERS.get(state[0], 1))
@@ -90,7 +89,7 @@ def _checked(name: bytes, entries: list[Entry]) -> Entries:
 
 
 def join(left: Cells, right: Cells) -> Cells:
-    """The least upper bound of two states."""
+    """Return the least upper bound of two states."""
     joined = dict(left)
     for name, entries in right.items():
         mine = joined.get(name)
@@ -99,13 +98,13 @@ def join(left: Cells, right: Cells) -> Cells:
 
 
 def without_removals(cells: Cells) -> Cells:
-    """Without what only remembers removals, see there."""
+    """Return a state without its tombstone entries; see `cell.without_tombstones`."""
     kept = {name: cell.without_removals(entries) for name, entries in cells.items()}
     return {name: entries for name, entries in kept.items() if entries}
 
 
 def removals(cells: Cells) -> tuple[int, int]:
-    """(entries that only remember removals, others)."""
+    """Return the numbers of (tombstone, live) entries in a state."""
     dead = everything = 0
     for entries in cells.values():
         everything += len(entries)
@@ -114,7 +113,7 @@ def removals(cells: Cells) -> tuple[int, int]:
 
 
 def kind_of(cells: Cells) -> Kind | None:
-    """The type of value that its elements make, None where there are none."""
+    """Return the collection type that clients see for the live elements, or None if there are none."""
     least = 0
     for name, entries in cells.items():
         if name and (not least or name[0] < least) and cell.content(entries) is not None:
@@ -123,7 +122,7 @@ def kind_of(cells: Cells) -> Kind | None:
 
 
 def elements(cells: Cells, kind: Kind) -> Iterator[tuple[bytes, bytes]]:
-    """Every element of a value of that type, with its value, or its score as `sortable` has it."""
+    """Yield the live elements of type `kind` with their values. Scores are in `sortable` form."""
     for name, entries in cells.items():
         if name and name[0] == kind.number:
             data = cell.content(entries)
@@ -132,7 +131,7 @@ def elements(cells: Cells, kind: Kind) -> Iterator[tuple[bytes, bytes]]:
 
 
 def visible(cells: Cells, now_ms: int) -> tuple[Any, int] | None:
-    """(string or `Value`, deadline) as a client sees it at that time; None where there is no key."""
+    """Return (string or `Value`, expiry time) as clients see it at `now_ms`, or None for no key."""
     own = cells.get(KEY, {})
     data: Any = cell.content(own)
     expires_ms = cell.expiry_ms(own)
@@ -145,7 +144,7 @@ def visible(cells: Cells, now_ms: int) -> tuple[Any, int] | None:
 
 
 def value_of(kind: Kind, found: Mapping[bytes, bytes]) -> Value:
-    """A value with these elements, as the commands read it."""
+    """Build an in-memory `Value` from elements, for the ordinary command handlers to read."""
     places = sorted([(place_of(element), data) for element, data in found.items()])
     keys = [place for place, _ in places]
     values: list[Any] = [data for _, data in places]

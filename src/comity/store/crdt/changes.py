@@ -1,6 +1,7 @@
-"""What a client's write does to a key: from the state before to the entries after it.
+"""Delta mutators: how a client's writes change the CRDT entries of a key.
 
-All writes of one payload share a dot, and only their sum is published: within it an entry may go back.
+All writes of one payload share a dot, and only their combined delta is published, so intermediate states need
+not be monotonic.
 """
 
 from __future__ import annotations
@@ -22,45 +23,47 @@ from comity.store.types.strings import OVERFLOW
 
 
 class Changes:
-    """The cells of a key while one node writes to it; each one's `Change` begins when it is asked for."""
+    """One node's pending writes to the cells of a key, with a `Change` created for each cell on
+    first access.
+    """
 
     __slots__ = ("_changed", "_write", "cells", "now_ms")
 
     def __init__(self, cells: Cells, node: int, counter: int, stamp: int, now_ms: int) -> None:
         self.cells = cells
-        """As they were before."""
+        """The cells before any of these writes."""
         self.now_ms = now_ms
         self._write = (node, counter, stamp, now_ms)
         self._changed: dict[bytes, Change] = {}
 
     def of(self, name: bytes) -> Change:
-        """What happens to one cell."""
+        """Return the pending change of the cell `name`, creating it if needed."""
         change = self._changed.get(name)
         if change is None:
             change = self._changed[name] = Change(self.cells.get(name, {}), *self._write)
         return change
 
     def now(self) -> Cells:
-        """All cells as they are now."""
+        """Return all cells with the pending writes applied."""
         return {**self.cells, **{name: change.entries for name, change in self._changed.items()}}
 
     def remove(self) -> None:
-        """Undo everything that was seen."""
+        """Remove all observed writes from every cell of the key."""
         for name in (*self.cells, *self._changed):
             self.of(name).remove()
 
     def delta(self) -> Cells:
-        """What was changed: to be joined anywhere."""
+        """Return the changed entries as a delta that any replica can join."""
         deltas = {name: change.delta() for name, change in self._changed.items()}
         return {name: delta for name, delta in deltas.items() if delta}
 
 
 class Change:
-    """The entries of a cell while one node writes to it.
+    """One node's pending writes to one cell.
 
-    entries: as they are now. node, counter: the dot of the write. stamp: its hybrid time; raised above
-    every stamp it has seen, so that the order of stamps never contradicts causality on one key, whatever
-    clocks say.
+    `entries` is the current state, and (`node`, `counter`) the dot of the write. `stamp` is its hybrid
+    timestamp, raised above every stamp in the cell so that timestamp order respects causality despite clock
+    skew.
     """
 
     __slots__ = ("before", "counter", "entries", "node", "now_ms", "stamp")
@@ -74,7 +77,7 @@ class Change:
         self.stamp = min(max(stamp, newest_stamp(entries) + 1), STAMP_LIMIT)
 
     def delta(self) -> dict[int, Entry]:
-        """The entries that differ from those before: to be joined anywhere."""
+        """Return the changed entries as a delta that any replica can join."""
         before = self.before
         return {
             node: entry
@@ -83,13 +86,13 @@ class Change:
         }
 
     def remove(self) -> None:
-        """Undo everything that was seen."""
+        """Remove all observed writes by raising each node's floor."""
         for node, entry in self.entries.items():
             if entry.alive or entry.floor < entry.last:
                 self.entries[node] = Entry(node, entry.last, entry.total, entry.last, entry.total)
 
     def overwrite(self, value: bytes, expires_ms: int) -> None:
-        """Undo everything that was seen, and write a value."""
+        """Remove all observed writes, and write a value."""
         total = self._own_total()
         self.remove()
         position = 2 * self.counter
@@ -105,9 +108,9 @@ class Change:
         )
 
     def expire(self, expires_ms: int) -> None:
-        """Say when the key expires, 0 for never."""
+        """Set the key's expiry time, or clear it with 0."""
         if self.stamp == STAMP_LIMIT and (seen := visible(self.entries, self.now_ms)) is not None:
-            self.overwrite(seen[0], expires_ms)  # Nothing said comes after the last stamp; a new value does.
+            self.overwrite(seen[0], expires_ms)  # No stamp can beat the maximum, but an overwrite removes it.
             return
         own = self._own()
         position = 2 * self.counter
@@ -123,10 +126,10 @@ class Change:
         )
 
     def count(self, amount: int) -> None:
-        """Add to the number. Raises `CommandError` where this node's own sum no longer fits in 64 bits."""
+        """Add `amount` to the counter. Raise `CommandError` if this node's own sum would overflow 64 bits."""
         fresh = visible(self.entries, self.now_ms) is None
         if fresh:
-            self.remove()  # what has expired is gone, also for those who have seen this
+            self.remove()  # Remove the expired data on the other replicas too.
         own = self._own()
         total = own.total + amount
         if not INTEGER_MIN <= total <= INTEGER_MAX:
@@ -140,7 +143,7 @@ class Change:
             total,
             position,
             own.register,
-            # A counter begins without a time to live, whatever was said of an earlier key of the name.
+            # A new counter has no TTL, whatever an earlier key of this name had.
             Deadline(position, self.stamp, 0) if fresh else own.deadline,
         )
 
@@ -149,8 +152,7 @@ class Change:
         return own.total if own is not None and own.floor < own.last else 0
 
     def _own(self) -> Entry:
-        """The entry of the node itself, a new one where nothing of the old is alive: its sum then begins at
-        0."""
+        """Return this node's entry, or a new one with a sum of 0 if the old one has no live data."""
         before = 2 * self.counter - 1
         own = self.entries.get(self.node)
         if own is None or own.floor >= own.last or not own.alive:

@@ -1,7 +1,6 @@
-"""What adding elements means where each is a cell of its own.
+"""CRDT writes to the elements of hashes, sets and sorted sets, each of which is its own cell.
 
-An element is written also where it is seen already. So it stays, though somebody who has not seen this
-removes it at the same time.
+An add is recorded even if the element already exists, so that it wins over a concurrent removal.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ CONDITIONS_REFUSED = (
 
 
 def _begin(changes: Changes, kind: Kind) -> None:
-    """Raise where the key holds something else. What has expired goes, also for those who have seen it."""
+    """Raise WRONGTYPE if the key holds another type. If it has expired, remove its data on all replicas."""
     own = changes.of(KEY).entries
     if 0 < expiry_ms(own) <= changes.now_ms:
         changes.remove()
@@ -41,7 +40,7 @@ def _begin(changes: Changes, kind: Kind) -> None:
 
 
 def _put(changes: Changes, kind: Kind, element: bytes, data: bytes = b"") -> bytes | None:
-    """Write an element; what it held."""
+    """Write an element and return its previous value, or None."""
     change = changes.of(name_of(kind, element))
     before = content(change.entries)
     change.overwrite(data, 0)

@@ -1,6 +1,6 @@
-"""What a keyed operation carries: commands of one client on one key, and the protocol version it speaks.
+"""The payload of a gossip operation: one client's commands on one key, and its RESP version.
 
-It never leaves the node that was asked: what travels is what the commands led to. So it is no bytes.
+Only the resulting deltas are replicated. A payload stays on the receiving node, so it is never encoded.
 """
 
 from __future__ import annotations
@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 Payload = tuple[int, Sequence[list[bytes]]]
-"""(RESP version of the replies, commands: arguments with the name, all on one key)."""
+"""(RESP version of the replies, commands on one key)."""
 
 
 def payload_of(protocol: int, commands: Sequence[list[bytes]]) -> Payload:
-    """protocol: 2 or 3, the RESP version of the reply. commands: arguments with the name, all on one key."""
+    """Return the payload for commands on one key, with replies in RESP version `protocol`."""
     return protocol, commands

@@ -13,28 +13,28 @@ from comity.store.crdt.payloads import Payload
 from comity.store.reclaim import Marker, Reclaim
 
 KNOWN_STATES = 32
-"""One operation decodes its states several times in a row; later ones find others."""
+"""The size of the cache of decoded states. It is small because only one operation reuses a state."""
 KNOWN_STATE_BYTES = 4096
-"""Larger states are decoded each time: they are seldom."""
+"""Larger states are rare and are not cached."""
 SPARE_REMOVALS = 8
-"""So many nodes' removals may be remembered beside what is alive: forgetting them costs a write of all."""
+"""A live key may keep this many tombstones, because collecting them rewrites its whole state."""
 
 
 class CrdtSemantics:
-    """A `replica.LatticeSemantics`: what commands do to the state of one key.
+    """Implements `replica.LatticeSemantics` with the Redis commands.
 
-    Whether a deadline has come is decided by the `now_ms` of whoever reads or writes: replicas whose clocks
-    differ disagree for that long about whether a key is still there.
+    Each replica checks expiry against its own clock, so replicas can disagree about whether a key exists for
+    as long as their clocks differ.
     """
 
     def __init__(self) -> None:
         self._known: dict[bytes, cells.Cells] = {}
-        """States used lately, decoded; nobody changes them. One operation needs the same ones often."""
+        """A cache of recently decoded states, which must not be modified."""
         self.made_deadline = False
         """Whether a command has ever given a key a TTL."""
 
     def refusal(self, name: bytes) -> str | None:
-        """Why a command is refused, and what to use instead; None where it is not."""
+        """Return why a command is rejected and what to use instead, or None if it is supported."""
         return refusal(name)
 
     def mutate(
@@ -46,7 +46,7 @@ class CrdtSemantics:
         stamp: int,
         now_ms: int,
     ) -> tuple[bytes | None, bytes]:
-        """(delta, reply): the delta-mutation of these commands, None where they change nothing."""
+        """Execute a payload and return (delta, reply). The delta is None if nothing changed."""
         changes = Changes(self._decode(state), node, counter, stamp, now_ms)
         if isinstance(payload, tuple):
             reply = self._run(changes, payload, len(state or b""), writable=True)
@@ -61,7 +61,7 @@ class CrdtSemantics:
         return (self._encode(delta) if delta else None), reply
 
     def read(self, payload: Payload, state: bytes | None, now_ms: int) -> bytes:
-        """The reply of commands that change nothing."""
+        """Return the reply of read-only commands on `state`."""
         return self._run(Changes(self._decode(state), 1, 1, 0, now_ms), payload, 0, writable=False)
 
     def _run(self, changes: Changes, payload: Payload, held_bytes: int, *, writable: bool) -> bytes:
@@ -73,7 +73,7 @@ class CrdtSemantics:
         return reply
 
     def _decode(self, state: bytes | None) -> cells.Cells:
-        """The cells of a state, not to be changed."""
+        """Decode a state through the cache. The result must not be modified."""
         if state is None:
             return {}
         found = self._known.get(state)
@@ -83,7 +83,7 @@ class CrdtSemantics:
         return found
 
     def _encode(self, found: cells.Cells) -> bytes:
-        """The state with these cells, which will not change any more."""
+        """Encode and cache a state, which must not be modified afterwards."""
         state = cells.encode(found)
         self._remember(state, found)
         return state
@@ -95,8 +95,8 @@ class CrdtSemantics:
             self._known[state] = found
 
     def join(self, state: bytes | None, delta: bytes) -> bytes:
-        """The least upper bound. Raises `ValueError` for bytes that are none of its own."""
-        # What others have sent is joined once, and then neither is needed any more.
+        """Return the least upper bound of a state and a delta. Raise `ValueError` if either is malformed."""
+        # Do not cache the inputs: neither is needed again after the join.
         known = self._known
         arrived = known.get(delta) or cells.decode(delta)
         if state is None:
@@ -104,14 +104,14 @@ class CrdtSemantics:
         return self._encode(cells.join(known.get(state) or cells.decode(state), arrived))
 
     def check_seen(self, state: bytes, seen: Mapping[int, int]) -> None:
-        """Raise `ValueError` where a state names writes of a node beyond those counted."""
+        """Raise `ValueError` if a state contains a write beyond the version vector `seen`."""
         for entries in (self._known.get(state) or cells.decode(state)).values():
             for node, entry in entries.items():
                 if entry.last > 2 * seen.get(node, 0):
                     raise ValueError(f"not a lattice value: a write of node {node} that was never made")
 
     def collect(self, state: bytes) -> bytes | None:
-        """Without what only remembers removals; None where nothing is left."""
+        """Return a state without its tombstones, or None if nothing else is left."""
         found = self._decode(state)
         if not cells.removals(found)[0]:
             return state
@@ -119,12 +119,12 @@ class CrdtSemantics:
         return self._encode(kept) if kept else None
 
     def worth_collecting(self, state: bytes) -> bool:
-        """Whether nothing else is left, or more than a few removals are remembered beside what is alive."""
+        """Return True if a state has only tombstones, or more than `MAX_TOMBSTONES` of them."""
         removals, alive = cells.removals(self._decode(state))
         return not alive or removals > SPARE_REMOVALS
 
     def deadline(self, state: bytes) -> int:
-        """When the key expires, 0 for never."""
+        """Return the key's expiry time, or 0 for never."""
         if not cells.has_own_cell(state):
             return 0
         entries = self._decode(state).get(cells.KEY, {})
@@ -134,7 +134,7 @@ class CrdtSemantics:
         return 0
 
     def type_name(self, state: bytes) -> bytes:
-        """The type of the key as TYPE names it, expired or not; empty if there is no key."""
+        """Return the key's type as TYPE reports it, ignoring expiry, or empty bytes if there is no key."""
         found = self._decode(state)
         if cell.content(found.get(cells.KEY, {})) is not None:
             return b"string"
@@ -142,6 +142,6 @@ class CrdtSemantics:
         return b"" if kind is None else kind.name
 
     def value(self, state: bytes, now_ms: int = 0) -> Any:
-        """A string or `Value`, as a client sees it at that time, 0 for whatever the time; None for no key."""
+        """Return the string or `Value` that clients see at `now_ms`, or None. A time of 0 ignores expiry."""
         seen = cells.visible(self._decode(state), now_ms)
         return None if seen is None else seen[0]

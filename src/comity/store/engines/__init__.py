@@ -1,4 +1,4 @@
-"""Engines: ordered maps of bytes that hold the state of all groups of a node."""
+"""Storage engines: ordered byte-string maps that hold the state of all groups on a node."""
 
 from __future__ import annotations
 
@@ -7,68 +7,73 @@ from typing import Protocol
 
 
 class EngineView(Protocol):
-    """The content of an engine at one point in time, for one thread at a time and one scan at a time.
-    Close it: it holds back space."""
-
-    def get(self, key: bytes) -> bytes | None:
-        """The value of a key, None where there is none."""
-
-    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values with start <= key < end, in the order of their bytes."""
-
-    def close(self) -> None:
-        """Let go of it. Closing twice is harmless."""
-
-
-class Engine(Protocol):
-    """What a state machine needs of its storage. All errors are `EngineError`.
-
-    One thread may write or sync while another reads. Writing needs one writer at a time.
+    """A point-in-time view of an engine, for one thread and one scan at a time. It pins disk space until
+    closed.
     """
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a key, None where there is none."""
+        """Return the value of a key, or None."""
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the (key, value) pairs with start <= key < end, in byte order."""
+
+    def close(self) -> None:
+        """Release the view. Closing twice is harmless."""
+
+
+class Engine(Protocol):
+    """The storage interface of a state machine. All failures are raised as `EngineError`.
+
+    One thread may write or sync while another reads. Only one thread may write at a time.
+    """
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None."""
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """The values of several keys, in their order."""
+        """Return the value of each key in order, with None for missing keys."""
 
     def write(
         self, puts: Iterable[tuple[bytes, bytes | None]], clear: Sequence[tuple[bytes, bytes]] = ()
     ) -> None:
-        """Delete the ranges [start, end) of `clear`, then put each key (value None deletes it).
+        """Delete the ranges [start, end) in `clear`, then write each pair in `puts` (a None value deletes).
 
-        Atomic towards crashes: after one, all of it is there or nothing. A reader in another thread may
-        see it half done. `puts` may be a generator: it is consumed in slices, between which other
-        threads get to run. Not durable before `sync`. After an error that is no damage nothing of it, or a
-        part, can be seen, until the engine was mended and the same was written again.
+        The write is atomic across crashes, but a concurrent reader may see it half done, and it is not
+        durable before `sync`. `puts` may be a generator, which is consumed in slices so that other threads
+        can run. After a recoverable error, part of the write may be visible until `recover` succeeds and the
+        write is repeated.
         """
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values with start <= key < end, in the order of their bytes, as of now or later."""
+        """Yield the (key, value) pairs with start <= key < end in byte order. Later writes may be visible."""
 
     def view(self) -> EngineView:
-        """The content as of now, unmoved by later writes. Not while a write is under way."""
+        """Return a view of the current content that later writes do not affect. No write may be in
+        progress.
+        """
 
     def sync(self) -> None:
-        """When this returns, everything written so far survives a crash."""
+        """Make all earlier writes durable."""
 
     def mend(self) -> None:
-        """Be able to write again after an error that is no damage, with everything that was written so far.
-        Raises `EngineError` where it is too early for that. Nobody else may use the engine meanwhile, and
-        views from before are closed."""
+        """Make the engine writable again after a recoverable error, keeping all earlier writes.
+
+        Raise `EngineError` if the cause persists. No other thread may use the engine meanwhile, and open
+        views are closed.
+        """
 
     def checkpoint(self, path: str) -> None:
-        """A copy of the content at `path`, which must not exist, to be opened like the original."""
+        """Write a copy that can be opened like the original to `path`, which must not exist."""
 
     def close(self) -> None:
-        """Release everything. What was not synced may be lost. Closing twice is harmless."""
+        """Release all resources. Unsynced writes may be lost. Closing twice is harmless."""
 
 
 class Tables(Protocol):
     """The files of an engine in which deleted data takes space until they are compacted."""
 
     def table_bytes(self, start: bytes, end: bytes) -> int:
-        """The size of the files that may hold keys of the range [start, end)."""
+        """Return the size of the files that may hold keys in the range [start, end)."""
 
     def compact(self, start: bytes, end: bytes) -> bytes:
         """Compact a bounded first part of the range, and return the key at which to continue (`end` when

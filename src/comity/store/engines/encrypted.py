@@ -1,8 +1,8 @@
-"""An engine above another one, which sees nothing of what is written but how much it is, and in what order.
+"""Encryption at rest, as a wrapper around another engine, which sees only sizes and ordering.
 
-Rows are found by their places, so of a place only the name of a key is hidden. What lies before it stays: the
-hash of the key, or when it expires. Several keys at one such place are few, but for keys that all expire in
-the same millisecond; they come in the order of their names, as in any other engine.
+Values are encrypted. In an engine key, only the client's key name is encrypted; the prefix with its hash or
+expiry time stays in plain text so that scans work. Rows that share this prefix are sorted by name after
+decryption. There are few of them, unless many keys expire in the same millisecond.
 """
 
 from __future__ import annotations
@@ -14,56 +14,56 @@ from comity.store import layout
 from comity.store.engines import Engine, EngineView
 
 _HIDDEN = frozenset({layout.FAMILY_CELLS, layout.FAMILY_EXPIRY, layout.FAMILY_FIELDS})
-"""Families whose places end with the name of a key,"""
+"""The key families whose engine keys end with a client's key name."""
 _SHOWN = layout.PREFIX_BYTES + 1 + 8
-"""behind so many bytes."""
+"""The number of leading bytes of such an engine key that stay in plain text."""
 REMEMBERED = 256
-"""So many at one place are remembered in their order until something is written."""
+"""If more rows than this share a plain-text prefix, their sorted order is cached until the next write."""
 
 Row = tuple[bytes, bytes]
 
 
 class RowCipher(Protocol):
-    """See `security.ciphers.Cipher`."""
+    """The cipher operations that the engine needs; see `security.ciphers.Cipher`."""
 
     def seal(self, data: bytes, place: bytes = b"") -> bytes:
-        """Only who has the key can read it."""
+        """Encrypt and authenticate `data`, with `place` as associated data."""
 
     def open(self, data: bytes, place: bytes = b"") -> bytes:
-        """The inverse."""
+        """Decrypt and verify the output of `seal`."""
 
     def hide(self, name: bytes) -> bytes:
-        """The same name is always the same bytes."""
+        """Encrypt a key name deterministically, so that it can be looked up."""
 
     def reveal(self, hidden: bytes) -> bytes:
-        """The inverse."""
+        """Decrypt the output of `hide`."""
 
 
 class SealedView:
-    """The content at one point in time."""
+    """A decrypting view of an underlying engine or engine view."""
 
     def __init__(self, view: EngineView, cipher: RowCipher) -> None:
         self._view = view
         self._cipher = cipher
         self._writes = 0
-        """How often something was written: others do, while this is read."""
+        """A write counter that invalidates the cached order, since another thread may write during a scan."""
         self._many: tuple[int, bytes, list[Row]] = (0, b"", [])
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a key, None where there is none."""
+        """Return the decrypted value of a key, or None."""
         place = _placed(self._cipher, key)
         found = self._view.get(place)
         return None if found is None else self._cipher.open(found, place)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
-        """Keys and values with start <= key < end, in the order of their bytes."""
+        """Yield the decrypted (key, value) pairs with start <= key < end, in plain-text byte order."""
         at_start, stop, writes = start[:_SHOWN], end, self._writes
         start_of = at_start if _hides(start) else start
         if _hides(end):
             stop = (int.from_bytes(end[:_SHOWN], "big") + 1).to_bytes(_SHOWN, "big")
         seen, place_of_many, many = self._many
         if place_of_many and (seen, place_of_many) == (writes, at_start):
-            for row in many:  # What is there was put in order before.
+            for row in many:  # An earlier scan already sorted these rows.
                 if start <= row[0] < end:
                     yield row[0], self._cipher.open(row[1], _placed(self._cipher, row[0]))
             start_of = (int.from_bytes(at_start, "big") + 1).to_bytes(_SHOWN, "big")
@@ -77,7 +77,9 @@ class SealedView:
         yield from self._in_order(together, start, end, writes)
 
     def _in_order(self, together: list[Row], start: bytes, end: bytes, writes: int) -> Iterator[Row]:
-        """Rows at one place, by their names, as they were after so many writes."""
+        """Decrypt rows that share a plain-text prefix and yield them by name. `writes` tags the
+        cached order.
+        """
         if not together:
             return
         reveal, first = self._cipher.reveal, together[0][0]
@@ -93,17 +95,16 @@ class SealedView:
                 yield key, self._cipher.open(value, _placed(self._cipher, key))
 
     def forget(self) -> None:
-        """Something was written."""
+        """Invalidate the cached row order, because of a write."""
         self._writes += 1
         self._many = (0, b"", [])
 
     def close(self) -> None:
-        """Let go of it."""
         self._view.close()
 
 
 class EncryptedEngine:
-    """An engine of which everything that is written is sealed."""
+    """An `Engine` that encrypts values and client key names before passing them to another engine."""
 
     def __init__(self, engine: Engine, cipher: RowCipher) -> None:
         self._engine = engine
@@ -111,11 +112,9 @@ class EncryptedEngine:
         self._now = SealedView(engine, cipher)
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a key, None where there is none."""
         return self._now.get(key)
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """The values of several keys, in their order."""
         places = [_placed(self._cipher, key) for key in keys]
         found = self._engine.get_many(places)
         read = self._cipher.open
@@ -126,7 +125,9 @@ class EncryptedEngine:
     def write(
         self, puts: Iterable[tuple[bytes, bytes | None]], clear: Sequence[tuple[bytes, bytes]] = ()
     ) -> None:
-        """Delete the ranges of `clear`, whose ends are no names of keys, then put each key."""
+        """Encrypt and write `puts` after deleting the ranges in `clear`, whose bounds must not contain key
+        names.
+        """
         self._now.forget()
         self._engine.write(self._sealed(puts), clear)
         self._now.forget()
@@ -138,35 +139,30 @@ class EncryptedEngine:
             yield place, None if value is None else seal(value, place)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
-        """Keys and values with start <= key < end, in the order of their bytes."""
         return self._now.scan(start, end)
 
     def view(self) -> SealedView:
-        """The content as of now, unmoved by later writes."""
         return SealedView(self._engine.view(), self._cipher)
 
     def sync(self) -> None:
-        """When this returns, everything written so far survives a crash."""
         self._engine.sync()
 
     def mend(self) -> None:
-        """Be able to write again after an error that is no damage."""
         self._engine.mend()
 
     def checkpoint(self, path: str) -> None:
-        """A copy of the content at `path`, sealed like this."""
+        """Write an encrypted copy of the content to `path`."""
         self._engine.checkpoint(path)
 
     def close(self) -> None:
-        """Release everything."""
         self._engine.close()
 
 
 def _hides(key: bytes) -> bool:
-    """Whether a place has the name of a key in it."""
+    """Return True if an engine key contains a client's key name."""
     return len(key) > _SHOWN and key[layout.PREFIX_BYTES] in _HIDDEN
 
 
 def _placed(cipher: RowCipher, key: bytes) -> bytes:
-    """Where a row lies in the engine below."""
+    """Return the key under which a row is stored in the underlying engine."""
     return key[:_SHOWN] + cipher.hide(key[_SHOWN:]) if _hides(key) else key

@@ -1,4 +1,4 @@
-"""The engine for tests, simulation and data that may be lost with its process: a dict."""
+"""An in-memory storage engine for tests, simulation and data that need not survive the process."""
 
 from __future__ import annotations
 
@@ -18,26 +18,23 @@ class MemoryView:
         self._order: list[bytes] | None = None
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a key, None where there is none."""
         return self._data.get(key)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values with start <= key < end, in the order of their bytes."""
         if self._order is None:
             self._order = sorted(self._data)
         return _scan(self._data, self._order, start, end)
 
     def close(self) -> None:
-        """Let go of the content."""
         self._data = {}
         self._order = []
 
 
 class MemoryEngine:
-    """A dict of bytes, and a sorted index of its keys that is brought up to date when somebody scans.
+    """An `Engine` backed by a dict, with a sorted key index that is updated lazily by scans.
 
-    It remembers what changed since the last `sync`, so that `crashed` can tell what a crash would leave.
-    full: whether `sync` fails, as on a disk without room; then it takes no more writes until it is mended.
+    It tracks changes since the last `sync`, so that `crashed` can simulate a crash. Setting `full` simulates
+    a full disk: `sync` fails, and writes are then rejected until `recover` succeeds.
     """
 
     __slots__ = ("_added", "_closed", "_data", "_order", "_stopped", "_unsynced", "full")
@@ -52,11 +49,9 @@ class MemoryEngine:
         self._stopped = False
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a key, None where there is none."""
         return self._data.get(key)
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """The values of several keys, in their order."""
         get = self._data.get
         return [get(key) for key in keys]
 
@@ -91,7 +86,6 @@ class MemoryEngine:
             del data[key]
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values with start <= key < end, in the order of their bytes."""
         if self._added or len(self._order) > 2 * len(self._data) + 64:
             added, self._added = self._added, []
             # A new list, never one in place: another thread may be scanning the old one.
@@ -102,30 +96,29 @@ class MemoryEngine:
         return _scan(self._data, self._order, start, end)
 
     def view(self) -> MemoryView:
-        """The content as of now, unmoved by later writes."""
         return MemoryView({key: value for key, value in self._data.copy().items() if value is not None})
 
     def sync(self) -> None:
-        """What was written so far would survive a crash, if there were a disk."""
+        """Mark all writes as surviving a simulated crash, or fail if the disk is simulated as full."""
         if self.full or self._stopped:
             self._stopped = True
             raise _no_room()
         self._unsynced = {}
 
     def mend(self) -> None:
-        """Take writes again, once there is room."""
+        """Accept writes again, unless the simulated disk is still full."""
         if self._stopped and self.full:
             raise _no_room()
         self._stopped = False
 
     def crashed(self) -> MemoryEngine:
-        """A new engine with the content as of the last `sync`: what a crash now would leave."""
+        """Return a new engine with the content as of the last `sync`, as a crash would leave it."""
         content = dict(self._data)
         content.update(self._unsynced)
         return MemoryEngine({key: value for key, value in content.items() if value is not None})
 
     def checkpoint(self, path: str) -> None:
-        """Always refused: there is nothing on a disk."""
+        """Raise `EngineError`, because a memory engine has no files to copy."""
         raise EngineError(
             "the memory engine cannot be copied to a disk",
             path,
@@ -134,7 +127,7 @@ class MemoryEngine:
         )
 
     def close(self) -> None:
-        """Refuse further writes; the content stays readable, as a crash or a test may want it."""
+        """Reject further writes. The content stays readable for tests and simulated crashes."""
         self._closed = True
 
 

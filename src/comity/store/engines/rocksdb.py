@@ -1,13 +1,13 @@
-"""The engine for data that must survive: RocksDB, through rocksdict, with its own log switched off.
+"""The durable storage engine: RocksDB through rocksdict, with RocksDB's own WAL disabled.
 
-The log of comity already holds every change, so RocksDB's would be a second write of the same bytes.
-What makes that safe is that memory tables reach the disk only between whole writes: they are never
-allowed to fill up, `write` and `sync` flush them, so after a crash the database is as some whole
-write left it, and the applied index it holds says which.
+comity's WAL already holds every change, so a second one would write the same bytes twice. This is safe
+because memtables reach the disk only between whole writes: they never fill up, and only `write`, `sync` and
+`compact` flush them. After a crash the database therefore reflects a whole write, identified by its applied
+index.
 
-Once RocksDB has failed to write a file, for want of room or of file descriptors, say, it takes no more
-writes, and only after some of these errors does it ever again. It can still be read. So what was not flushed
-yet is kept here, too: `mend` opens the database anew and writes it once more.
+After a failed file write (a full disk, or no file descriptors), RocksDB becomes read-only and often never
+resumes. So this module keeps a copy of the unflushed writes, and `recover` reopens the database and replays
+them.
 """
 
 from __future__ import annotations
@@ -36,29 +36,31 @@ from comity.store.errors import REPLACE, EngineError
 
 BLOCK_CACHE_BYTES = 128 << 20
 MEMORY_TABLE_FLUSH_BYTES = 64 << 20
-"""A memory table this large is flushed after the write that made it so."""
+"""The memtable is flushed after the write that brings it to this size."""
 
 OPEN_TABLES = 512
-"""Files of tables kept open; others are opened when they are read."""
+"""The number of SST files kept open. Others are opened on demand."""
 
 MEMORY_TABLE_BYTES = 2 << 30
-"""More than a memory table ever holds: RocksDB itself must not choose when to flush, see above."""
+"""A memtable size that is never reached, so that RocksDB never flushes in the middle of a write."""
 
 SLICE_PUTS = 256
 SLICE_BYTES = 256 << 10
-"""One slice of a write holds the interpreter's lock for some tenths of a millisecond."""
+"""Limits one slice of a write, which holds the GIL, to a few tenths of a millisecond."""
 
 PAUSE_SECONDS = 0.00005
-"""Between slices. A sleep of nothing would take the lock back before anybody else has woken up."""
+"""The pause between slices. `sleep(0)` would retake the GIL before another thread woke up."""
 
 LARGE_BYTES = 1 << 20
-"""A write with a slice this large is flushed at once: to keep it would cost its memory once more."""
+"""A write with a slice this large is flushed at once, because keeping a replay copy would double
+its memory.
+"""
 
 LEVEL_ZERO_FILES = 40
-"""So many unmerged files make reads slow: writing waits for the merging to catch up."""
+"""With more level-0 files than this, reads get slow, so writes wait for compaction to catch up."""
 MERGING_SECONDS = 0.005
 MERGING_WAITS = 2000
-"""It may not be able to, on a full disk."""
+"""Bounds the wait for compaction, which may never catch up on a full disk."""
 
 TABLE_BYTES, SMALLEST_TABLE_BYTES = 64 << 20, 1 << 20
 TABLES_PER_DISK = 128
@@ -69,10 +71,11 @@ for compactions."""
 SMALL_DISK_LEVEL_ZERO_FILES = 6
 
 ROOM_BYTES = 8 << 20
-"""What opening a database takes at the most, beside what is written to it then."""
+"""The most disk space that opening a database needs, apart from the replayed writes."""
 THREADS_NICE = 10
-"""They get a tenth of the time that others do, and all that nobody else wants. Whoever waits for a flush
-leaves them more."""
+"""The nice value of RocksDB's background threads: about a tenth of the CPU share of others, plus
+idle time.
+"""
 OPENING_SECONDS = 0.1
 OPENING_ATTEMPTS = 30
 
@@ -83,10 +86,10 @@ _unpack = msgspec.msgpack.Decoder(tuple[list[tuple[bytes, bytes]], list[tuple[by
 
 
 class RocksView:
-    """The content of a database at one point in time: that of the creation of an iterator.
+    """A point-in-time view of the database, implemented as one iterator.
 
-    (Iterators made from a rocksdict Snapshot show the present, so one iterator serves all of a view; a
-    scan ends when the next one, or a get, begins.)
+    Iterators made from a rocksdict Snapshot see later writes, so they cannot be used. With only one iterator,
+    a scan must not continue after another scan or a `get`.
     """
 
     __slots__ = ("_engine", "_iterator")
@@ -101,7 +104,6 @@ class RocksView:
         return self._iterator
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a key, None where there is none."""
         iterator = self._opened()
         iterator.seek(key)
         found = iterator.value() if iterator.valid() and iterator.key() == key else None
@@ -109,7 +111,9 @@ class RocksView:
         return found
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values with start <= key < end, in the order of their bytes; one scan at a time."""
+        """Yield the (key, value) pairs with start <= key < end, in byte order. Only one scan may be
+        active.
+        """
         return self._engine.scanned(self._opened(), start, end)
 
     def close(self) -> None:
@@ -119,7 +123,7 @@ class RocksView:
 
 
 class RocksEngine:
-    """A RocksDB database in a directory of its own, made when it is missing."""
+    """An `Engine` backed by a RocksDB database in its own directory, which is created if missing."""
 
     def __init__(
         self,
@@ -134,9 +138,9 @@ class RocksEngine:
         self._flush_bytes = flush_bytes
         self._written_bytes = 0
         self._unsynced: list[bytes] = []
-        """What was written since the last flush, packed."""
+        """The encoded writes since the last memtable flush, for `recover` to replay."""
         self._stopped = False
-        """Whether RocksDB takes no more writes."""
+        """Whether RocksDB has become read-only after a write error."""
         self._views: list[RocksView] = []
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]
@@ -152,7 +156,8 @@ class RocksEngine:
             if disk_bytes := shutil.disk_usage(self.path).total:
                 self._table_bytes = min(max(disk_bytes // TABLES_PER_DISK, SMALLEST_TABLE_BYTES), TABLE_BYTES)
             options = _options(self._block_cache_bytes, self._open_tables, self._table_bytes)
-            # Named once more, for a database that is there would keep its old ones, and a cache of 8 MB.
+            # Pass the options per column family too, or an existing database keeps its old ones and an 8 MB
+            # cache.
             database = Rdict(self.path, options, {"default": options})
         except Exception as error:
             raise _engine_error(error, self.path) from error
@@ -161,7 +166,7 @@ class RocksEngine:
 
     @property
     def block_cache_bytes(self) -> int:
-        """How large its cache of blocks is."""
+        """The capacity of the block cache."""
         return self._opened().property_int_value("rocksdb.block-cache-capacity") or 0
 
     def _opened(self) -> Rdict:
@@ -170,7 +175,6 @@ class RocksEngine:
         return self._database
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a key, None where there is none."""
         try:
             return self._opened().get(key)
         except EngineError:
@@ -179,7 +183,6 @@ class RocksEngine:
             raise _engine_error(error, self.path) from error
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """The values of several keys, in their order."""
         try:
             found: list[bytes | None] = self._opened().get(list(keys))  # type: ignore[assignment]
         except EngineError:
@@ -191,10 +194,10 @@ class RocksEngine:
     def write(
         self, puts: Iterable[tuple[bytes, bytes | None]], clear: Sequence[tuple[bytes, bytes]] = ()
     ) -> None:
-        """Delete the ranges of `clear`, then put each key (value None deletes it).
+        """Delete the ranges in `clear`, then write each pair in `puts` (a None value deletes).
 
-        In slices, between which other threads run. Nothing is written before `puts` has come to its end, and
-        memory tables are flushed only after the last slice: what makes the whole atomic.
+        The write proceeds in slices so that other threads can run. It is atomic because nothing is written
+        until `puts` is exhausted, and the memtable is flushed only after the last slice.
         """
         batches: list[WriteBatch] = []
         packed: list[bytes] = []
@@ -210,7 +213,7 @@ class RocksEngine:
             clear = ()
             time.sleep(PAUSE_SECONDS)
         batches.reverse()
-        while batches:  # What is written is in the memory table, and needed here no more.
+        while batches:  # Pop each batch, to free its memory once it is in the memtable.
             self._write(batches.pop())
             time.sleep(PAUSE_SECONDS)
         self._written_bytes += written
@@ -246,15 +249,17 @@ class RocksEngine:
         return self._opened()
 
     def _stop(self, error: Exception) -> EngineError:
-        """RocksDB has failed to write. It must not try again by itself: what is in its memory may be the half
-        of a write."""
+        """Stop accepting writes after `error`, and return the `EngineError` to raise.
+
+        Background work is cancelled: a retried flush could persist half of a write.
+        """
         self._stopped = True
         with contextlib.suppress(Exception):
             self._opened().cancel_all_background(False)
         return _engine_error(error, self.path)
 
     def mend(self) -> None:
-        """Open the database anew, if it takes no more writes, and write again what had not been flushed."""
+        """Reopen the database if it has become read-only, and replay the unflushed writes."""
         if not self._stopped:
             return
         try:
@@ -267,7 +272,8 @@ class RocksEngine:
                 self._database = self._open()
                 break
             except EngineError as error:
-                # Somebody was quicker to take the room. There is nothing to read from until it is open.
+                # The free space was taken meanwhile. Retry here, because reads fail until the database is
+                # open.
                 if attempt == OPENING_ATTEMPTS - 1:
                     error.damage = True
                     raise
@@ -280,11 +286,13 @@ class RocksEngine:
                 self._write(batch)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values with start <= key < end, in the order of their bytes, as of now."""
+        """Yield the (key, value) pairs with start <= key < end, in byte order, as of this call."""
         return self.scanned(self._opened().iter(), start, end)
 
     def scanned(self, iterator: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Walk an iterator; unlike rocksdict's own ones, which end at a damaged block, this raises."""
+        """Yield a range from `iterator`. Raise at a corrupt block, where rocksdict's own iteration
+        just ends.
+        """
         iterator.seek(start)
         while iterator.valid():
             key = iterator.key()
@@ -295,20 +303,19 @@ class RocksEngine:
         self.checked(iterator)
 
     def checked(self, iterator: RdictIter) -> None:
-        """Raise what stopped an iterator, if it was not the end."""
+        """Raise `EngineError` if `iterator` stopped because of an error."""
         try:
             iterator.status()
         except Exception as error:
             raise _engine_error(error, self.path) from error
 
     def view(self) -> RocksView:
-        """The content as of now, unmoved by later writes."""
         view = RocksView(self, self._opened().iter())
         self._views.append(view)
         return view
 
     def forget(self, view: RocksView) -> None:
-        """A view is closed."""
+        """Stop tracking a view that was closed."""
         if view in self._views:
             self._views.remove(view)
 
@@ -330,17 +337,17 @@ class RocksEngine:
         return self._opened().property_int_value("rocksdb.background-errors") or 0
 
     def _tables(self, start: bytes, end: bytes) -> list[tuple[bytes, int]]:
-        """The first key and the size of each table that overlaps the range."""
+        """Return the first key and the size of each SST file that overlaps the range."""
         files = [] if self._database is None else self._database.live_files()
         spans = [(file["start_key"] or b"", file["end_key"] or b"", file["size"]) for file in files]
         return sorted((first, size) for first, last, size in spans if first < end and last >= start)
 
     def table_bytes(self, start: bytes, end: bytes) -> int:
-        """The size of the tables that may hold keys of the range [start, end)."""
+        """Return the size of the SST files that may hold keys in the range [start, end)."""
         return sum(size for _, size in self._tables(start, end))
 
     def headroom_bytes(self) -> int:
-        """The free space needed to flush the memory table, reopen the database and run a compaction."""
+        """Return the free space needed to flush the memtable, reopen the database and run a compaction."""
         database = self._database
         stored = database.property_int_value("rocksdb.live-sst-files-size") if database is not None else 0
         compaction = min(stored or 0, HEADROOM_TABLES * self._table_bytes)
@@ -364,7 +371,7 @@ class RocksEngine:
         return stop
 
     def checkpoint(self, path: str) -> None:
-        """A copy at `path`, sharing unchanged files where the file system allows it."""
+        """Write a copy to `path`, sharing unchanged files where the file system allows it."""
         self.sync()
         try:
             Checkpoint(self._opened()).create_checkpoint(path)
@@ -374,7 +381,7 @@ class RocksEngine:
             raise _engine_error(error, path) from error
 
     def close(self) -> None:
-        """Release the directory, after RocksDB has written what was not synced, if it can."""
+        """Close the database. RocksDB first flushes unsynced writes, if it can."""
         if self._database is not None:
             self._let_go()
 
@@ -382,12 +389,12 @@ class RocksEngine:
         for view in [*self._views]:
             view.close()
         database, self._database = self._opened(), None
-        with contextlib.suppress(Exception):  # It says again what could not be written.
+        with contextlib.suppress(Exception):  # Closing repeats any earlier write error.
             database.close()
 
 
 def _add(batches: list[WriteBatch], clear: Ranges, puts: Puts) -> int:
-    """Make batches of a slice, several where it is large; its bytes."""
+    """Append write batches for one slice, splitting it if it is large, and return its size in bytes."""
     batch = WriteBatch(raw_mode=True)
     for start, end in clear:
         batch.delete_range(start, end)
@@ -409,7 +416,7 @@ def _add(batches: list[WriteBatch], clear: Ranges, puts: Puts) -> int:
 
 
 def _look_for_room(path: str, size: int) -> None:
-    """Raise `OSError` where no file of that size can be made."""
+    """Raise `OSError` unless a file of `size` bytes can be allocated in `path`."""
     name = os.path.join(path, "room")
     fd = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
@@ -439,7 +446,7 @@ def _options(block_cache_bytes: int, open_tables: int, table_bytes: int) -> Opti
     options.set_max_bytes_for_level_base(BASE_LEVEL_TABLES * table_bytes)
     options.set_max_compaction_bytes(STEP_TABLES * table_bytes)
     options.set_level_compaction_dynamic_level_bytes(True)
-    # A stalled write would hold the interpreter's lock: never stall, wait outside instead.
+    # A stalled write would hold the GIL, so disable stalls; `_wait_for_compaction` throttles instead.
     options.set_level_zero_slowdown_writes_trigger(1 << 20)
     options.set_level_zero_stop_writes_trigger(1 << 20)
     options.set_soft_pending_compaction_bytes_limit(0)
@@ -456,8 +463,10 @@ def _options(block_cache_bytes: int, open_tables: int, table_bytes: int) -> Opti
 
 
 def _let_others_first() -> None:
-    """RocksDB's own threads write and merge its files. Where the processors are busy, clients come first: a
-    flush can take half a second of one."""
+    """Lower the priority of RocksDB's background threads, so that clients come first when the CPUs are busy.
+
+    One flush can use half a second of CPU time.
+    """
     tasks = "/proc/self/task"
     if not os.path.isdir(tasks):
         return  # Only Linux has threads with priorities of their own.

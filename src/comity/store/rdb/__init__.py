@@ -1,5 +1,5 @@
-"""Values in Redis's own form (DUMP, RESTORE), so that data can come from and go to a Redis.
+"""Redis's RDB serialization, for DUMP, RESTORE and importing data from Redis.
 
-`reading` knows all forms that Redis 5 to 7 write, `writing` one for each type. `packs` are lists packed into
-a string.
+`reading` decodes the value encodings of Redis 5 to 7, and `writing` produces one encoding per type.
+`listpack` handles the packed containers, and `files` iterates over an RDB file.
 """

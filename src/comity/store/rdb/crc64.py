@@ -1,9 +1,9 @@
-"""The checksum of Redis's dumps: CRC-64 with the polynomial of Jones."""
+"""The checksum of Redis dumps: CRC-64 with the Jones polynomial."""
 
 from __future__ import annotations
 
 POLYNOMIAL = 0x95AC9329AC4BC9B5
-"""Reflected."""
+"""The Jones polynomial in reflected bit order."""
 
 
 def _table() -> list[int]:
@@ -19,7 +19,6 @@ _TABLE = _table()
 
 
 def crc64(data: bytes) -> int:
-    """Of these bytes."""
     found = 0
     table = _TABLE
     for byte in data:

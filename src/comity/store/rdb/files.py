@@ -1,6 +1,6 @@
-"""A file of Redis (`dump.rdb`): which keys it has, each with its value as DUMP would give it.
+"""Iterates over the keys of an RDB file (`dump.rdb`), yielding each value as a DUMP payload.
 
-Values are not read, only measured, so that a large file takes little time and memory.
+Values are skipped rather than decoded, so large files need little time and memory.
 https://rdb.fnordig.de/file_format.html describes the format.
 """
 
@@ -17,43 +17,43 @@ MAGIC = re.compile(rb"(REDIS|VALKEY)(\d{3,4})")
 HEAD_BYTES = 9
 VERSION = (11).to_bytes(2, "little")
 UNCHECKED = b"\0" * 8
-"""In place of a checksum: none."""
+"""The all-zero checksum, which tells RESTORE not to verify the payload."""
 
 END, DATABASE, SECONDS, MILLISECONDS, SIZES, TOLD = 0xFF, 0xFE, 0xFD, 0xFC, 0xFB, 0xFA
 SELDOM, IDLE, OF_MODULE, FUNCTIONS, SLOTS = 0xF9, 0xF8, 0xF7, 0xF5, 0xF4
 MODULE = 7
 STREAMS = {15: 0, 19: 1, 21: 2}
-"""Which forms of streams there are, the later ones telling more."""
+"""Maps the RDB types of streams to their revision. Later revisions have more fields."""
 
 
 class Entry(NamedTuple):
-    """A key of a file, or a library of functions."""
+    """A key or a function library from an RDB file."""
 
     database: int
     key: bytes
     dump: bytes
-    """What RESTORE takes; of a library its code."""
+    """The payload for RESTORE, or the source code of a library."""
     expires_ms: int
     place: int
-    """How much of the file was read."""
+    """The file offset at which this entry ends."""
     is_library: bool = False
 
 
 class _Measure(Reader):
-    """Goes past values."""
+    """An RDB reader that skips over values without decoding them."""
 
     def pass_by(self, size: int) -> None:
-        """Go past so many bytes."""
+        """Skip `size` bytes."""
         self.at += size
         if self.at > len(self.data):
             raise FormatError("the file is truncated")
 
     def number(self) -> int:
-        """A length."""
+        """Read a length-encoded integer."""
         return self.length()[0]
 
     def text(self, times: int = 1) -> None:
-        """Go past strings."""
+        """Skip `times` strings."""
         for _ in range(times):
             size, special = self.length()
             if special and size == 3:
@@ -64,26 +64,26 @@ class _Measure(Reader):
             self.pass_by(size)
 
     def old_scores(self) -> None:
-        """Members, each with a score as text."""
+        """Skip a sorted set whose scores are stored as text."""
         for _ in range(self.number()):
             self.text()
             size = self.take(1)[0]
             self.pass_by(size if size < 253 else 0)
 
     def scores(self) -> None:
-        """Members, each with a score of eight bytes."""
+        """Skip a sorted set whose scores are stored as 8-byte doubles."""
         for _ in range(self.number()):
             self.text()
             self.pass_by(8)
 
     def nodes(self) -> None:
-        """Parts of a list, each with its kind."""
+        """Skip the nodes of a quicklist, each with its container type."""
         for _ in range(self.number()):
             self.number()
             self.text()
 
     def stream(self, newer: int) -> None:
-        """Entries, facts, groups with what is pending, and consumers."""
+        """Skip a stream of revision `newer`: its entries, metadata, groups, pending entries and consumers."""
         self.text(2 * self.number())
         for _ in range(8 if newer else 3):
             self.number()
@@ -100,7 +100,7 @@ class _Measure(Reader):
                 self.pass_by(16 * self.number())
 
     def module(self) -> None:
-        """Whatever a module has written."""
+        """Skip the data of a Redis module."""
         self.number()
         while kind := self.number():
             if kind in (3, 4):
@@ -111,7 +111,7 @@ class _Measure(Reader):
                 self.number()
 
     def value(self, form: int) -> None:
-        """Go past a value of that form."""
+        """Skip a value of RDB type `form`."""
         if form in STREAMS:
             self.stream(STREAMS[form])
         elif form in _FORMS:
@@ -135,7 +135,7 @@ _FORMS: dict[int, Callable[[_Measure], None]] = {
 
 
 def entries(data: bytes) -> Iterator[Entry]:
-    """All that a file has, in its order. data: bytes, or what is like them. Raises `FormatError`."""
+    """Yield the keys and libraries of an RDB file in order. `data` may be an mmap. Raise `FormatError`."""
     if not MAGIC.fullmatch(data[:HEAD_BYTES]):
         raise FormatError("not an RDB file")
     reader = _Measure(data)

@@ -1,4 +1,4 @@
-"""Lists packed into one string: listpacks, ziplists and sets of integers."""
+"""Redis's packed containers: listpacks, ziplists and intsets."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from comity.formats.errors import FormatError
 
 END = 0xFF
 WIDTHS = {2: 0xF1, 3: 0xF2, 4: 0xF3, 8: 0xF4}
-"""Bytes of a number in a listpack -> what is written before it."""
+"""The listpack type byte for each integer width in bytes."""
 
 
 def _signed(data: bytes, at: int, size: int) -> bytes:
@@ -14,7 +14,7 @@ def _signed(data: bytes, at: int, size: int) -> bytes:
 
 
 def listpack(data: bytes) -> list[bytes]:
-    """The elements of a listpack."""
+    """Decode the elements of a listpack."""
     found = []
     at = 6
     try:
@@ -28,7 +28,7 @@ def listpack(data: bytes) -> list[bytes]:
 
 
 def _listpack_element(data: bytes, at: int) -> tuple[bytes, int]:
-    """(element, how many bytes it takes without its own length behind it)."""
+    """Return the element at offset `at` and its encoded size, excluding the trailing back-length."""
     first = data[at]
     if first < 0x80:
         return b"%d" % first, 1
@@ -57,14 +57,14 @@ def _string(data: bytes, at: int, size: int) -> bytes:
 
 
 def packed(elements: list[int | bytes]) -> bytes:
-    """A listpack of these."""
+    """Encode elements as a listpack."""
     body = b"".join(map(_packed, elements))
     head = (len(body) + 7).to_bytes(4, "little") + min(len(elements), 0xFFFF).to_bytes(2, "little")
     return b"%b%b%c" % (head, body, END)
 
 
 def _packed(element: int | bytes) -> bytes:
-    """An element, and behind it its length from the end."""
+    """Encode one listpack element followed by its back-length."""
     data = _number(element) if isinstance(element, int) else _text(element)
     size = len(data)
     first, *others = (size >> 7 * place & 127 for place in reversed(range(_behind(size))))
@@ -72,7 +72,7 @@ def _packed(element: int | bytes) -> bytes:
 
 
 def _behind(size: int) -> int:
-    """How many bytes the length of an element takes behind it."""
+    """Return the size of the back-length that follows an element of `size` bytes."""
     return 1 + (size > 127) + (size >= 16383) + (size >= 2097151) + (size >= 268435455)
 
 
@@ -94,7 +94,7 @@ def _text(data: bytes) -> bytes:
 
 
 def ziplist(data: bytes) -> list[bytes]:
-    """The elements of a ziplist, the older form."""
+    """Decode the elements of a ziplist, the predecessor of the listpack."""
     found = []
     at = 10
     try:
@@ -124,7 +124,7 @@ def ziplist(data: bytes) -> list[bytes]:
 
 
 def integers(data: bytes) -> list[bytes]:
-    """The members of a set of integers."""
+    """Decode the members of an intset as decimal strings."""
     width, count = int.from_bytes(data[:4], "little"), int.from_bytes(data[4:8], "little")
     if width not in (2, 4, 8) or len(data) != 8 + width * count:
         raise FormatError("invalid intset")

@@ -1,4 +1,4 @@
-"""From a dump to a value."""
+"""Decodes DUMP payloads into a type name and elements."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ _double = Struct("<d")
 
 Pairs = list[tuple[bytes, bytes]]
 Content = tuple[str, list[bytes]]
-"""(type, its elements: of hashes fields and values, of sorted sets members and scores by turns)."""
+"""(type name, elements). Hashes alternate fields and values, and sorted sets members and scores."""
 
 
 class Reader:
-    """What stands in a dump, one thing after the other. Raises `FormatError`."""
+    """A sequential reader of RDB data. Its methods raise `FormatError` for malformed input."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
         self.at = 0
 
     def take(self, size: int) -> bytes:
-        """The next bytes."""
+        """Read the next `size` bytes."""
         if self.at + size > len(self.data):
             raise FormatError("the data is truncated")
         found = self.data[self.at : self.at + size]
@@ -32,7 +32,7 @@ class Reader:
         return found
 
     def length(self) -> tuple[int, bool]:
-        """(a length, whether it is none but says how a string is written)."""
+        """Read a length. Return it with False, or return a special string encoding with True."""
         first = self.take(1)[0]
         kind = first >> 6
         if kind == 0:
@@ -46,7 +46,7 @@ class Reader:
         raise FormatError(f"invalid length encoding {first}")
 
     def string(self) -> bytes:
-        """A string, which may be a number or compressed."""
+        """Read a string, which may be stored as an integer or compressed with LZF."""
         size, special = self.length()
         if not special:
             return self.take(size)
@@ -58,7 +58,7 @@ class Reader:
         return expanded(self.take(compressed), whole)
 
     def strings(self, times: int = 1) -> list[bytes]:
-        """So many for each that a length says."""
+        """Read a count, and then `times` strings for each counted item."""
         count = self.length()[0] * times
         if count > len(self.data):
             raise FormatError("the element count exceeds the size of the data")
@@ -66,7 +66,7 @@ class Reader:
 
 
 def expanded(data: bytes, size: int) -> bytes:
-    """What LZF has compressed: bytes as they are, and copies of some before."""
+    """Decompress LZF data that must expand to exactly `size` bytes."""
     if size > MAX_STRING_BYTES:
         raise FormatError("a string is too long")
     found = bytearray()
@@ -88,7 +88,7 @@ def expanded(data: bytes, size: int) -> bytes:
             start = len(found) - back - 1
             if start < 0 or len(found) > size:
                 raise FormatError("invalid back-reference in compressed data")
-            for place in range(start, start + length + 2):  # It may copy what it has just made.
+            for place in range(start, start + length + 2):  # The copy may overlap its own output.
                 found.append(found[place])
     except IndexError:
         raise FormatError("truncated compressed data") from None
@@ -145,11 +145,11 @@ FORMS: dict[int, tuple[str, Callable[[Reader], list[bytes]]]] = {
     18: ("list", _packed_or_plain),
     20: ("set", lambda reader: listpack(reader.string())),
 }
-"""By the first byte of a dump: the type, and who reads it."""
+"""The type name and decoder for each RDB type byte."""
 
 
 def read(data: bytes) -> Content:
-    """What a dump without its footer holds."""
+    """Decode a DUMP payload without its footer, or raise `FormatError`."""
     reader = Reader(data)
     form = reader.take(1)[0]
     if form not in FORMS:

@@ -1,4 +1,4 @@
-"""From a value to a dump, in the plainest form of each type."""
+"""Encodes values as DUMP payloads, using the simplest RDB encoding of each type."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ HASH_BYTES = 8
 
 
 def length(size: int) -> bytes:
-    """A length, or any number below 2**64."""
+    """Encode an unsigned 64-bit integer in RDB length encoding."""
     if size < 64:
         return bytes((size,))
     if size < 16384:
@@ -22,7 +22,7 @@ def length(size: int) -> bytes:
 
 
 def string(data: bytes) -> bytes:
-    """A string behind its length."""
+    """Encode a string with its length prefix."""
     return length(len(data)) + data
 
 
@@ -35,7 +35,7 @@ def _string_of(place: bytes, held: bytes) -> bytes:
 
 
 def written(data: bytes | Value, now_ms: int) -> bytes:
-    """A dump without its footer, of anything but a stream, as it is at that time."""
+    """Encode any value but a stream as a DUMP payload without the footer, omitting expired hash fields."""
     if isinstance(data, bytes):
         return b"\0" + string(data)
     tree = data.trees[0]

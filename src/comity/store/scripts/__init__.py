@@ -1,7 +1,6 @@
-"""Scripts in Lua, as Redis runs them.
+"""Redis-compatible Lua scripting, with optimistic concurrency control.
 
-`trial.py`: a state to try things on: it remembers what was read and what was done, and changes nothing below.
-`effects.py`: the command that has a log do what was done, unless what was read has changed meanwhile.
-`lua.py`: one interpreter, with bounds. `prelude.lua`: the world a script lives in. `modules.lua`: cjson and
-cmsgpack; `numbers.py`: bit and struct.
+A script runs on an `overlay`, which records its reads and writes without changing the state. `effects` is the
+logged command that applies those writes if the reads are still current. `lua` is the sandboxed interpreter,
+`prelude.lua` its global environment, `modules.lua` cjson and cmsgpack, and `lua_libs` bit and struct.
 """

@@ -1,7 +1,7 @@
-"""Reads with versions and effects: what was done somewhere is done here, unless what it had read has changed.
+"""COMITY.EFFECTS, which commits a speculative execution if its reads are still current.
 
-Somebody tries commands on a state of their own (`trial.py`), and puts into the log which keys they had looked
-at, in which version, and what is to be done. Where it is applied, all of it is done, or nothing.
+A node runs commands on an `overlay`, and logs the versions of the keys read together with the resulting
+writes. Each replica validates the versions and then applies all of the writes, or none.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 
 Read = tuple[bytes, int, int]
-"""(key, version, last deletion), as `CommandContext.version` gave them."""
+"""(key, version, last deletion), from `CommandContext.version`."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_reads = msgspec.msgpack.Decoder(list[Read]).decode
@@ -25,12 +25,12 @@ _decode_commands = msgspec.msgpack.Decoder(list[list[bytes]]).decode
 
 
 def encode_effects(reads: Sequence[Read], commands: Sequence[Sequence[bytes]], now_ms: int) -> list[bytes]:
-    """The command that does it. now_ms: the time of the state on which they were tried."""
+    """Return the COMITY.EFFECTS command. `now_ms` is the log's time during the speculative run."""
     return [b"COMITY.EFFECTS", _encode(reads), _encode(commands), b"%d" % now_ms]
 
 
 def contained(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
-    """The keys that were read, and the commands; none where they cannot be read."""
+    """Return the keys read and the write commands of COMITY.EFFECTS, or empty lists if it is malformed."""
     try:
         return [read[0] for read in _decode_reads(args[1])], _decode_commands(args[2])
     except (msgspec.MsgspecError, IndexError):
@@ -38,7 +38,9 @@ def contained(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
 
 
 def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Carry out commands, unless a key that was read has changed: then nothing, for which null stands."""
+    """COMITY.EFFECTS reads commands time: apply the writes, or reply null if a key that was read
+    has changed.
+    """
     try:
         reads, commands = _decode_reads(args[1]), _decode_commands(args[2])
         tried_ms = min(integer(args[3]), ctx.now_ms)
@@ -52,11 +54,11 @@ def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def carry_out_as_of(ctx: CommandContext, commands: Sequence[list[bytes]], tried_ms: int) -> None:
-    """Do what was tried at that time: it comes out the same."""
-    # They were within the bounds of an entry where they were tried: nothing else in this one counts.
+    """Execute commands as of the time of their speculative run, so that they give the same result."""
+    # They were within the work limits when they ran, so the rest of this entry must not count against them.
     made, visited, left, now_ms = ctx.made, ctx.visited, ctx.left, ctx.now_ms
     ctx.made = ctx.visited = 0
-    ctx.now_ms = tried_ms  # What had not expired there has not here.
+    ctx.now_ms = tried_ms  # Keys that were unexpired in the speculative run must be unexpired here.
     for each in commands:
         ctx.left = 1
         ctx.execute(ctx, each)

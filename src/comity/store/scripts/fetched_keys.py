@@ -1,4 +1,4 @@
-"""Keys of several groups, brought to one node to try commands on them."""
+"""Keys fetched from several groups to one node, to run a cross-shard command on them speculatively."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _CACHE_BYTES = 1 << 20
 
 
 class _Held(NamedTuple):
-    """What has been fetched of a large value."""
+    """Bookkeeping for a large collection of which only some rows were fetched."""
 
     number: int
     weight: int
@@ -42,7 +42,9 @@ class _Held(NamedTuple):
 
 
 class FetchedKeys(CommandContext):
-    """The keys that were brought, as they were there. missing: others that somebody has looked at."""
+    """A command context with the keys fetched so far. `missing` collects the unfetched keys that were
+    accessed.
+    """
 
     __slots__ = ("excerpts", "missing", "partial", "versions")
 
@@ -55,7 +57,7 @@ class FetchedKeys(CommandContext):
         )
         self.now_ms = now_ms
         self.index = draw
-        """So that random choices are others each time."""
+        """Stands in for the log index, so that random choices differ between runs."""
         self.versions: dict[bytes, tuple[int, int]] = {}
         self.missing: dict[bytes, None] = {}
         self.rows = self.partial = PartialRows(_CACHE_BYTES)
@@ -100,17 +102,17 @@ class FetchedKeys(CommandContext):
         return held.rows + missing
 
     def version(self, key: bytes) -> tuple[int, int]:
-        """What it was where it came from."""
+        """Return the (version, last deletion) that the key had in its own group."""
         return self.versions.get(key, (0, 0))
 
     def load(self, key: bytes) -> Cell:
-        """A key that has not come does not exist; it is noted."""
+        """Treat the key as absent, and record it as missing if it has not been fetched."""
         if key not in self.versions:
             self.missing[key] = None
         return ABSENT
 
     def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
-        """Nobody knows all keys of several groups."""
+        """Yield nothing, because the full key set of several groups is not known here."""
         return iter(())
 
 
@@ -121,7 +123,7 @@ Outcome = list[tuple[bytes, Read, list[list[bytes]]]]
 def run_on(
     found: FetchedKeys, do: Callable[[Overlay], bytes], protocol: int
 ) -> tuple[Overlay, bytes, Outcome]:
-    """Run commands on the fetched keys. The result is valid only if `found.lacking()` is empty afterwards."""
+    """Run commands on the fetched keys. The result is valid only if `found` has no `keys_to_fetch`."""
     trial = Overlay(found)
     trial.speak(protocol)
     senders = {}

@@ -1,4 +1,4 @@
-"""Libraries of functions as text: what their first line says, and how they are kept in a file of Redis."""
+"""Redis function libraries: their shebang line, and the FUNCTION DUMP format."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from comity.store.rdb.writing import string
 
 ENGINE = "LUA"
 VERSION = 10
-"""Of the file that FUNCTION DUMP writes: Redis 7 and later read it."""
+"""The RDB version that FUNCTION DUMP writes, which Redis 7 and later can read."""
 NEWEST = 80
 FOOTER_BYTES = 10
 OF_FUNCTIONS = 0xF5
-"""Before each library in a file."""
+"""The RDB opcode that precedes each library."""
 BAD_NAME = (
     "Library names can only contain letters, numbers, or underscores(_) and must be at least one character "
     "long"
@@ -27,11 +27,11 @@ _NAME = re.compile(r"\w+", re.ASCII)
 
 
 class LibraryError(ValueError):
-    """A text that is no library; says why."""
+    """Invalid source code for a function library."""
 
 
 class Function(NamedTuple):
-    """What is known of a function without calling it."""
+    """The metadata of a registered function."""
 
     description: bytes | None = None
     flags: tuple[str, ...] = ()
@@ -46,7 +46,7 @@ class Library(NamedTuple):
 
 
 def name_of(code: bytes) -> str:
-    """The name of a library, from its first line: `#!lua name=orders`. Raises `LibraryError`."""
+    """Return a library's name from its first line, such as `#!lua name=orders`, or raise `LibraryError`."""
     first = code.partition(b"\n")[0].decode("utf-8", "replace")
     if not first.startswith("#!"):
         raise LibraryError("Missing library metadata")
@@ -69,14 +69,14 @@ def name_of(code: bytes) -> str:
 
 
 def written(codes: Mapping[str, bytes]) -> bytes:
-    """Libraries as FUNCTION DUMP gives them."""
+    """Serialize libraries as FUNCTION DUMP does."""
     data = b"".join([bytes((OF_FUNCTIONS,)) + string(code) for code in codes.values()])
     data += VERSION.to_bytes(2, "little")
     return data + crc64(data).to_bytes(8, "little")
 
 
 def read(data: bytes) -> list[bytes]:
-    """The inverse. Raises `FormatError`."""
+    """Return the source of each library in a FUNCTION DUMP payload, or raise `FormatError`."""
     version = int.from_bytes(data[-FOOTER_BYTES:-8], "little")
     if (
         len(data) < FOOTER_BYTES

@@ -1,4 +1,4 @@
-"""The interpreter of scripts: one a node, in which they run one after the other."""
+"""The sandboxed Lua interpreter. Each node has one, which runs scripts one at a time."""
 
 from __future__ import annotations
 
@@ -19,36 +19,38 @@ from comity.store.scripts import lua_libs
 from comity.store.scripts.libraries import Function
 
 MEMORY_BYTES = 64 << 20
-"""What a script may hold when it asks for something, and when it ends."""
+"""The memory that a script may hold when it calls into Python, and when it ends."""
 MOST_BYTES = 4 * MEMORY_BYTES
-"""What it may hold in between. Code of the host that allocates for it must never come near: Lua would end the
-process."""
+"""The hard memory limit between those checks. Allocations made from Python must never reach it, or Lua would
+abort the process.
+"""
 REPLY_BYTES = 16 << 20
-"""The longest reply that a script is given: as tables it takes some times more."""
+"""The size limit of a command reply passed to a script. As Lua tables it takes several times more."""
 REPLY_LINES = 200_000
-"""The same in lines: each element is made into something of Lua."""
+"""The line limit of a command reply passed to a script, since each element becomes a Lua object."""
 INSTRUCTIONS = 100_000
-"""For each millisecond that a script may take: about what it does in that time. So it ends at the same place
-nearly always."""
+"""The instruction budget per millisecond of time limit. Counting instructions makes aborts nearly
+deterministic.
+"""
 USUAL_MS = 500
 LOADING_MS, KNOWN_MS = 20, 500
-"""So long may a library take that comes, and one that was accepted before: another node may be quicker."""
+"""Time limits for loading a new library, and one that was already accepted, possibly by a faster node."""
 LIBRARY_BYTES, LIBRARIES_BYTES = 4 << 20, 32 << 20
-"""What one library may hold when it is loaded, and all of them."""
+"""The memory limits of one loaded library and of all libraries together."""
 FLAGS = frozenset({"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"})
 TOO_LARGE = (
     b"ERR the script exceeded its memory limit of %d bytes and was aborted: nothing was done" % MEMORY_BYTES
 )
 ANSWER_BYTES = 64 << 20
 COMPILED_BYTES = 4 << 20
-"""Of scripts that are kept compiled."""
+"""The limit on the total source size of cached compiled scripts."""
 FEW = 100
-"""So many words are handed over one by one; Lua has no room for many more."""
+"""Up to this many keys and arguments are passed as Lua varargs. More go in tables, to spare the Lua stack."""
 EACH_BYTES = 16
-"""What each part of an answer counts beside its own bytes: one string may be in it many times."""
+"""The overhead charged for each element of a script's reply, on top of its length."""
 
 Call = Callable[[list[bytes]], bytes]
-"""Carries out a command; its reply, encoded."""
+"""Executes a command and returns its encoded reply."""
 
 _HOLDS_TOO_MUCH = b"-ERR the script exceeded its memory limit and was aborted: nothing was done\r\n"
 _TOO_LONG = b"-ERR the script ran for too long"
@@ -60,12 +62,12 @@ _NOT_WORDS = b"ERR Command arguments must be strings or integers"
 
 
 def sha_of(text: bytes) -> bytes:
-    """By which a script is called."""
+    """Return the hexadecimal SHA-1 by which EVALSHA identifies a script."""
     return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
 
 
 def flags_of(text: bytes) -> tuple[str, ...] | None:
-    """What the first line of a script declares, None where it declares nothing. Raises `ScriptError`."""
+    """Return the flags in a script's shebang line, or None if it has none. Raise `ScriptError` if invalid."""
     if not text.startswith(b"#!"):
         return None
     engine, *options = text.partition(b"\n")[0][2:].split()
@@ -84,7 +86,7 @@ def flags_of(text: bytes) -> tuple[str, ...] | None:
 
 
 class ScriptError(Exception):
-    """A script is not one. text: what to tell the client."""
+    """A script or library failed to load or run. `text` is the error reply for the client."""
 
     def __init__(self, text: bytes) -> None:
         super().__init__(text.decode("utf-8", "replace"))
@@ -92,19 +94,21 @@ class ScriptError(Exception):
 
 
 class Program(NamedTuple):
-    """Something to be run. name: the SHA-1 of a script, or the function of a library. text: of either.
-    flags: what it has declared."""
+    """A script or library function to run.
+
+    `name` is the script's SHA-1 or the function's name, and `text` the source of the script or library.
+    """
 
     name: bytes
     text: bytes
     is_function: bool = False
     flags: tuple[str, ...] = ()
     declares: bool = False
-    """Whether it tells its flags: what it has not is then refused before it begins."""
+    """Whether it declares its flags, in which case they are checked before it starts."""
 
 
 class Loaded(NamedTuple):
-    """A library in the interpreter: its functions, what they see, and about what it holds."""
+    """A loaded library: its functions, its table of globals and its approximate memory size."""
 
     functions: Any
     place: Any
@@ -112,7 +116,7 @@ class Loaded(NamedTuple):
 
 
 class Lua:
-    """Compiles scripts and runs them."""
+    """Compiles and runs Lua scripts and function libraries, with time and memory limits."""
 
     def __init__(self, log: Callable[[int, str], None], seed: Callable[[], int] = lambda: 0) -> None:
         self._log = log
@@ -120,23 +124,23 @@ class Lua:
         self._call: Call = _nothing
         self._speak: Callable[[int], None] = _ignore
         self.may: Callable[[list[bytes]], bool | None] = lambda _: True
-        """Whether the user for whom a script runs may give a command; None where there is none."""
+        """Returns whether the script's user may run a command, or None if the command is unknown."""
         self._protocol = 2
         self._room = 0
         self.most_ms = USUAL_MS
-        """So long may a script take."""
+        """The time limit of a script."""
         self.ended = False
-        """Whether the last script was ended, so that nothing of it may be done."""
+        """Whether the last script was aborted, in which case its writes must be discarded."""
         self._reader = hiredis.Reader()
         self._scripts: dict[bytes, Any] = {}
         self._libraries: dict[bytes, Loaded] = {}
-        """By their text."""
+        """The loaded libraries, by source text."""
         self._compiled_bytes = 0
         self._runtime: Any = None
-        """Made when the first script comes."""
+        """The Lua runtime, created on first use."""
 
     def _begin(self) -> None:
-        """Start the interpreter anew; what it held is gone."""
+        """Start a fresh runtime, discarding all compiled scripts and loaded libraries."""
         self._scripts.clear()
         self._libraries.clear()
         self._compiled_bytes = 0
@@ -170,11 +174,11 @@ class Lua:
 
     @property
     def memory(self) -> int:
-        """Bytes that the interpreter holds."""
+        """The bytes of memory that the Lua runtime uses."""
         return self._runtime.get_memory_used() or 0 if self._runtime is not None else 0
 
     def forget(self) -> None:
-        """Let go of all scripts."""
+        """Discard the runtime with all its compiled scripts and libraries."""
         self._runtime = None
 
     def _module(self, held: dict[bytes, Callable[..., Any]]) -> Any:
@@ -182,7 +186,7 @@ class Lua:
         return self._runtime.table_from({**functions, b"names": self._runtime.table_from(list(held))})
 
     def check(self, sha: bytes, text: bytes) -> None:
-        """Compile a script, once. Raises `ScriptError`."""
+        """Compile and cache a script unless it is cached already. Raise `ScriptError` if it is invalid."""
         if self._runtime is None:
             self._begin()
         if sha not in self._scripts:
@@ -192,7 +196,7 @@ class Lua:
                 text = b"\n" + rest
             try:
                 found = self._compile(text)
-            except lua51.LuaError:  # There is no memory for it.
+            except lua51.LuaError:  # Out of memory.
                 self._begin()
                 raise ScriptError(TOO_LARGE) from None
             if isinstance(found, tuple):
@@ -204,12 +208,14 @@ class Lua:
                 self._compiled_bytes = len(text)
 
     def retain(self, texts: Collection[bytes]) -> None:
-        """Let go of libraries other than these."""
+        """Unload all libraries except those with the given source texts."""
         self._libraries = {text: held for text, held in self._libraries.items() if text in texts}
 
     def load(self, text: bytes, known: bool = False) -> dict[str, Function]:
-        """Run a library, once; the functions that it has. Raises `ScriptError`. known: it was accepted
-        before, at this node or another, and must not fail now."""
+        """Load a library unless it is loaded already, and return its functions, or raise `ScriptError`.
+
+        A `known` library was accepted before, by this node or another, so it gets relaxed limits.
+        """
         if self._runtime is None:
             self._begin()
         if text not in self._libraries:
@@ -242,7 +248,7 @@ class Lua:
         return described
 
     def _prepared(self, program: Program) -> tuple[Any, Any]:
-        """(what Lua is to call, what it sees where that is settled already)."""
+        """Return the Lua function to call, and its table of globals if it belongs to a library."""
         if program.is_function:
             self.load(program.text, known=True)
             loaded = self._libraries[program.text]
@@ -259,8 +265,10 @@ class Lua:
         speak: Callable[[int], None],
         protocol: int,
     ) -> bytes:
-        """Run a script or a function; its answer, in that version of RESP. speak: told in which version it
-        wants replies."""
+        """Run a script or function and return its reply in RESP version `protocol`.
+
+        `call` executes the script's commands, and `set_protocol` is called for `redis.setresp`.
+        """
         self._call, self._speak, self._protocol, self.ended = call, speak, 2, False
         try:
             script, place = self._prepared(program)
@@ -281,7 +289,7 @@ class Lua:
             return error
         except ScriptError as error:
             return replies.error(error.text)
-        except Exception:  # noqa: BLE001 - whatever it is, the next script finds all as it should be
+        except Exception:  # noqa: BLE001  # A fresh runtime leaves the next script unaffected by the failure.
             self._begin()
             self.ended = True
             return replies.error(TOO_LARGE)
@@ -289,7 +297,7 @@ class Lua:
             self._call = _nothing
 
     def _failed(self, found: Any, sha: bytes) -> bytes:
-        """The error that ended a script, and where."""
+        """Return the error reply for a failed script, with the source line if known."""
         text: Any = found
         source: Any = None
         line: Any = None
@@ -305,10 +313,12 @@ class Lua:
             where = b" script: %b, on %b:%d." % (sha, source, line)
         return replies.error(text + where)
 
-    # -- commands of a script
+    # -- calls from scripts
 
     def _guarded_call(self) -> Callable[..., Any]:
-        """`_carry_out`, and no exception: a script could do things with one."""
+        """Wrap `_on_call` so that no Python exception reaches a script, which could use it to escape the
+        sandbox.
+        """
         carry_out = self._carry_out
 
         def call(*words: Any) -> Any:
@@ -329,7 +339,8 @@ class Lua:
         if not words:
             return self._error(_NO_COMMAND)
         first = words[0]
-        if first.__class__ is not bytes and lua51.lua_type(first) == "table":  # Lua has no room for so many.
+        # Long argument lists arrive as a table.
+        if first.__class__ is not bytes and lua51.lua_type(first) == "table":
             words = tuple([first[at] for at in range(1, len(first) + 1)])
         args = [word if word.__class__ is bytes else _worded(word) for word in words]
         if None in args:
@@ -357,7 +368,7 @@ class Lua:
         return self._runtime.table_from({b"err": text})
 
     def _converted(self, value: Any) -> Any:
-        """A reply as Lua has it."""
+        """Convert a parsed RESP reply to a Lua value."""
         table = self._runtime.table_from
         if value is None:
             return None if self._protocol == 3 else False
@@ -372,10 +383,10 @@ class Lua:
             return table({b"double": value})
         return value
 
-    # -- answers
+    # -- replies
 
     def _encoded(self, found: Any, protocol: int) -> bytes:
-        """What a script returns, as a reply."""
+        """Encode a script's return value as a RESP reply."""
         self._room -= EACH_BYTES + (len(found) if isinstance(found, bytes) else 0)
         if self._room < 0:
             raise ScriptError(b"ERR the script's reply exceeds %d bytes" % ANSWER_BYTES)
@@ -412,12 +423,12 @@ class Lua:
 
 
 def _deny(held: Any, name: Any, setting: bool) -> Any:
-    """A script sees nothing of what is behind the functions that it is given."""
+    """Deny scripts all access to the attributes of Python objects."""
     raise AttributeError("not for scripts")
 
 
 def _worded(held: Any) -> Any:
-    """A number as commands have it; None for what is none."""
+    """Format a Lua number as a command argument, or return None for other types."""
     if isinstance(held, int) and not isinstance(held, bool):
         return b"%d" % held
     return b"%.17g" % held if isinstance(held, float) else None
@@ -428,16 +439,16 @@ def _nothing(args: list[bytes]) -> bytes:
 
 
 def _ignore(protocol: int) -> None:
-    """Nobody wants to know."""
+    """Ignore a protocol change while no script is running."""
 
 
 def _guarded(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The same, with (None, what is wrong) in place of an exception."""
+    """Wrap `function` to return (None, message) instead of raising into Lua."""
 
     def carried_out(*arguments: Any) -> Any:
         try:
             return function(*arguments)
-        except Exception as error:  # noqa: BLE001 - whatever a script may give
+        except Exception as error:  # noqa: BLE001  # Scripts can pass arbitrary arguments.
             return None, f"bad argument ({error})".encode()
 
     return carried_out

@@ -1,4 +1,4 @@
-"""The modules `bit` and `struct` of Redis's Lua, and doubles as bytes."""
+"""Redis's Lua libraries `bit` and `struct`, and number conversions for cmsgpack."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ WORD = 1 << 32
 _FORMAT = re.compile(rb"([<>=!bBhHlLiIfdsxcT ])(\d*)")
 _SIZES = {b"b": 1, b"h": 2, b"i": 4, b"l": 8, b"t": 8}
 MOST_BYTES = 1 << 20
-"""That `struct` makes at a time."""
+"""The size limit of one `struct.pack` result."""
 MOST_PARTS = 4096
 
 
@@ -54,7 +54,7 @@ BIT: dict[bytes, Callable[..., Any]] = {
 
 
 def _parts(text: bytes) -> list[tuple[bytes, int | None, bool]]:
-    """(what, size, whether the highest byte comes last) of each part of a format."""
+    """Parse a struct format into (type code, size, is little-endian) items."""
     if len(text) > MOST_PARTS:
         raise ValueError("format string too long")
     found: list[tuple[bytes, int | None, bool]] = []
@@ -135,16 +135,16 @@ STRUCT: dict[bytes, Callable[..., Any]] = {b"pack": _pack, b"unpack": _unpack, b
 
 
 def double(number: float) -> bytes:
-    """Its eight bytes, the highest first."""
+    """Encode a float as 8 big-endian bytes."""
     return packing.pack(">d", number)
 
 
 def long(number: float) -> bytes:
-    """The same of a whole number."""
+    """Encode a signed integer as 8 big-endian bytes."""
     return packing.pack(">q", int(number))
 
 
 def real(data: bytes) -> float:
-    """A number of four or eight bytes."""
+    """Decode a big-endian float of 4 or 8 bytes."""
     (found,) = packing.unpack(">f" if len(data) == 4 else ">d", data)
     return float(found)

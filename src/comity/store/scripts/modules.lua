@@ -1,4 +1,4 @@
--- What Redis's Lua has beside its own: cjson and cmsgpack. Given functions of the host, returns both.
+-- The cjson and cmsgpack libraries of Redis's Lua. Takes helper functions, and returns both and a settings reset.
 local numbers, cross = ...
 local error, type, pairs, ipairs, select, tostring, tonumber, unpack = error, type, pairs, ipairs, select, tostring, tonumber, unpack
 local floor, huge, concat = math.floor, math.huge, table.concat

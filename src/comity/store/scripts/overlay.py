@@ -1,8 +1,7 @@
-"""A state to try commands on, above one that they do not change.
+"""Speculative execution on a copy-on-write overlay, which leaves the underlying state unchanged.
 
-It remembers of every key that was looked at which version it had, and what the commands have done. What
-would come out differently elsewhere (a member drawn at random, an id made of the time) is remembered as it
-came out here.
+The overlay records the version of each key read, and the write commands executed. Nondeterministic writes
+(SPOP, or XADD with a generated ID) are recorded in a deterministic form.
 """
 
 from __future__ import annotations
@@ -29,15 +28,15 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import Value
 
 OWN_VALUES = 1 << 60
-"""Numbers of values that are made here: higher than any below."""
+"""The first ID for collections created in an overlay, higher than any in the underlying state."""
 EPOCH = -2
-"""No node below has it: each is copied before it is changed."""
+"""A flush epoch that no underlying node has, so that each is copied before it is changed."""
 
 ANY_KEYS = frozenset({b"SORT", b"SORT_RO"})
-"""Commands that may look at keys that they do not name."""
+"""Commands that may read keys that they do not name."""
 
 _NEVER = frozenset({"connection", "noscript", "internal"})
-"""Flags of commands that no script has."""
+"""The flags of commands that scripts may not call."""
 _NOT_ALL = (
     b"-CROSSSLOT a command on all keys cannot be combined with keys of other keyspaces or shards: "
     b"send it separately\r\n"
@@ -46,7 +45,7 @@ _NOT_HERE = b"-ERR This Redis command is not allowed from script\r\n"
 
 
 class _TrialRows(Rows):
-    """Nodes that were changed here, above those of the state below."""
+    """Copy-on-write collection rows over those of the underlying state."""
 
     __slots__ = ("below",)
 
@@ -67,8 +66,12 @@ class _TrialRows(Rows):
 
 
 class Overlay(CommandContext):
-    """Nothing may be applied below while it is used. reads: the keys looked at since this was last emptied,
-    with their versions. effects: the commands that have changed something."""
+    """A copy-on-write command context. No log entry may be applied to the underlying state while it is in
+    use.
+
+    `reads` holds the version of each key read since it was last cleared, and `effects` the write commands
+    executed.
+    """
 
     __slots__ = ("below", "effects", "emptied", "reads", "room", "spoiled", "touched", "written")
 
@@ -87,11 +90,11 @@ class Overlay(CommandContext):
         self.effects: list[list[bytes]] = []
         self.touched: set[bytes] = set()
         self.written = 0
-        """Bytes of the commands that change something."""
+        """The total bytes of the write commands."""
         self.room = self.limits.answer_bytes
-        """For the answers of a transaction."""
+        """The remaining byte budget for the replies of a transaction."""
         self.spoiled = b""
-        """Why nothing more can be tried here: what a script had done that was ended is still to be seen."""
+        """The reason why the overlay is unusable, if it holds partial writes of an aborted script."""
         self.begin()
 
     def _from_below(self, key: bytes) -> Cell:
@@ -109,16 +112,16 @@ class Overlay(CommandContext):
         return Value(value.kind, rows, trees, value.facts, SHARED)
 
     def store(self, key: bytes, cell: Cell) -> Cell:
-        """Make this the cell of a key; the one before. What it weighs does not matter."""
+        """Write the cell of a key and return the previous one, without size accounting."""
         old = self.dirty.get(key) or self.hot.get(key) or self._from_below(key)
         self.dirty[key] = cell
         return old
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
-        """Nothing: the state below has what it has."""
+        """Do nothing, because reads go through the underlying state's cache."""
 
     def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
-        """All keys, those below as they were: which ones there are is not checked again."""
+        """Yield the overlay's keys merged with the underlying ones. Scans are not validated at commit."""
         start = position.to_bytes(8, "big")
         changed = self.dirty
         mine = sorted(
@@ -135,8 +138,10 @@ class Overlay(CommandContext):
         self.emptied = True
 
     def call(self, args: list[bytes], command: Command | None = None) -> bytes:
-        """Carry out a command of a script, or of a transaction with one; its reply. command: what it is,
-        where that is known, and that it has as many arguments as it takes."""
+        """Execute a command for a script and return its reply.
+
+        Pass `command` if the table entry is already known and the arity has been checked.
+        """
         if command is None:
             command = find(args[0])
             if command is None or not arity_fits(command, len(args)):
@@ -144,12 +149,12 @@ class Overlay(CommandContext):
         return _NOT_HERE if not _NEVER.isdisjoint(command.flags) else self._do(args, command)
 
     def do(self, args: list[bytes]) -> bytes:
-        """Carry out a command of a transaction."""
+        """Execute a command of a transaction and return its reply."""
         command = INTERNAL.get(args[0]) or find(args[0])
         if command is None or not arity_fits(command, len(args)):
             return guarded(self, args)
         if "connection" in command.flags:
-            return execute_within(self, args)  # It says that this is not possible.
+            return execute_within(self, args)  # This returns the error reply.
         reply = self._do(args, command)
         self.room -= len(reply)
         return reply
@@ -171,8 +176,9 @@ class Overlay(CommandContext):
 
 
 class SpeculativeResult(NamedTuple):
-    """What commands would do. reads, writes: keys that they have looked at, and changed. effects: those that
-    change something, so that they do the same again."""
+    """The result of a speculative run: replies, keys only read, keys written, and deterministic write
+    commands.
+    """
 
     replies: list[bytes]
     reads: set[bytes]
@@ -183,11 +189,13 @@ class SpeculativeResult(NamedTuple):
 def try_out(
     below: CommandContext, commands: Sequence[list[bytes] | bytes], now_ms: int, index: int
 ) -> SpeculativeResult:
-    """Carry out commands as if it were that time and that entry of the log. Bytes are a reply that is known.
-    Raises `CommandError` where the entry has looked at too much already."""
+    """Run commands on an overlay as of `now_ms` and log index `index`. A bytes item is a precomputed reply.
+
+    Raise `CommandError` if the current log entry has used up its scan limit.
+    """
     below.visit(0)
     plain = [given for given in commands if given[0] in PLAIN_SET and len(given) == 3]
-    if len(plain) == len(commands):  # What is there makes no difference.
+    if len(plain) == len(commands):  # Plain SETs do not depend on the current state.
         effects = cast("list[list[bytes]]", plain)
         return SpeculativeResult([OK] * len(effects), set(), {args[1] for args in effects}, effects)
     trial = Overlay(below)
@@ -201,11 +209,11 @@ def try_out(
 
 
 _DIFFERENT = frozenset({b"SPOP", b"XADD"})
-"""Commands that may do something else when they are carried out again."""
+"""Commands that may have a different effect when they are executed again."""
 
 
 def _place_of_id(args: list[bytes]) -> int:
-    """Where XADD has the id of the new entry: behind its options."""
+    """Return the index of the entry ID in the arguments of XADD."""
     at = 2
     while (word := args[at].upper()) in (b"NOMKSTREAM", b"MAXLEN", b"MINID", b"LIMIT"):
         at += 1 if word == b"NOMKSTREAM" else 3 if args[at + 1] in (b"=", b"~") else 2
@@ -213,7 +221,7 @@ def _place_of_id(args: list[bytes]) -> int:
 
 
 def _as_it_came_out(name: bytes, args: list[bytes], reply: bytes) -> list[list[bytes]]:
-    """A command that does elsewhere what this one has done here."""
+    """Rewrite a nondeterministic command into commands that reproduce the result in `reply`."""
     if name == b"SPOP":
         reader = hiredis.Reader()
         reader.feed(reply)

@@ -32,7 +32,7 @@ class _Placeholder(Node):
 
 
 class PartialRows(Rows):
-    """Rows in memory that note which others were asked for."""
+    """In-memory rows of fetched excerpts, which record accesses to rows that were not fetched."""
 
     __slots__ = ("missing",)
 

@@ -1,4 +1,4 @@
--- The world that scripts live in. Given functions of the host, returns what compiles a script and what runs one.
+-- The script sandbox. Takes Python callbacks, and returns functions that compile and run scripts and load libraries.
 local modules, call, sha1hex, log, numbers, instructions, kilobytes = ...
 local error, type, pairs, ipairs, select, tostring, tonumber = error, type, pairs, ipairs, select, tostring, tonumber
 local pcall, unpack, setmetatable, getmetatable, setfenv, loadstring = pcall, unpack, setmetatable, getmetatable, setfenv, loadstring
@@ -7,7 +7,7 @@ local floor, huge, rawget, rawset, next = math.floor, math.huge, rawget, rawset,
 local byte, char, format, gsub, sub, find, rep = string.byte, string.char, string.format, string.gsub, string.sub, string.find, string.rep
 local concat = table.concat
 
--- What scripts share, and cannot change: no table, for rawset and table.insert would write to one.
+-- Shared libraries are read-only userdata proxies, because rawset and table.insert could write to a table.
 local originals = setmetatable({}, {__mode = "k"})
 local function readonly(held)
   local shown = newproxy(true)
@@ -19,11 +19,11 @@ local function readonly(held)
   return shown
 end
 
--- How long: an error is raised when so many instructions were carried out, and then at each one, whoever catches it.
+-- Time limit: once the budget is spent, every instruction raises an error, so that pcall cannot swallow it.
 local STEP = 1000
-local seconds, most  -- Of the processor. Few instructions may take long: strings that hash alike, or long ones.
+local seconds, most  -- The CPU time and instruction limits. Time is needed too: one instruction on long or colliding strings can be slow.
 local clock = os.clock
-local spent, began = 0, nil  -- Begun when somebody first asks: to ask takes longer than a short script.
+local spent, began = 0, nil  -- The clock starts at the first check, because reading it costs more than a short script.
 local run
 local function over()
   if getinfo(2, "f").func == run then  -- The script has ended.
@@ -34,7 +34,7 @@ local function over()
   error({err = "ERR the script ran for too long and was aborted: nothing was done"}, 0)
 end
 local collectgarbage = collectgarbage
-local MORE, FEW = 8 * 1024, 20  -- With so many kilobytes a single instruction may take a while.
+local MORE, FEW = 8 * 1024, 20  -- After growing by MORE kilobytes, check every FEW instructions, since each may be slow.
 local large, step
 local function count()
   spent, began = spent + step, began or clock()
@@ -44,14 +44,14 @@ local function count()
     sethook(count, "", FEW)
   end
 end
-local function timely()  -- Before something that may take long.
+local function timely()  -- Call before an operation that may be slow.
   began = began or clock()
   if clock() - began > seconds then over() end
 end
-local calls, second, time = 0, 0, os.time  -- The second is found out faster than most commands are done.
+local calls, second, time = 0, 0, os.time  -- os.time is cheap enough to call for every command.
 
--- How much: an allocation that fails in the host's own code would end the node. So there is always room when
--- a script calls the host, or returns to it; in between it may have some times more.
+-- Memory limit: an allocation failure in a Python callback would abort the node. So the soft limit is enforced
+-- whenever a script calls or returns to Python; in between, it may use several times more.
 local TOO_LARGE = {err = "ERR the script exceeded its memory limit and was aborted: nothing was done"}
 local function roomy()
   if collectgarbage("count") > kilobytes then
@@ -88,7 +88,7 @@ local function cross(...)
   end
 end
 
--- Patterns that may take for ever, or too deep, are refused, for nothing can end them.
+-- Reject patterns that could backtrack for too long or recurse too deeply, since matching cannot be interrupted.
 local PATTERN, REPEATED = 2048, 32
 local function checked(text, pattern, plainly)
   if type(text) ~= "string" or type(pattern) ~= "string" then return end
@@ -100,7 +100,7 @@ local function checked(text, pattern, plainly)
       local plain, balanced = gsub(pattern, "%%b..", "")
       plain = gsub(gsub(plain, "%%.", "x"), "%[.-%]", "x")
       local _, all = gsub(plain, "[%*%+%-%?]", "")
-      local _, repeated = gsub(plain, "[%*%+%-].", "")  -- One at the end has nothing behind it that could fail.
+      local _, repeated = gsub(plain, "[%*%+%-].", "")  -- A repetition at the end of the pattern cannot backtrack.
       local _, optional = gsub(plain, "%?", "")
       repeated = repeated + balanced
       if repeated > 0 and byte(pattern) ~= 94 then repeated = repeated + 1 end
@@ -163,7 +163,7 @@ local function given(is_command, ...)
   local found
   if select("#", ...) > 100 then found = call(is_command, {...}) else found = call(is_command, ...) end
   if type(found) == "table" and found.err then
-    for level = 2, 6 do  -- The first that is no tail call.
+    for level = 2, 6 do  -- Find the nearest script frame that is not a tail call.
       local info = getinfo(level, "Sl")
       if info and (info.source == "@user_script" or info.source == "@user_function") and info.currentline > 0 then
         found.source, found.line = info.source, info.currentline
@@ -232,11 +232,11 @@ for name, held in pairs(coroutine) do coroutines[name] = held end
 coroutines.create = function(held) return coroutine.create(hooked(held)) end
 coroutines.wrap = function(held) return coroutine.wrap(hooked(held)) end
 
-math.randomseed(numbers.seed)  -- Once: each node draws other numbers, and each script goes on with them.
+math.randomseed(numbers.seed)  -- Seeded once, differently on each node. Each script continues the sequence.
 
 local tables = {}
 for name, held in pairs(table) do tables[name] = held end
-tables.sort = function(held, before)  -- In Lua, so that it can be ended.
+tables.sort = function(held, before)  -- Always compare in Lua, so that the time limit can interrupt the sort.
   return table.sort(held, before or function(one, other) return one < other end)
 end
 
@@ -245,7 +245,7 @@ local world = {
   bit = readonly(module_of(numbers.bit)), struct = readonly(module_of(numbers.struct)),
   string = readonly(strings), table = readonly(tables), math = readonly(math), coroutine = readonly(coroutines),
   os = readonly({clock = os.clock}),
-  pairs = function(held)  -- Never the table itself, which could be changed.
+  pairs = function(held)  -- Never expose the original table, which could be changed.
     local below = originals[held]
     if not below then return pairs(held) end
     return function(_, name) return next(below, name) end, held, nil
@@ -286,7 +286,7 @@ world.load = function(held, name)
   return world.loadstring(concat(parts), name)
 end
 
--- What a script leaves is copied without its metatables: nothing of it may run once it has ended.
+-- Copy a script's result without its metatables, so that none of its code runs after it has ended.
 local SPECIAL = {"err", "ok", "double", "map", "set", "source", "line"}
 local PARTS, DEPTH = 262144, 64
 local parts
@@ -333,7 +333,7 @@ local function parted(count, ...)
   return keys, {select(count + 1, ...)}
 end
 
--- place: the globals of a library, to which the script belongs. named: how many keys come first; -1: two tables follow.
+-- `place` is the globals of the script's library, if any. `named` counts the keys in `...`; -1 means two tables follow.
 function run(script, place, milliseconds, named, ...)
   local keys, arguments = ...
   if named >= 0 then keys, arguments = parted(named, ...) end
@@ -359,8 +359,8 @@ function run(script, place, milliseconds, named, ...)
   return ok, found
 end
 
--- Libraries of functions. While one is loaded it sees little, and can register functions; when these are called they
--- see what scripts see.
+-- Function libraries. While loading, a library sees a restricted environment and can register functions. Once
+-- called, those functions see the same environment as scripts.
 local FLAGS = {["no-writes"] = true, ["allow-oom"] = true, ["allow-stale"] = true, ["no-cluster"] = true, ["allow-cross-slot-keys"] = true}
 local registered
 local function register(...)

@@ -1,2 +1,1 @@
-"""The types of values, one module each: what its trees hold, and its commands. Strings are in
-`store/commands`."""
+"""The Redis data types. Each module defines the storage layout and the commands of one type."""

@@ -1,4 +1,4 @@
-"""Bitmaps: strings, of which each bit is meant. The first one is the highest of the first byte."""
+"""Bitmap commands, which address the bits of a string. Bit 0 is the highest bit of the first byte."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ OFFSET = b"ERR bit offset is not an integer or out of range"
 NOT_A_BIT = b"ERR bit is not an integer or out of range"
 NOT_FOUND = b":-1\r\n"
 COUNTED_BYTES = 64 << 10
-"""Bits are counted in numbers of so many bytes."""
+"""BITCOUNT converts the string to integers in chunks of this size."""
 
 
 def _offset(text: bytes, width: int = 0) -> int:
-    """Where a bit is; with a width also as #N, the place of a field among others as wide."""
+    """Parse a bit offset. If `width` is given, `#N` means the offset of the Nth field of that width."""
     times = 1
     if width and text[:1] == b"#":
         text, times = text[1:], width
@@ -36,7 +36,7 @@ def _offset(text: bytes, width: int = 0) -> int:
 
 
 def setbit(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Set or clear a bit; what it was."""
+    """SETBIT: set or clear a bit."""
     place = _offset(args[2])
     if args[3] not in (b"0", b"1"):
         raise CommandError(NOT_A_BIT)
@@ -54,14 +54,16 @@ def setbit(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def getbit(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """A bit."""
+    """GETBIT: return a bit."""
     place = _offset(args[2])
     data = ctx.get(args[1]) or b""
     return ONE if place >> 3 < len(data) and data[place >> 3] & 0x80 >> (place & 7) else ZERO
 
 
 def _span(args: list[bytes], at: int, size: int) -> tuple[int, int]:
-    """(first bit, the one after the last) of a range in bytes, or in bits where that is said."""
+    """Parse a range in bytes or bits, and return it as bit offsets [start, stop) in a string of
+    `size` bytes.
+    """
     start = integer(args[at])
     end = integer(args[at + 1]) if len(args) > at + 1 else -1
     unit = 8
@@ -76,7 +78,9 @@ def _span(args: list[bytes], at: int, size: int) -> tuple[int, int]:
 
 
 def _masked(data: bytes, start: int, stop: int, fill: int) -> bytes:
-    """The bytes that hold these bits; the others in them as `fill` has them, 0 or 255."""
+    """Return the bytes that cover the bits [start, stop), with all other bits taken from `fill` (0
+    or 255).
+    """
     part = bytearray(data[start >> 3 : (stop + 7) >> 3])
     if part:
         before, after = 0xFF >> (start & 7), 0xFF << (-stop & 7) & 0xFF
@@ -86,9 +90,9 @@ def _masked(data: bytes, start: int, stop: int, fill: int) -> bytes:
 
 
 def bitcount(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many bits are set."""
+    """BITCOUNT: count the bits that are set."""
     if len(args) > 2:
-        _span(args, 2, 0)  # Its mistakes are told first.
+        _span(args, 2, 0)  # Report argument errors before type errors.
     data = ctx.get(args[1]) or b""
     if len(args) > 2:
         span = _span(args, 2, len(data))
@@ -101,7 +105,7 @@ def bitcount(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def bitpos(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Where the first bit is that is set, or clear."""
+    """BITPOS: find the first set or clear bit."""
     if args[2] not in (b"0", b"1"):
         integer(args[2])
         raise CommandError(b"ERR The bit argument must be 1 or 0.")
@@ -120,7 +124,7 @@ def bitpos(ctx: CommandContext, args: list[bytes]) -> bytes:
     if rest:
         byte = rest[0] if wanted else rest[0] ^ 0xFF
         return number(8 * ((start >> 3) + len(part) - len(rest)) + 8 - byte.bit_length())
-    # Behind its end a string is clear, unless somebody has said where to stop.
+    # Bits past the end count as clear, unless an explicit end was given.
     return NOT_FOUND if wanted or len(args) > 4 else number(8 * len(data))
 
 
@@ -132,7 +136,7 @@ _OPERATIONS: dict[bytes, Callable[[int, int], int]] = {
 
 
 def bitop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Combine strings bit by bit, and keep the result; its length."""
+    """BITOP: perform a bitwise operation on strings, and store the result."""
     name = args[1].upper()
     if name != b"NOT" and name not in _OPERATIONS:
         raise syntax_error()
@@ -144,7 +148,7 @@ def bitop(ctx: CommandContext, args: list[bytes]) -> bytes:
     if not size:
         ctx.delete(args[2])
         return ZERO
-    # Shorter ones are clear behind their end, so that numbers are compared from the front.
+    # Pad shorter strings with zeros, so that the operands align at their first byte.
     result = int.from_bytes(sources[0].ljust(size, b"\0"), "big")
     if name == b"NOT":
         result ^= (1 << 8 * size) - 1
@@ -158,7 +162,7 @@ def bitop(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 class _Field(NamedTuple):
-    """What BITFIELD is to do with some bits."""
+    """One GET, SET or INCRBY operation of BITFIELD."""
 
     name: bytes
     signed: bool
@@ -198,7 +202,7 @@ def _fields(words: list[bytes]) -> list[_Field]:
 
 
 def _fit(field: _Field, total: int) -> int | None:
-    """What becomes of a number in a field that may be too narrow for it; None for nothing."""
+    """Apply a field's overflow policy to `total`. Return None if it overflows under FAIL."""
     least = -(1 << field.width - 1) if field.signed else 0
     most = least + (1 << field.width) - 1
     if least <= total <= most:
@@ -209,7 +213,7 @@ def _fit(field: _Field, total: int) -> int | None:
 
 
 def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Read, set and add to numbers of any width within a string."""
+    """BITFIELD: get, set and increment integer fields in a string."""
     fields = _fields(args[2:])
     cell = ctx.string(args[1])
     data = bytearray(cell[0] if cell else b"")
@@ -232,7 +236,7 @@ def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
             continue
         amount = field.amount
         if field.name == b"SET" and not field.signed and amount < 0:
-            amount += 1 << 64  # As C has it.
+            amount += 1 << 64  # Convert to unsigned as C does.
         new = _fit(field, old + amount if field.name == b"INCRBY" else amount)
         if new is None:
             replies.append(ctx.null)
@@ -246,7 +250,7 @@ def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def bitfield_ro(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Read numbers of any width within a string."""
+    """BITFIELD_RO: get integer fields in a string."""
     if any(word.upper() in (b"SET", b"INCRBY", b"OVERFLOW") for word in args[2:]):
         raise CommandError(b"ERR BITFIELD_RO only supports the GET subcommand")
     return bitfield(ctx, args)

@@ -1,7 +1,7 @@
-"""Commands that wait until there is something for them: BLPOP and the like.
+"""Blocking commands such as BLPOP, as the state machine executes them.
 
-In a log, and between MULTI and EXEC, they do not wait: they take what is there, and reply with nothing where
-nothing is. The node that a client is connected to tries them again (`comity.node.dispatch.blocking`).
+In the log and in transactions they never block: they pop what is available or reply null. The client's node
+does the waiting and retries them (`comity.node.dispatch.blocking`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def _seconds(text: bytes) -> float:
 
 
 def milliseconds(text: bytes) -> int:
-    """How long BLOCK says."""
+    """Parse the millisecond timeout of a BLOCK option."""
     try:
         found = integer(text)
     except CommandError:
@@ -42,8 +42,10 @@ def milliseconds(text: bytes) -> int:
 
 
 def patience_ms(entry: Command, args: list[bytes]) -> float | None:
-    """How long a command may wait, 0 for as long as it takes; None where it does not. Raises `CommandError`
-    where that makes no sense."""
+    """Return how long a command may block: 0 for no limit, or None if it does not block.
+
+    Raise `CommandError` for an invalid timeout.
+    """
     if "streams" not in entry.flags:
         return 1000 * _seconds(args[entry.waits]) if entry.waits else None
     for at, word in enumerate(args[1:-1], start=1):
@@ -63,29 +65,29 @@ def _pop(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
 
 
 def blpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take the first element out of the first list that is there."""
+    """BLPOP: blocking variant of LPOP."""
     return _pop(ctx, args, left=True)
 
 
 def brpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take the last element out of the first list that is there."""
+    """BRPOP: blocking variant of RPOP."""
     return _pop(ctx, args, left=False)
 
 
 def blmove(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Move an element from an end of a list to an end of another."""
+    """BLMOVE: blocking variant of LMOVE."""
     _seconds(args[5])
     return lists.lmove(ctx, args[:5])
 
 
 def brpoplpush(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Move the last element of a list to the beginning of another."""
+    """BRPOPLPUSH: blocking variant of RPOPLPUSH."""
     _seconds(args[3])
     return lists.rpoplpush(ctx, args[:3])
 
 
 def blmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take elements out of the first list that is there."""
+    """BLMPOP: blocking variant of LMPOP."""
     _seconds(args[1])
     return lists.lmpop(ctx, [args[0], *args[2:]])
 
@@ -100,17 +102,17 @@ def _pop_scored(ctx: CommandContext, args: list[bytes], least: bool) -> bytes:
 
 
 def bzpopmin(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take the member with the least score out of the first sorted set that is there."""
+    """BZPOPMIN: blocking variant of ZPOPMIN."""
     return _pop_scored(ctx, args, least=True)
 
 
 def bzpopmax(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take the member with the highest score out of the first sorted set that is there."""
+    """BZPOPMAX: blocking variant of ZPOPMAX."""
     return _pop_scored(ctx, args, least=False)
 
 
 def bzmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take members out of the first sorted set that is there."""
+    """BZMPOP: blocking variant of ZMPOP."""
     _seconds(args[1])
     return changes.zmpop(ctx, [args[0], *args[2:]])
 

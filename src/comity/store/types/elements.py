@@ -1,4 +1,4 @@
-"""What the types have in common: where a member lies, parts of answers, cursors, choices at random."""
+"""Helpers shared by the collection types: tree keys, size limits, replies, cursors and random sampling."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from comity.store.values.tree import Tree
 HASH_BYTES = 8
 
 LOOKUPS = 8
-"""To ask other sets for a member so often takes as long as to list one."""
+"""This many membership lookups are charged as scanning one element."""
 
 COMPARED_BYTES = 1 << 18
-"""Of members that one call of SCAN's family compares with a pattern."""
+"""The bytes that one HSCAN, SSCAN or ZSCAN call matches against a pattern before it returns."""
 
 MOST_DRAWN = 100_000
-"""So many members are drawn at random by one command, where the same may come again."""
+"""The limit on a negative count of random members, which allows repetitions."""
 
 MOST_AT_ONCE = 200_000
-"""Elements that a command may hold in memory to order, combine or list them."""
+"""The number of elements that one command may hold in memory to sort, combine or list them."""
 
 MOST_BYTES_AT_ONCE = 64 << 20
 
@@ -38,37 +38,39 @@ TOO_LONG = b"ERR the answer would have more than %d bytes; ask for less at a tim
 
 
 BULK_BYTES = 5
-"""What a string takes in an answer at least, beside itself."""
+"""A lower bound on the framing bytes of a bulk string in a reply."""
 HANDED_BYTES = 64
-"""The most that it takes, with a score or an id beside it."""
+"""An upper bound on the reply overhead of an element, including its score or ID."""
 
 
 def place_of(member: bytes) -> bytes:
-    """Where a member lies in a tree: by its hash, so that a place in that order is a cursor for ever."""
+    """Return a member's tree key: its hash followed by the member. Hash order keeps SCAN cursors valid."""
     return xxh3_64_digest(member) + member
 
 
 def few(count: int) -> int:
-    """So many elements, if they may be held at once."""
+    """Return `count`, or raise `CommandError` if it exceeds `MAX_ELEMENTS`."""
     if count > MOST_AT_ONCE:
         raise CommandError(TOO_MANY)
     return count
 
 
 def compared(sizes: list[int], ctx: CommandContext) -> None:
-    """Count what it takes to combine sets of these sizes. Raises before anything is done."""
+    """Charge the work of combining sets of these sizes, or raise `CommandError` if it exceeds a limit."""
     ctx.visit(few(sum(sizes)) + few(max(sizes, default=0) * len(sizes) // LOOKUPS))
 
 
 def light(places: list[bytes]) -> list[bytes]:
-    """These, if copies of them may be held at once."""
+    """Return `places`, or raise `CommandError` if their total size exceeds `MAX_ELEMENT_BYTES`."""
     if sum(map(len, places)) > MOST_BYTES_AT_ONCE:
         raise CommandError(TOO_LONG % MOST_BYTES_AT_ONCE)
     return places
 
 
 def strings(ctx: CommandContext, count: int, parts: Iterable[Sequence[bytes]], head: bytes = b"*") -> bytes:
-    """An array of so many strings, put together a part at a time as long as there is room for it."""
+    """Encode `count` strings, given in chunks, as an array reply. Raise `CommandError` if it gets
+    too large.
+    """
     room = ctx.limits.answer_bytes
     encoded = [b"%b%d\r\n" % (head, count)]
     for part in parts:
@@ -80,7 +82,7 @@ def strings(ctx: CommandContext, count: int, parts: Iterable[Sequence[bytes]], h
 
 
 def gathered(ctx: CommandContext, count: int, pieces: Iterable[bytes], head: bytes = b"*") -> bytes:
-    """An array of so many things that come encoded, one by one, as long as there is room for them."""
+    """Join `count` encoded items into an array reply. Raise `CommandError` if it gets too large."""
     room = ctx.limits.answer_bytes
     encoded = [b"%b%d\r\n" % (head, count)]
     for piece in pieces:
@@ -92,7 +94,7 @@ def gathered(ctx: CommandContext, count: int, pieces: Iterable[bytes], head: byt
 
 
 def hand_out(ctx: CommandContext, found: Sequence[bytes]) -> None:
-    """Count elements that a command will remove and reply with. Raises before anything is done."""
+    """Charge for elements that a command will remove and return. Call first, because it may raise."""
     size = sum(map(len, found)) + HANDED_BYTES * len(found)
     if size > ctx.limits.answer_bytes:
         raise CommandError(TOO_LONG % ctx.limits.answer_bytes)
@@ -101,15 +103,18 @@ def hand_out(ctx: CommandContext, found: Sequence[bytes]) -> None:
 
 
 def batched(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    """Strings that are there already, as `strings` takes them."""
+    """Yield `found` as a single chunk for `strings_reply`."""
     yield found
 
 
 def scanned(
     ctx: CommandContext, args: list[bytes], tree: Tree | Visible | None
 ) -> tuple[int, list[tuple[bytes, object]], bool]:
-    """(next cursor, members with their values, whether values are wanted) of HSCAN, SSCAN or ZSCAN. Members
-    of one hash are returned together."""
+    """Run HSCAN, SSCAN or ZSCAN and return (next cursor, (member, value) pairs, whether to reply with
+    values).
+
+    Members with the same hash are returned together.
+    """
     position = scan_cursor(args[2])
     pattern, count, valued = b"*", 10, True
     options = iter(args[3:])
@@ -135,7 +140,7 @@ def scanned(
     found: list[tuple[bytes, object]] = []
     last, left, seen = b"", ctx.limits.answer_bytes, 0
     if pattern != b"*":
-        left = min(left, COMPARED_BYTES)  # Some patterns take long.
+        left = min(left, COMPARED_BYTES)  # Pattern matching can be slow.
     for keys, values in tree.spans(start):
         for at, key in enumerate(keys):
             if (seen >= count or left <= 0) and key[:HASH_BYTES] != last:
@@ -150,7 +155,7 @@ def scanned(
 
 
 def drawn(ctx: CommandContext, tree: Tree | Visible, count: int) -> list[int]:
-    """Positions at random: so many different ones, or with a negative count, some of them perhaps again."""
+    """Return up to `count` distinct random positions, or for a negative count that many with repetitions."""
     size = len(tree)
     if count < 0:
         if -count > MOST_DRAWN:
@@ -158,7 +163,7 @@ def drawn(ctx: CommandContext, tree: Tree | Visible, count: int) -> list[int]:
         return [ctx.random_word() % size for _ in range(-count)]
     if count >= size:
         return list(range(size))
-    if 3 * count > size:  # Floyd's way would meet the same ones too often.
+    if 3 * count > size:  # Rejection sampling would collide too often, so shuffle instead.
         order = list(range(size))
         for place in range(count):
             other = place + ctx.random_word() % (size - place)
@@ -173,11 +178,11 @@ def drawn(ctx: CommandContext, tree: Tree | Visible, count: int) -> list[int]:
 _NUMBER = re.compile(rb"[+-]?(?:(?:\d+\.?\d*|\.\d+)(?:e[+-]?\d+)?|inf(?:inity)?)", re.IGNORECASE)
 MOST_DIGITS = 4096
 EXACT_DIGITS = 16
-"""Fewer are always a number without a fraction."""
+"""Digit strings shorter than this skip the regular expression and are exact as doubles."""
 
 
 def decimal(text: bytes, wrong: bytes = b"ERR value is not a valid float") -> float:
-    """A number with 64 bits, as C reads it."""
+    """Parse a double as C's strtod does, or raise `CommandError` with `error_text`. NaN is invalid."""
     if text.isdigit() and len(text) < EXACT_DIGITS:
         return float(text)
     if len(text) > MOST_DIGITS or _NUMBER.fullmatch(text) is None:
@@ -186,11 +191,11 @@ def decimal(text: bytes, wrong: bytes = b"ERR value is not a valid float") -> fl
 
 
 EXACT = 1 << 62
-"""Whole numbers up to here are written as such."""
+"""Integral doubles up to this magnitude are formatted as integers."""
 
 
 def text_of(number: float) -> bytes:
-    """A number as Redis writes it: with the fewest digits that tell it from all others."""
+    """Format a double as Redis does, with the fewest digits that round-trip."""
     if number in (float("inf"), float("-inf")):
         return b"inf" if number > 0 else b"-inf"
     if number == int(number) and abs(number) <= EXACT:
@@ -216,7 +221,7 @@ def text_of(number: float) -> bytes:
 
 
 def counted(args: list[bytes], at: int) -> tuple[list[bytes], list[bytes]]:
-    """(keys, what follows them) behind an argument that says how many there are."""
+    """Return the keys that follow the numkeys argument at index `at`, and the arguments after them."""
     number = positive(args[at], b"ERR numkeys should be greater than 0", least=1)
     if number > len(args) - at - 1:
         raise CommandError(b"ERR Number of keys can't be greater than number of args")
@@ -224,5 +229,5 @@ def counted(args: list[bytes], at: int) -> tuple[list[bytes], list[bytes]]:
 
 
 def first(found: Iterable[bytes], count: int) -> list[bytes]:
-    """So many of them, 0 for all."""
+    """Return the first `count` items, or all of them if `count` is 0."""
     return list(islice(found, count or None))

@@ -1,4 +1,4 @@
-"""Commands that have single fields of a hash expire. As with keys the time stamped into the log decides."""
+"""TTL commands for hash fields. As for keys, the log's timestamps decide expiry."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from comity.store.values.field_ttl import deadline_of, set_deadline
 from comity.store.values.value import HASH
 
 NO_FIELD, NO_EXPIRY, NOT_MET, DONE, GONE = -2, -1, 0, 1, 2
-"""What is said of each field."""
+"""The per-field result codes in replies."""
 
 _CONDITIONS = (b"NX", b"XX", b"GT", b"LT")
 
 
 def _fields(args: list[bytes], at: int) -> list[bytes]:
-    """The fields that FIELDS and their number announce."""
+    """Parse `FIELDS numfields field...` at index `at`, and return the fields."""
     if at + 1 >= len(args) or args[at].upper() != b"FIELDS":
         raise CommandError(b"ERR Mandatory argument FIELDS is missing or not at the right position")
     count = integer(args[at + 1])
@@ -31,7 +31,10 @@ def _fields(args: list[bytes], at: int) -> list[bytes]:
 
 
 def _holds(condition: bytes, now: int, wanted: int) -> bool:
-    """Whether a field may expire at that time instead. One that never expires does so later than all."""
+    """Return True if an NX, XX, GT or LT condition allows changing a field's expiry from `now` to `wanted`.
+
+    A field without a TTL (0) counts as expiring later than any time.
+    """
     return {
         b"": True,
         b"NX": not now,
@@ -72,27 +75,27 @@ def _expire(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) 
 
 
 def hexpire(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Expire in some seconds."""
+    """HEXPIRE: set the time to live of fields, in seconds."""
     return _expire(ctx, args, ctx.now_ms, 1000)
 
 
 def hpexpire(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Expire in some milliseconds."""
+    """HPEXPIRE: set the time to live of fields, in milliseconds."""
     return _expire(ctx, args, ctx.now_ms, 1)
 
 
 def hexpireat(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Expire at a unix time in seconds."""
+    """HEXPIREAT: set the expiration time of fields, in Unix seconds."""
     return _expire(ctx, args, 0, 1000)
 
 
 def hpexpireat(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Expire at a unix time in milliseconds."""
+    """HPEXPIREAT: set the expiration time of fields, in Unix milliseconds."""
     return _expire(ctx, args, 0, 1)
 
 
 def hpersist(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Never expire."""
+    """HPERSIST: remove the expiration time of fields."""
     fields = _fields(args, 2)
     if ctx.value(args[1], HASH) is None:
         return array([number(NO_FIELD)] * len(fields))
@@ -127,22 +130,22 @@ def _times(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) -
 
 
 def httl(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Seconds left, rounded."""
+    """HTTL: return the time to live of fields, in seconds."""
     return _times(ctx, args, ctx.now_ms, 1000)
 
 
 def hpttl(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Milliseconds left."""
+    """HPTTL: return the time to live of fields, in milliseconds."""
     return _times(ctx, args, ctx.now_ms, 1)
 
 
 def hexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """When, in unix seconds, rounded."""
+    """HEXPIRETIME: return the expiration time of fields, in Unix seconds."""
     return _times(ctx, args, 0, 1000)
 
 
 def hpexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """When, in unix milliseconds."""
+    """HPEXPIRETIME: return the expiration time of fields, in Unix milliseconds."""
     return _times(ctx, args, 0, 1)
 
 

@@ -1,7 +1,7 @@
-"""Places on earth: sorted sets, whose scores are 26 bits of longitude and of latitude, one after the other.
+"""Geospatial indexes: sorted sets whose scores interleave 26 bits each of longitude and latitude.
 
-What is near has mostly the same highest bits, so a search looks at few ranges of scores: the cells that a box
-around its area touches.
+Nearby points mostly share their high bits, so a search scans only a few score ranges: the geohash cells that
+overlap the area's bounding box.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from comity.store.values.tree import Tree
 STEPS = 26
 LONGITUDE = (-180.0, 180.0)
 LATITUDE = (-85.05112878, 85.05112878)
-"""What the projection can show."""
+"""The latitude range of the Web Mercator projection."""
 EARTH_M = 6372797.560856
-"""Its radius, as Redis has it."""
+"""The Earth's radius in metres, as Redis defines it."""
 UNITS = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 ALPHABET = b"0123456789bcdefghjkmnpqrstuvwxyz"
 
 
 def _spread(number: int) -> int:
-    """The bits of a number, each with a clear one before it."""
+    """Spread the bits of a number to the even bit positions."""
     for shift, mask in (
         (16, 0x0000FFFF0000FFFF), (8, 0x00FF00FF00FF00FF), (4, 0x0F0F0F0F0F0F0F0F),
         (2, 0x3333333333333333), (1, 0x5555555555555555),
@@ -44,7 +44,7 @@ def _spread(number: int) -> int:
 
 
 def _gathered(number: int) -> int:
-    """The inverse."""
+    """Collect the even bits of a number, reversing `_spread`."""
     number &= 0x5555555555555555
     for shift, mask in (
         (1, 0x3333333333333333), (2, 0x0F0F0F0F0F0F0F0F), (4, 0x00FF00FF00FF00FF),
@@ -60,12 +60,12 @@ def _step(value: float, limits: tuple[float, float], steps: int) -> int:
 
 
 def encoded(longitude: float, latitude: float, limits: tuple[float, float] = LATITUDE) -> int:
-    """The score of a place."""
+    """Return the 52-bit geohash score of a position."""
     return _spread(_step(latitude, limits, STEPS)) | _spread(_step(longitude, LONGITUDE, STEPS)) << 1
 
 
 def decoded(score: float) -> tuple[float, float]:
-    """(longitude, latitude) of the middle of what has that score."""
+    """Return the (longitude, latitude) at the centre of a score's geohash cell."""
     bits = int(score)
     found = []
     for part, (low, high) in ((_gathered(bits >> 1), LONGITUDE), (_gathered(bits), LATITUDE)):
@@ -77,7 +77,7 @@ def decoded(score: float) -> tuple[float, float]:
 
 
 def distance(one: tuple[float, float], other: tuple[float, float]) -> float:
-    """Metres between two places, along the ground."""
+    """Return the great-circle distance between two positions, in metres."""
     (lon1, lat1), (lon2, lat2) = ((math.radians(lon), math.radians(lat)) for lon, lat in (one, other))
     v = math.sin((lon2 - lon1) / 2)
     if v == 0.0:
@@ -100,12 +100,12 @@ def _unit(word: bytes) -> float:
 
 
 def geoadd(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add places, or move them."""
+    """GEOADD: add or update members of a geospatial index."""
     return zadd(ctx, as_scores(args))
 
 
 def as_scores(args: list[bytes]) -> list[bytes]:
-    """The ZADD that a GEOADD is."""
+    """Rewrite the arguments of GEOADD as the equivalent ZADD."""
     at = 2
     while at < len(args) and args[at].upper() in (b"NX", b"XX", b"CH"):
         at += 1
@@ -126,33 +126,33 @@ def _places(ctx: CommandContext, args: list[bytes]) -> list[float | None]:
 
 
 def geopos(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Where members are."""
+    """GEOPOS: return the coordinates of members."""
     return array(
         [ctx.null_array if score is None else _pair(ctx, decoded(score)) for score in _places(ctx, args)]
     )
 
 
 def _pair(ctx: CommandContext, place: tuple[float, float]) -> bytes:
-    """Both with as many digits as say something."""
+    """Encode a position as a reply, with up to 17 decimals and no trailing zeros."""
     texts = [(b"%.17f" % part).rstrip(b"0").rstrip(b".") for part in place]
     return array([b",%b\r\n" % text if ctx.protocol == 3 else bulk(text) for text in texts])
 
 
 def geohash(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Where members are, as texts that others know too."""
+    """GEOHASH: return the geohashes of members."""
     replies = []
     for score in _places(ctx, args):
         if score is None:
             replies.append(ctx.null)
             continue
-        bits = encoded(*decoded(score), limits=(-90.0, 90.0))  # Others divide all of the earth.
+        bits = encoded(*decoded(score), limits=(-90.0, 90.0))  # Standard geohashes span all latitudes.
         text = bytes(ALPHABET[bits >> 2 * STEPS - 5 * (place + 1) & 31] for place in range(10)) + b"0"
         replies.append(bulk(text))
     return array(replies)
 
 
 def geodist(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How far two members are from each other."""
+    """GEODIST: return the distance between two members."""
     if len(args) > 5:
         raise syntax_error()
     unit = _unit(args[4]) if len(args) == 5 else 1.0
@@ -166,7 +166,7 @@ def geodist(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 class _Area(NamedTuple):
-    """Around a place: a circle, or a box, in metres."""
+    """A circular or rectangular search area, with sizes in metres."""
 
     middle: tuple[float, float]
     radius: float
@@ -174,7 +174,7 @@ class _Area(NamedTuple):
     height: float = 0.0
 
     def distance(self, place: tuple[float, float]) -> float | None:
-        """How far a place is from the middle; None where it is outside."""
+        """Return the distance of a position from the centre, or None if it is outside the area."""
         away = distance(self.middle, place)
         if not self.width:
             return away if away <= self.radius else None
@@ -190,7 +190,7 @@ class _Found(NamedTuple):
 
 
 def _cells(area: _Area) -> list[tuple[int, int]]:
-    """Ranges of scores in which all of the area lies."""
+    """Return the score ranges of the geohash cells that cover an area."""
     north_south = math.degrees(area.radius / EARTH_M)
     low = max(LATITUDE[0], area.middle[1] - north_south)
     high = min(LATITUDE[1], area.middle[1] + north_south)
@@ -212,7 +212,7 @@ def _cells(area: _Area) -> list[tuple[int, int]]:
 
 
 def _search(ctx: CommandContext, order: Tree, area: _Area, most: int) -> list[_Found]:
-    """Those within an area; only so many, if they need not be the nearest."""
+    """Return the members within an area, in score order, stopping after `limit` unless that is 0."""
     found: list[_Found] = []
     cells = [tuple(order.rank(sortable(float(end))) for end in ends) for ends in _cells(area)]
     ctx.visit(sum(max(0, stop - start) for start, stop in cells))
@@ -229,7 +229,7 @@ def _search(ctx: CommandContext, order: Tree, area: _Area, most: int) -> list[_F
 
 
 class _Options:
-    """What a search was asked."""
+    """The parsed options of a geospatial search."""
 
     def __init__(self, order: Tree | None, members: Tree | None) -> None:
         self.order, self.members = order, members
@@ -242,7 +242,7 @@ class _Options:
         self.stores_distance = False
 
     def member(self, name: bytes) -> None:
-        """Around a member."""
+        """Centre the search on the member `name`."""
         score = None if self.members is None else self.members.get(member_place(name))
         if score is None and self.members is not None:
             raise CommandError(b"ERR member %b does not exist" % name)
@@ -251,7 +251,9 @@ class _Options:
         self.middle = (0.0, 0.0) if score is None else decoded(score)
 
     def read(self, words: list[bytes], stores: bool, old: bool) -> None:
-        """All that follows the key, or what the old forms have before."""
+        """Parse the trailing options. `old` selects the GEORADIUS syntax, and `stores` that of
+        GEOSEARCHSTORE.
+        """
         words = words[::-1]  # noqa: FURB187 - the arguments stay as they are
         while words:
             name = words.pop().upper()
@@ -291,7 +293,7 @@ class _Options:
                 raise syntax_error()
 
     def found(self, ctx: CommandContext) -> list[_Found]:
-        """Those that are meant, in the order that was asked for."""
+        """Run the search, and return the matches in the requested order and number."""
         assert self.middle is not None
         if self.order is None:
             return []
@@ -355,13 +357,13 @@ def _asked(ctx: CommandContext, args: list[bytes], key: int) -> _Options:
 
 
 def geosearch(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Members within an area."""
+    """GEOSEARCH: list the members within an area."""
     options = _asked(ctx, args, 1)
     return _reply(ctx, options, options.found(ctx))
 
 
 def geosearchstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Keep the members within an area."""
+    """GEOSEARCHSTORE: store the members within an area."""
     return _keep(ctx, _asked(ctx, args, 2), args[1])
 
 
@@ -375,7 +377,7 @@ def _old(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes:
         options.member(args[2])
     else:
         options.middle = _place(args[2], args[3])
-    if trees is not None or not by_member:  # Else Redis does not look at them.
+    if trees is not None or not by_member:  # Redis does not parse the radius in the remaining case.
         options.radius = _length(args[at], b"ERR need numeric radius", b"ERR radius cannot be negative")
         options.unit = _unit(args[at + 1])
     options.read(args[at + 2 :], stores=False, old=not args[0].upper().endswith(b"_RO"))
@@ -387,12 +389,12 @@ def _old(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes:
 
 
 def georadius(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Members around a place."""
+    """GEORADIUS and GEORADIUS_RO: deprecated form of GEOSEARCH."""
     return _old(ctx, args, by_member=False)
 
 
 def georadiusbymember(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Members around one of them."""
+    """GEORADIUSBYMEMBER and GEORADIUSBYMEMBER_RO: deprecated form of GEOSEARCH with FROMMEMBER."""
     return _old(ctx, args, by_member=True)
 
 

@@ -1,4 +1,4 @@
-"""Hashes: one tree, from fields, by hash, to their values."""
+"""Hashes: a B-tree from each field, in hash order, to its value."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _field(ctx: CommandContext, args: list[bytes]) -> bytes | None:
 
 
 def hset(ctx: CommandContext, args: list[bytes], keeps: bool = False) -> bytes:
-    """Set fields, which then never expire, unless that is kept; how many are new."""
+    """HSET: set fields and return how many are new. This clears their TTLs unless `keep_ttl` is set."""
     if len(args) % 2:
         raise arity_error(args[0])
     value = ctx.change(args[1], HASH)
@@ -51,13 +51,13 @@ def hset(ctx: CommandContext, args: list[bytes], keeps: bool = False) -> bytes:
 
 
 def hmset(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Set fields."""
+    """HMSET: deprecated form of HSET."""
     hset(ctx, args)
     return OK
 
 
 def hsetnx(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Set a field that is not there."""
+    """HSETNX: set a hash field if it does not exist."""
     if _field(ctx, args) is not None:
         return ZERO
     hset(ctx, args)
@@ -65,20 +65,20 @@ def hsetnx(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def hget(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The value of a field."""
+    """HGET: return the value of a field."""
     found = _field(ctx, args)
     return ctx.null if found is None else bulk(found)
 
 
 def hmget(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The values of several fields."""
+    """HMGET: return the values of several fields."""
     tree = _tree(ctx, args[1])
     found = (None if tree is None else tree.get(place_of(field)) for field in args[2:])
     return gathered(ctx, len(args) - 2, (ctx.null if each is None else bulk(each) for each in found))
 
 
 def hdel(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Remove fields; how many were there."""
+    """HDEL: remove fields of a hash."""
     if ctx.value(args[1], HASH) is None:
         return ZERO
     value = ctx.change(args[1], HASH)
@@ -93,18 +93,18 @@ def hdel(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def hlen(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many fields there are."""
+    """HLEN: count the fields of a hash."""
     tree = _tree(ctx, args[1])
     return ZERO if tree is None else number(len(tree))
 
 
 def hexists(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Whether there is a field."""
+    """HEXISTS: check whether a hash field exists."""
     return ZERO if _field(ctx, args) is None else ONE
 
 
 def hstrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The length of the value of a field."""
+    """HSTRLEN: return the length of the value of a field."""
     return number(len(_field(ctx, args) or b""))
 
 
@@ -119,19 +119,19 @@ def _pairs(tree: Tree | Visible | None) -> Iterator[list[bytes]]:
 
 
 def hkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """All fields."""
+    """HKEYS: list the fields of a hash."""
     tree = _tree(ctx, args[1])
     return strings(ctx, 0 if tree is None else len(tree), _fields(tree))
 
 
 def hvals(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """All values."""
+    """HVALS: list the values of a hash."""
     tree = _tree(ctx, args[1])
     return b"*0\r\n" if tree is None else strings(ctx, len(tree), (values for _, values in tree.spans()))
 
 
 def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """All fields and values."""
+    """HGETALL: list the fields of a hash with their values."""
     tree = _tree(ctx, args[1])
     count = 0 if tree is None else len(tree)
     return (
@@ -142,7 +142,7 @@ def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def hincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add to the number in a field."""
+    """HINCRBY: increment the integer in a hash field."""
     amount = integer(args[3])
     try:
         total = integer(_field(ctx, args) or b"0") + amount
@@ -159,7 +159,7 @@ def hincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def hincrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add to the decimal number in a field."""
+    """HINCRBYFLOAT: increment the floating-point number in a hash field."""
     check_finite(args[3])
     text = sum_of(_field(ctx, args) or b"0", args[3], b"ERR hash value is not a float")
     hset(ctx, [*args[:3], text], keeps=True)
@@ -167,7 +167,7 @@ def hincrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def hrandfield(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Fields at random, with their values if wanted."""
+    """HRANDFIELD: return random fields of a hash."""
     valued = len(args) == 4 and args[3].upper() == b"WITHVALUES"
     if len(args) > 4 or (len(args) == 4 and not valued):
         raise syntax_error()
@@ -188,7 +188,7 @@ def hrandfield(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def hscan(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Some fields from a cursor on, and the next cursor."""
+    """HSCAN: iterate over the fields of a hash."""
     following, found, valued = scanned(ctx, args, _tree(ctx, args[1]))
     encoded = [
         bulk(each) for pair in found for each in (pair if valued else pair[:1]) if isinstance(each, bytes)

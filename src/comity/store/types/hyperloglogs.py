@@ -1,7 +1,7 @@
-"""HyperLogLogs: strings in Redis's own form, which tell about how many different things were added.
+"""HyperLogLogs: cardinality estimators stored as strings in Redis's format.
 
-Of the hash of each thing 14 bits choose a register, and the rest tell how seldom such a hash is; the register
-keeps the greatest. Registers of six bits lie side by side, the first one lowest. Estimation after Otmar Ertl,
+14 bits of an element's hash select a register, which keeps the longest run of trailing zeros (plus one) seen
+in the other bits. The 6-bit registers are packed from the lowest bit up. The estimator follows Otmar Ertl,
 "New cardinality estimation algorithms for HyperLogLog sketches", 2017.
 """
 
@@ -22,12 +22,12 @@ INDEX_BITS = 14
 REGISTERS = 1 << INDEX_BITS
 MOST = 64 - INDEX_BITS + 1
 ESTIMATED = 32
-"""To read so many registers takes about as long as to look at a key."""
+"""Reading this many registers is charged as scanning one key."""
 HEADER_BYTES = 16
 BYTES = HEADER_BYTES + REGISTERS * 6 // 8
 DENSE, SPARSE = 0, 1
 UNKNOWN = b"\0" * 7 + b"\x80"
-"""In place of a count that was kept: the highest bit says that it is not up to date."""
+"""The header's cached cardinality, with the highest bit set to mark it as stale."""
 
 SEED = 0xADC83B19
 _MULTIPLIER = 0xC6A4A7935BD1E995
@@ -38,7 +38,7 @@ BROKEN = b"INVALIDOBJ Corrupted HLL object detected"
 
 
 def murmur(data: bytes) -> int:
-    """MurmurHash64A of Austin Appleby, with Redis's seed."""
+    """Return Austin Appleby's MurmurHash64A of `data`, with Redis's seed."""
     size = len(data)
     found = SEED ^ (size * _MULTIPLIER & _WORD)
     whole = size & ~7
@@ -53,14 +53,14 @@ def murmur(data: bytes) -> int:
 
 
 def place_of(element: bytes) -> tuple[int, int]:
-    """(register, what it should hold at least) of an element."""
+    """Return an element's register index and its rank, the minimum value for that register."""
     found = murmur(element)
     rest = found >> INDEX_BITS | 1 << 64 - INDEX_BITS
     return found & REGISTERS - 1, (rest & -rest).bit_length()
 
 
 def _held(ctx: CommandContext, key: bytes) -> bytes | None:
-    """What a key holds, if it is one of these; None where there is none."""
+    """Return the HyperLogLog at a key, or None if it is missing. Raise WRONGTYPE for any other value."""
     data = ctx.get(key)
     if data is None:
         return None
@@ -72,7 +72,7 @@ def _held(ctx: CommandContext, key: bytes) -> bytes | None:
 
 
 def _registers(data: bytes) -> bytearray:
-    """The registers, a byte each."""
+    """Decode a dense or sparse HyperLogLog into one byte per register."""
     registers = _unpacked(data) if data[4] == DENSE else _expanded(data)
     if registers.translate(None, _POSSIBLE):
         raise CommandError(BROKEN)
@@ -80,9 +80,9 @@ def _registers(data: bytes) -> bytearray:
 
 
 _POSSIBLE = bytes(range(MOST + 1))
-"""What a register may hold."""
+"""All valid register values."""
 
-# Base 64 is six bits a letter, the highest first.
+# Base64 also has six bits per symbol, so its fast codec unpacks the registers if the bytes are reversed.
 _ALPHABET = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
 _LETTER_OF = _ALPHABET.ljust(256, b"A")
 _VALUE_OF = bytes(max(0, _ALPHABET.find(letter)) for letter in range(256))
@@ -93,7 +93,7 @@ def _unpacked(data: bytes) -> bytearray:
 
 
 def _expanded(data: bytes) -> bytearray:
-    """Redis's form for few elements: runs of registers."""
+    """Decode Redis's sparse, run-length encoding into one byte per register."""
     found = bytearray()
     at = HEADER_BYTES
     while at < len(data):
@@ -119,7 +119,7 @@ def _packed(registers: bytearray) -> bytes:
 
 
 def estimate(registers: bytearray) -> int:
-    """About how many different elements made these."""
+    """Return the estimated cardinality for the given registers."""
     histogram = [0] * (MOST + 1)
     left = REGISTERS
     for value in range(MOST + 1):
@@ -159,7 +159,7 @@ def _sigma(share: float) -> float:
 
 
 def pfadd(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add elements; whether that changes the estimate."""
+    """PFADD: add elements to a HyperLogLog."""
     data = _held(ctx, args[1])
     if data is not None and data[4] == DENSE:
         return _add_to_dense(ctx, args[1], data, args[2:])
@@ -176,7 +176,7 @@ def pfadd(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _add_to_dense(ctx: CommandContext, key: bytes, data: bytes, elements: list[bytes]) -> bytes:
-    """Change the registers where they lie, for there are many and few of them change."""
+    """Run PFADD on the packed registers, which is cheaper than unpacking all of them to change a few."""
     found = bytearray(data)
     changed = False
     for element in elements:
@@ -208,12 +208,12 @@ def _merged(ctx: CommandContext, keys: list[bytes]) -> bytearray:
 
 
 def pfcount(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """About how many different elements were added to any of these."""
+    """PFCOUNT: estimate the number of distinct elements."""
     return number(estimate(_merged(ctx, args[1:])))
 
 
 def pfmerge(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Keep what was added to any of these."""
+    """PFMERGE: store the union of HyperLogLogs."""
     _keep(ctx, args[1], _packed(_merged(ctx, args[1:])))
     return OK
 

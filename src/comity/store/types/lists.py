@@ -1,4 +1,4 @@
-"""Lists: one tree without keys; an element is found by its position."""
+"""Lists: a counted B-tree without keys, whose elements are addressed by position."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NOT_POSITIVE = b"ERR value is out of range, must be positive"
 
 
 def held(ctx: CommandContext, key: bytes) -> Tree | None:
-    """The elements of a list, to be read; None where there is none."""
+    """Return the tree of a list for reading, or None if the key does not exist."""
     value = ctx.value(key, LIST)
     return None if value is None else value.trees[0]
 
@@ -42,27 +42,27 @@ def _push(ctx: CommandContext, key: bytes, elements: list[bytes], left: bool) ->
 
 
 def lpush(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Put elements before the first one, each before the one given before it."""
+    """LPUSH: prepend elements to a list."""
     return _push(ctx, args[1], args[2:], left=True)
 
 
 def rpush(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Put elements behind the last one."""
+    """RPUSH: append elements to a list."""
     return _push(ctx, args[1], args[2:], left=False)
 
 
 def lpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The same as LPUSH, of a list that is there."""
+    """LPUSHX: prepend elements to a list if it exists."""
     return ZERO if held(ctx, args[1]) is None else lpush(ctx, args)
 
 
 def rpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The same as RPUSH, of a list that is there."""
+    """RPUSHX: append elements to a list if it exists."""
     return ZERO if held(ctx, args[1]) is None else rpush(ctx, args)
 
 
 def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
-    """Take so many elements from an end, the outermost first."""
+    """Remove and return up to `count` elements from one end of a list, outermost first."""
     value = ctx.change(key, LIST)
     tree = value.trees[0]
     if count == 1:
@@ -92,23 +92,23 @@ def _popped(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
 
 
 def lpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take the first elements out."""
+    """LPOP: remove and return the first elements of a list."""
     return _popped(ctx, args, left=True)
 
 
 def rpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take the last elements out."""
+    """RPOP: remove and return the last elements of a list."""
     return _popped(ctx, args, left=False)
 
 
 def llen(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many elements there are."""
+    """LLEN: count the elements of a list."""
     tree = held(ctx, args[1])
     return ZERO if tree is None else number(len(tree))
 
 
 def lindex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The element at a position; a negative one counts from the end."""
+    """LINDEX: return the element at a position."""
     tree = held(ctx, args[1])
     if tree is None:
         return ctx.null
@@ -118,7 +118,7 @@ def lindex(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def lset(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Replace the element at a position."""
+    """LSET: replace the element at a position."""
     if held(ctx, args[1]) is None:
         raise CommandError(NO_SUCH_KEY)
     place = integer(args[2])
@@ -133,14 +133,14 @@ def lset(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def window(size: int, start: int, end: int) -> tuple[int, int]:
-    """The positions from start up to stop that Redis means by a first and a last one."""
+    """Convert Redis's inclusive and possibly negative indexes to a range [start, stop) within `size`."""
     start = max(0, start + size if start < 0 else start)
     end = min(size - 1, end + size if end < 0 else end)
     return (start, end + 1) if start <= end else (0, 0)
 
 
 def lrange(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The elements between two positions."""
+    """LRANGE: list the elements between two positions."""
     start, end = integer(args[2]), integer(args[3])
     tree = held(ctx, args[1])
     if tree is None:
@@ -150,7 +150,7 @@ def lrange(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def ltrim(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Remove what is not between two positions."""
+    """LTRIM: trim a list to a range."""
     start, end = integer(args[2]), integer(args[3])
     if held(ctx, args[1]) is None:
         return OK
@@ -212,8 +212,7 @@ def _places(tree: Tree, element: bytes, backwards: bool) -> list[int]:
 
 
 def lrem(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Remove elements that are equal to one: so many from the left, or with a negative count from the
-    right."""
+    """LREM: remove the elements that equal a value."""
     count = integer(args[2])
     tree = held(ctx, args[1])
     if tree is None:
@@ -228,7 +227,7 @@ def lrem(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def linsert(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Put an element before or behind another."""
+    """LINSERT: insert an element before or after another."""
     where = args[2].upper()
     if where not in (b"BEFORE", b"AFTER"):
         raise syntax_error()
@@ -245,7 +244,7 @@ def linsert(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def lpos(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Where an element is."""
+    """LPOS: return the index of matching elements."""
     given = {b"RANK": 1, b"COUNT": 1, b"MAXLEN": 0}
     several = False
     for at in range(3, len(args), 2):
@@ -287,24 +286,24 @@ def _side(word: bytes) -> bool:
 def _move(ctx: CommandContext, source: bytes, target: bytes, taken_left: bool, put_left: bool) -> bytes:
     if held(ctx, source) is None:
         return ctx.null
-    held(ctx, target)  # Of another type nothing is done.
+    held(ctx, target)  # Raise WRONGTYPE before anything is popped.
     (element,) = pop(ctx, source, 1, taken_left)
     _push(ctx, target, [element], put_left)
     return bulk(element)
 
 
 def lmove(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Move an element from an end of a list to an end of another."""
+    """LMOVE: pop an element from one list and push it to another."""
     return _move(ctx, args[1], args[2], _side(args[3]), _side(args[4]))
 
 
 def rpoplpush(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Move the last element of a list to the beginning of another."""
+    """RPOPLPUSH: move the last element of a list to the beginning of another."""
     return _move(ctx, args[1], args[2], taken_left=False, put_left=True)
 
 
 def popped_count(options: list[bytes]) -> int:
-    """The COUNT that LMPOP and ZMPOP may have at their end."""
+    """Parse the optional trailing COUNT of LMPOP and ZMPOP."""
     if not options:
         return 1
     if len(options) != 2 or options[0].upper() != b"COUNT":
@@ -313,7 +312,7 @@ def popped_count(options: list[bytes]) -> int:
 
 
 def lmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take elements out of the first list that is there."""
+    """LMPOP: pop elements from the first non-empty list."""
     keys, rest = counted(args, 1)
     if not rest:
         raise syntax_error()

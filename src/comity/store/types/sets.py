@@ -1,4 +1,4 @@
-"""Sets: one tree, of which the keys are the members, by hash."""
+"""Sets: a B-tree whose keys are the members, in hash order."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ MANY = 1000
 
 
 def _members(tree: Tree) -> Iterator[list[bytes]]:
-    """A leaf's members at a time."""
+    """Yield the members of a set, one leaf at a time."""
     for keys, _ in tree.spans():
         yield [key[HASH_BYTES:] for key in keys]
 
@@ -50,7 +50,7 @@ def _tree(ctx: CommandContext, key: bytes) -> Tree | None:
 
 
 def sadd(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add members; how many are new."""
+    """SADD: add members to a set."""
     value = ctx.change(args[1], SET)
     tree = value.trees[0]
     before = len(tree)
@@ -63,7 +63,7 @@ def sadd(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def srem(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Remove members; how many were there."""
+    """SREM: remove members from a set."""
     if ctx.value(args[1], SET) is None:
         return ZERO
     value = ctx.change(args[1], SET)
@@ -74,19 +74,19 @@ def srem(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def scard(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many members there are."""
+    """SCARD: count the members of a set."""
     tree = _tree(ctx, args[1])
     return ZERO if tree is None else number(len(tree))
 
 
 def sismember(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Whether something is a member."""
+    """SISMEMBER: check whether a value is a member of a set."""
     tree = _tree(ctx, args[1])
     return ONE if tree is not None and place_of(args[2]) in tree else ZERO
 
 
 def smismember(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Whether each of these is a member."""
+    """SMISMEMBER: check whether each value is a member of a set."""
     tree = _tree(ctx, args[1])
     return array([ONE if tree is not None and place_of(each) in tree else ZERO for each in args[2:]])
 
@@ -96,7 +96,7 @@ def _head(ctx: CommandContext) -> bytes:
 
 
 def smembers(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """All members."""
+    """SMEMBERS: list all members of a set."""
     tree = _tree(ctx, args[1])
     return (
         strings(ctx, 0, (), _head(ctx))
@@ -106,7 +106,7 @@ def smembers(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def srandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Members at random."""
+    """SRANDMEMBER: return random members of a set."""
     if len(args) > 3:
         raise syntax_error()
     count = integer(args[2]) if len(args) == 3 else 1
@@ -122,7 +122,7 @@ def srandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Remove members at random and reply with them."""
+    """SPOP: remove and return random members of a set."""
     if len(args) > 3:
         raise syntax_error()
     count = 1
@@ -145,7 +145,7 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _popped(ctx: CommandContext, key: bytes, tree: Tree, places: Sequence[int]) -> bytes:
-    """Remove so many that what is left is written again in less time."""
+    """Pop many members by rebuilding the set from the rest, which is faster than removing each."""
     ctx.visit(len(tree))
     members, gone = tree.span_keys(), set(places)
     hand_out(ctx, [members[place] for place in places])
@@ -160,11 +160,11 @@ def _popped(ctx: CommandContext, key: bytes, tree: Tree, places: Sequence[int]) 
 
 
 def smove(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Move a member from one set to another."""
+    """SMOVE: move a member from one set to another."""
     source, member = _tree(ctx, args[1]), place_of(args[3])
     if source is None:
         return ZERO
-    target = _tree(ctx, args[2])  # Of another type nothing is done.
+    target = _tree(ctx, args[2])  # Raises WRONGTYPE before anything is changed.
     if member not in source:
         return ZERO
     if args[1] != args[2]:
@@ -203,44 +203,44 @@ def _store(ctx: CommandContext, args: list[bytes], operation: Operation) -> byte
 
 
 def sunion(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The members of any of the sets."""
+    """SUNION: return the union of sets."""
     return _combine(ctx, args, union)
 
 
 def sinter(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The members of all of the sets."""
+    """SINTER: return the intersection of sets."""
     return _combine(ctx, args, intersection)
 
 
 def sdiff(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The members of the first set that are in none of the others."""
+    """SDIFF: return the difference of sets."""
     return _combine(ctx, args, difference)
 
 
 def sunionstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Keep the members of any of the sets; how many."""
+    """SUNIONSTORE: store the union of sets."""
     return _store(ctx, args, union)
 
 
 def sinterstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Keep the members of all of the sets; how many."""
+    """SINTERSTORE: store the intersection of sets."""
     return _store(ctx, args, intersection)
 
 
 def sdiffstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Keep the members of the first set that are in none of the others; how many."""
+    """SDIFFSTORE: store the difference of sets."""
     return _store(ctx, args, difference)
 
 
 def sintercard(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many members are in all of the sets, counted up to a limit."""
+    """SINTERCARD: count the members of the intersection of sets."""
     keys, options = counted(args, 1)
     limit = limit_of(options)
     return number(intersection_size(ctx, _trees(ctx, keys), limit))
 
 
 def limit_of(options: list[bytes]) -> int:
-    """The LIMIT that the options say, 0 for none."""
+    """Parse the LIMIT option of SINTERCARD or ZINTERCARD. 0 means no limit."""
     limit = 0
     for at in range(0, len(options), 2):
         if options[at].upper() != b"LIMIT" or at + 1 == len(options):
@@ -250,7 +250,7 @@ def limit_of(options: list[bytes]) -> int:
 
 
 def sscan(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Some members from a cursor on, and the next cursor."""
+    """SSCAN: iterate over the members of a set."""
     following, found, _ = scanned(ctx, args, _tree(ctx, args[1]))
     return array([bulk(b"%d" % following), array([bulk(member) for member, _ in found])])
 

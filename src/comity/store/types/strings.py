@@ -1,4 +1,4 @@
-"""Strings: GET, SET and their kin."""
+"""String commands: GET, SET, the counters and their variants."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ OVERFLOW = b"ERR increment or decrement would overflow"
 
 
 def get(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The value of a key."""
+    """GET: return the value of a key."""
     data = ctx.get(args[1])
     return ctx.null if data is None else bulk(data)
 
 
 def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Set a key, with conditions, a time to live, and the old value if wanted."""
+    """SET: set the value of a key, with an optional condition and time to live."""
     if len(args) == 3:
         ctx.put(args[1], args[2])
         return OK
@@ -98,7 +98,7 @@ _EXPIRY_OPTIONS = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
 
 
 def expiry_time(ctx: CommandContext, name: bytes, option: bytes, text: bytes) -> int:
-    """The time in unix milliseconds that EX, PX, EXAT or PXAT with this argument means."""
+    """Convert an EX, PX, EXAT or PXAT option and its argument to an expiry time in Unix milliseconds."""
     time = integer(text)
     if time <= 0:
         raise expiry_error(name)
@@ -112,7 +112,7 @@ def expiry_time(ctx: CommandContext, name: bytes, option: bytes, text: bytes) ->
 
 
 def setnx(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Set a key that does not exist."""
+    """SETNX: set a key to a value if the key does not exist."""
     if ctx.cell(args[1]) is not None:
         return ZERO
     ctx.put(args[1], args[2])
@@ -120,26 +120,28 @@ def setnx(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def setex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Set a key with a time to live in seconds."""
+    """SETEX: set a value and its time to live in seconds."""
     ctx.put(args[1], args[3], expiry_time(ctx, b"setex", b"EX", args[2]))
     return OK
 
 
 def psetex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Set a key with a time to live in milliseconds."""
+    """PSETEX: set a value and its time to live in milliseconds."""
     ctx.put(args[1], args[3], expiry_time(ctx, b"psetex", b"PX", args[2]))
     return OK
 
 
 def getset(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Set a key and reply with its old value."""
+    """GETSET: set the value of a key and return the old value."""
     reply = _hand_out(ctx, args[1])
     ctx.put(args[1], args[2])
     return reply
 
 
 def _hand_out(ctx: CommandContext, key: bytes) -> bytes:
-    """The value of a key that is about to be lost or changed, or the error that keeps it from that."""
+    """Return a key's value as a reply, and charge for its size. Call before the write, because it
+    may raise.
+    """
     data = ctx.get(key)
     if data is None:
         return ctx.null
@@ -148,14 +150,14 @@ def _hand_out(ctx: CommandContext, key: bytes) -> bytes:
 
 
 def getdel(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Reply with the value of a key and delete it."""
+    """GETDEL: return the value of a key and delete the key."""
     reply = _hand_out(ctx, args[1])
     ctx.delete(args[1])
     return reply
 
 
 def getex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Reply with the value of a key and change when it expires."""
+    """GETEX: return the value of a key and change its expiration time."""
     persists = False
     expiry: tuple[bytes, bytes] | None = None
     position = 2
@@ -185,7 +187,7 @@ def getex(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The values of several keys."""
+    """MGET: return the values of several keys."""
     ctx.prefetch(args[1:])
     room = ctx.limits.answer_bytes
     parts = [b"*%d\r\n" % (len(args) - 1)]
@@ -203,7 +205,7 @@ def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def mset(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Set several keys at once."""
+    """MSET: set several keys atomically."""
     if len(args) % 2 == 0:
         raise arity_error(args[0])
     ctx.prefetch(args[1::2])
@@ -213,7 +215,7 @@ def mset(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def msetnx(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Set several keys if none of them exists."""
+    """MSETNX: set several keys atomically if none of them exists."""
     if len(args) % 2 == 0:
         raise arity_error(args[0])
     keys = args[1::2]
@@ -225,7 +227,7 @@ def msetnx(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def append(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add to the end of a value."""
+    """APPEND: append to a string."""
     cell = ctx.string(args[1])
     if cell is None:
         ctx.put(args[1], args[2])
@@ -239,12 +241,12 @@ def append(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def strlen(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The length of a value."""
+    """STRLEN: return the length of a value in bytes."""
     return number(len(ctx.get(args[1]) or b""))
 
 
 def getrange(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """A part of a value; negative positions count from its end."""
+    """GETRANGE and SUBSTR: return a substring."""
     start, end = integer(args[2]), integer(args[3])
     data = ctx.get(args[1])
     if not data or (start < 0 and end < 0 and start > end):
@@ -258,7 +260,7 @@ def getrange(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def setrange(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Overwrite a part of a value, which grows by zero bytes as needed."""
+    """SETRANGE: overwrite part of a string."""
     offset, part = integer(args[2]), args[3]
     if offset < 0:
         raise CommandError(b"ERR offset is out of range")
@@ -268,7 +270,7 @@ def setrange(ctx: CommandContext, args: list[bytes]) -> bytes:
         return number(len(data))
     checked_length(offset + len(part), ctx.limits.string_bytes)
     ctx.make(max(offset - len(data), len(data) // COPIES_PER_MADE))
-    # Joined at once, and the zeros only ever read: a long value takes its memory once.
+    # One join, with zeros that are only read, so that a long value is allocated once.
     data = b"".join((data[:offset], bytes(max(0, offset - len(data))), part, data[offset + len(part) :]))
     ctx.put(args[1], data, 0 if cell is None else cell[2])
     return number(len(data))
@@ -288,22 +290,22 @@ def _add(ctx: CommandContext, key: bytes, amount: int) -> bytes:
 
 
 def incr(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add one."""
+    """INCR: increment an integer by one."""
     return _add(ctx, args[1], 1)
 
 
 def decr(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Subtract one."""
+    """DECR: decrement an integer by one."""
     return _add(ctx, args[1], -1)
 
 
 def incrby(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add a number."""
+    """INCRBY: increment an integer."""
     return _add(ctx, args[1], integer(args[2]))
 
 
 def decrby(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Subtract a number."""
+    """DECRBY: decrement an integer."""
     amount = integer(args[2])
     if amount == INTEGER_MIN:
         raise CommandError(b"ERR decrement would overflow")
@@ -311,7 +313,7 @@ def decrby(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def incrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add a decimal number."""
+    """INCRBYFLOAT: increment a floating-point number."""
     cell = ctx.string(args[1])
     text = sum_of(cell[0] if cell else b"0", args[2], NOT_A_FLOAT)
     ctx.put(args[1], text, cell[2] if cell else 0)
@@ -319,8 +321,8 @@ def incrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def sum_of(number: bytes, amount: bytes, wrong: bytes) -> bytes:
-    """Two decimal numbers added. wrong: the error where the first is none."""
-    # Both are read before either is found infinite, as a text that is no number is told first.
+    """Add two decimal strings in extended precision. Raise `error_text` if `number` is not a valid float."""
+    # Parse both before checking for infinity, because Redis reports an invalid number first.
     try:
         right = _decimal(amount)
     except ValueError:
@@ -338,7 +340,7 @@ def sum_of(number: bytes, amount: bytes, wrong: bytes) -> bytes:
 
 
 def check_finite(text: bytes) -> None:
-    """Raise where that is no number, or one without end."""
+    """Raise `CommandError` unless `text` is a finite decimal number."""
     try:
         if _decimal(text) is None:
             raise CommandError(b"ERR value is NaN or Infinity")

@@ -1,6 +1,6 @@
-"""Values that have elements: trees of nodes, of which the first lies in the record of the key.
+"""Collection values (hashes, lists, sets, sorted sets, streams), stored as B-trees.
 
-`tree` keeps entries in order and knows how many there are; `rows` are the nodes that a record has no room
-for;
-`value` is what a key holds: one or more trees. What the elements mean is told in `store/types`.
+`tree` is the counted B-tree, whose root is stored in the key's record. `rows` stores and caches the other
+nodes. `value` combines one or more trees into the value of a key. `store/types` gives the elements their
+meaning.
 """

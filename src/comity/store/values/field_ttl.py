@@ -1,7 +1,7 @@
-"""Fields of a hash that expire: two more trees, from fields to times, and in the order of times.
+"""Hash field TTLs, kept in two extra trees: field to expiry time, and fields ordered by expiry time.
 
-A hash has them from the first such field on. `Value.facts` is the earliest time, as the index of all hashes
-has it.
+A hash gets these trees with its first field TTL. `Value.facts` holds its earliest expiry time, as listed in
+`CommandContext.field_expiry`.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ def _order(at_ms: int) -> bytes:
 
 
 def deadline_of(value: Value, place: bytes) -> int:
-    """When a field expires, 0 for never."""
+    """Return the expiry time of the field with tree key `place`, or 0 for never."""
     return 0 if len(value.trees) == 1 else value.trees[1].get(place) or 0
 
 
 def set_deadline(value: Value, place: bytes, at_ms: int) -> None:
-    """Have a field expire then, with 0 never."""
+    """Set the expiry time of the field with tree key `place`, or clear it if `at_ms` is 0."""
     if len(value.trees) == 1:
         if not at_ms:
             return
@@ -42,21 +42,21 @@ def set_deadline(value: Value, place: bytes, at_ms: int) -> None:
 
 
 def next_due(value: Value) -> int:
-    """The earliest of all fields, 0 for none."""
+    """Return the earliest expiry time of any field, or 0 if no field has a TTL."""
     if len(value.trees) == 1 or not len(value.trees[2]):
         return 0
     return int.from_bytes(value.trees[2].at(0)[0][:TIME_BYTES], "big")
 
 
 def all_due(value: Value) -> int:
-    """When no field is left, 0 for never."""
+    """Return the time at which all fields will have expired, or 0 if some field has no TTL."""
     if not next_due(value) or len(value.trees[2]) < len(value.trees[0]):
         return 0
     return int.from_bytes(value.trees[2].at(len(value.trees[2]) - 1)[0][:TIME_BYTES], "big")
 
 
 def due(value: Value, now_ms: int, most: int | None = None) -> list[bytes]:
-    """Where the fields lie whose time has come, so many of them."""
+    """Return the tree keys of up to `limit` fields that have expired by `now_ms`, earliest first."""
     if len(value.trees) == 1:
         return []
     order = value.trees[2]
@@ -69,7 +69,7 @@ def due(value: Value, now_ms: int, most: int | None = None) -> list[bytes]:
 
 
 def drop_due(value: Value, now_ms: int, most: int) -> int:
-    """Remove fields whose time has come; how many."""
+    """Remove up to `limit` expired fields, and return the number removed."""
     found = due(value, now_ms, most)
     if found:
         fields, times, order = value.trees
@@ -81,8 +81,7 @@ def drop_due(value: Value, now_ms: int, most: int) -> int:
 
 
 class Visible:
-    """The fields of a hash without those whose time has come and that nobody has removed yet: what of a
-    `Tree` a read needs."""
+    """A read-only view of a hash's `Tree` that hides fields that are expired but not yet reclaimed."""
 
     def __init__(self, tree: Tree, hidden: list[bytes]) -> None:
         self.tree = tree
@@ -96,27 +95,27 @@ class Visible:
         return place not in self.hidden and place in self.tree
 
     def get(self, place: bytes) -> Any:
-        """The value of a field."""
+        """Return the value of a field, or None if it is missing or expired."""
         return None if place in self.hidden else self.tree.get(place)
 
     def rank(self, place: bytes) -> int:
-        """Where `spans` has to begin for this place."""
+        """Return the position of a tree key for `spans`, counting expired fields too."""
         return self.tree.rank(place)
 
     def at(self, position: int) -> tuple[bytes, Any]:
-        """A field that is to be seen, and its value."""
+        """Return the (tree key, value) of the unexpired field at `position`."""
         if self._keys is None:
             self._keys = [key for keys, _ in self.spans() for key in keys]
         return self._keys[position], self.tree.get(self._keys[position])
 
     def spans(self, start: int = 0, stop: int | None = None) -> Iterator[tuple[list[bytes], list[Any]]]:
-        """Fields and values, a leaf's part at a time."""
+        """Yield the (tree keys, values) of unexpired fields, one leaf at a time."""
         for keys, values in self.tree.spans(start, stop):
             kept = [at for at, key in enumerate(keys) if key not in self.hidden]
             yield [keys[at] for at in kept], [values[at] for at in kept]
 
 
 def visible(value: Value, now_ms: int) -> Tree | Visible:
-    """What a read sees of a hash."""
+    """Return the field tree of a hash, without the fields that have expired by `now_ms`."""
     hidden = due(value, now_ms)
     return Visible(value.trees[0], hidden) if hidden else value.trees[0]

@@ -36,13 +36,13 @@ class Edit(NamedTuple):
 
 
 class Journal:
-    """The edits of one value since they were last taken."""
+    """The edits of one collection since they were last sent to its copy."""
 
     __slots__ = ("copied", "count", "edits", "keys", "limit")
 
     def __init__(self, elements: int, copied: int) -> None:
         self.copied = copied
-        """Of a list: the copy has this many leading elements once `edits` are applied to it."""
+        """For a list, the number of leading elements that the copy has once `edits` are applied to it."""
         self.reset(elements)
 
     def reset(self, elements: int) -> None:

@@ -1,4 +1,4 @@
-"""The nodes that trees are made of."""
+"""B-tree nodes of collection values."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ from itertools import accumulate
 from typing import Any
 
 ENTRY_BYTES = 80
-"""What an entry costs in memory beyond its bytes: objects, and places in lists."""
+"""The memory that an entry costs beyond its own bytes: Python objects and list slots."""
 
 
 class Node:
-    """A leaf; or with `counts` an inner node, whose values are the numbers of its children, and whose keys
-    the least that may lie below each, the first of them empty. keys or values are empty where the tree has
-    none."""
+    """A B-tree node: a leaf, or an inner node if `counts` is not None.
+
+    In an inner node, `values` are the children's row numbers, `counts` their entry counts, and `keys` their
+    lower bounds, the first of which is empty. Lists have no keys, and the leaves of sets have no values.
+    """
 
     __slots__ = ("counts", "epoch", "keys", "size", "total", "values")
 
@@ -24,13 +26,15 @@ class Node:
         self.values = values
         self.counts = counts
         self.total = 0 if counts is None else sum(counts)
-        """How many entries lie below an inner node."""
+        """The number of entries in the subtree of an inner node."""
         self.epoch = epoch
-        """In which flush it was made: it may be changed until that begins."""
+        """The flush epoch in which the node was created. It may be modified in place until that
+        flush begins.
+        """
         self.size = size if size >= 0 else size_of(keys) + size_of(values)
 
     def __len__(self) -> int:
-        """How many entries lie here or below."""
+        """Return the number of entries in this subtree."""
         return self.total if self.counts is not None else len(self.keys) or len(self.values)
 
     def __bool__(self) -> bool:
@@ -38,21 +42,21 @@ class Node:
 
     @property
     def entries(self) -> int:
-        """How many it has itself."""
+        """The number of this node's own elements or children."""
         return len(self.keys) or len(self.values)
 
     @property
     def weight(self) -> int:
-        """About how much memory it takes."""
+        """The approximate memory size of the node."""
         return self.size + ENTRY_BYTES * (len(self.keys) or len(self.values))
 
     def copy(self, epoch: int) -> Node:
-        """The same, to be changed."""
+        """Return a copy that may be modified in flush epoch `epoch`."""
         counts = None if self.counts is None else self.counts[:]
         return Node(self.keys[:], self.values[:], counts, epoch, self.size)
 
     def child_at(self, position: int) -> tuple[int, int]:
-        """(below which child of an inner node that position lies, which one it is there)."""
+        """Return the index of the child that contains `position`, and the position within that child."""
         counts = self.counts
         assert counts
         if position < counts[0]:
@@ -65,7 +69,7 @@ class Node:
         return at, position - sums[at - 1]
 
     def cut(self, start: int, stop: int) -> None:
-        """Remove entries of a leaf."""
+        """Remove the entries [start, stop) from a leaf."""
         if self.keys:
             self.size -= sum(map(len, self.keys[start:stop]))
             del self.keys[start:stop]
@@ -74,7 +78,7 @@ class Node:
             del self.values[start:stop]
 
     def part(self, at: int) -> Node:
-        """Give away the entries from there on; a node of them."""
+        """Move the entries from index `at` on into a new node, and return that node."""
         counts = self.counts
         right = Node(self.keys[at:], self.values[at:], None if counts is None else counts[at:], self.epoch)
         del self.keys[at:]
@@ -86,7 +90,7 @@ class Node:
         return right
 
     def absorb(self, right: Node, least: bytes) -> None:
-        """Take in the entries of the node behind this one. least: what its keys are not below."""
+        """Append the entries of the right sibling, whose lower bound in the parent is `separator`."""
         self.keys += right.keys
         self.values += right.values
         self.size += right.size
@@ -99,5 +103,5 @@ class Node:
 
 
 def size_of(held: list[Any]) -> int:
-    """Bytes of keys or values; whatever else there is counts as eight."""
+    """Return the total size of keys or values, counting each non-bytes item as 8 bytes."""
     return sum([len(each) if each.__class__ is bytes else 8 for each in held])

@@ -1,6 +1,6 @@
-"""The records of keys in the engine:
+"""The encoding of a key's record in the storage engine:
 
-type u8 | version u64 | data                       of one that never expires
+type u8 | version u64 | data                       for a key without a TTL
 type + 128 u8 | version u64 | expires_ms u64 | data
 
 In format 1 of the cluster (`comity.formats.versions`) every record had the longer form, with 0 for its type.
@@ -18,9 +18,9 @@ from comity.store.values.value import value_of
 KIND_STRING = 0
 """The type of every value in format 1."""
 STRING = 1
-"""The type of a string; others have the numbers of their `Kind`."""
+"""The type number of strings. Collections use `Kind.number`."""
 EXPIRES = 128
-"""What is added to the type of a value that expires."""
+"""The flag added to the type number of a key with a TTL."""
 
 _short = Struct(">BQ")
 _long = Struct(">BQQ")
@@ -29,7 +29,7 @@ _pack_long, _unpack_long, _LONG_BYTES = _long.pack, _long.unpack_from, _long.siz
 
 
 def encode_cell(cell: Cell) -> bytes:
-    """The record of a key that exists."""
+    """Encode the record of an existing key."""
     held, version, expires_ms = cell
     kind, data = (STRING, held) if held.__class__ is bytes else (held.kind.number, held.record())
     head = _pack_long(kind + EXPIRES, version, expires_ms) if expires_ms else _pack_short(kind, version)
@@ -37,13 +37,13 @@ def encode_cell(cell: Cell) -> bytes:
 
 
 def encode_cell_of_format_1(cell: Cell) -> bytes:
-    """The same, for clusters that are at format 1 still: there are only strings."""
+    """Encode the record of a key in cluster format 1, which has only strings."""
     data, version, expires_ms = cell
     return b"".join((_pack_long(KIND_STRING, version, expires_ms), data))
 
 
 def decode_cell(record: bytes, rows: Rows) -> Cell:
-    """The inverse of both."""
+    """Decode the record of a key in any format."""
     kind = record[0]
     if kind == STRING:
         return record[_SHORT_BYTES:], _unpack_short(record)[1], 0

@@ -1,8 +1,7 @@
-"""The nodes of large values: rows above the engine, of which some are in memory.
+"""Storage and caching of the B-tree nodes of large collections. Each node is one engine row.
 
-As with cells, a row is looked for among those changed since the last flush began, those being flushed, the
-hot ones, the cold ones, and in the engine. All rows of a value lie together, so that it is deleted by
-forgetting one range, however large it was.
+As with cells, lookups try dirty, flushing, hot, cold and then the engine. The rows of a collection are
+contiguous, so one range deletion removes it whatever its size.
 """
 
 from __future__ import annotations
@@ -19,12 +18,14 @@ from comity.store.values.journal import Journal
 from comity.store.values.node import Node
 
 ROW_BITS = 32
-"""Of the number of a row: which one of its value it is. Those above say of which value."""
+"""The low bits of a row number, which identify the row within its collection. The rest is the
+collection ID.
+"""
 
 LAST_ROW = (1 << ROW_BITS) - 1
 
 SHARED = -1
-"""The epoch of a node that was read from the engine: nobody may change it."""
+"""The epoch of nodes and values read from the engine. It matches no flush, so they are not yet writable."""
 
 Packed = tuple[list[bytes], list[Any], list[int] | None]
 
@@ -33,7 +34,7 @@ decode = msgspec.msgpack.Decoder(Packed).decode
 
 
 class Rows:
-    """The rows of one generation of a group."""
+    """A write-back cache of the collection rows in one generation of a group."""
 
     __slots__ = (
         "cache_bytes",
@@ -63,25 +64,26 @@ class Rows:
         self.cache_bytes = cache_bytes
         self.family = layout.family_prefix(prefix, layout.FAMILY_ROWS)
         self.values = 0
-        """The number of the latest value that got rows; each log entry begins at one of its own."""
+        """The last collection ID allocated. Each log entry allocates from its own range."""
         self.allow(128)
         self.epoch = 0
-        """Counts flushes."""
+        """The number of flushes begun. Nodes from earlier epochs are copied on write."""
         self.format = FIRST
-        """In which format whatever has these values is written at least."""
+        """The oldest storage format that can represent the values created so far."""
         self.journals: dict[int, Journal] = {}
         """The journals that record edits, by the number of their value."""
         self.misses = 0
         self.forgotten: list[int] = []
-        """Values that were deleted since the last flush began."""
+        """The IDs of the collections deleted since the last flush began."""
         self.forgotten_before: list[int] = []
-        """Those of the flush that is under way, or was the last."""
+        """The IDs of the deleted collections that the current or last flush removes."""
         self._clear()
 
     def allow(self, entries: int) -> None:
-        """Let a value have so many entries before it has rows; 0 where a record holds all of it, as in a
-        register. The rows are leaves with fewer, for all of one is written when one entry changes, and nodes
-        above them with more."""
+        """Set how many entries a collection holds inline before it is split into rows; 0 means never split.
+
+        Leaves get fewer entries, because changing one entry rewrites its whole leaf. Inner nodes get more.
+        """
         self.most_entries = entries
         self.leaf_entries = max(3, entries // 4)
         self.inner_entries = 2 * entries
@@ -94,7 +96,7 @@ class Rows:
         self.dirty_bytes = self.flushing_bytes = self.hot_bytes = 0
 
     def load(self, number: int) -> Node:
-        """A node, to be read."""
+        """Return the node in row `number`, for reading only."""
         node = self.dirty.get(number) or self.flushing.get(number) or self.hot.get(number)
         if node is None:
             node = self.cold.get(number)
@@ -110,7 +112,7 @@ class Rows:
         return node
 
     def own(self, number: int) -> Node:
-        """A node, to be changed: a copy where a flush may be writing it."""
+        """Return the node in row `number` and mark it dirty. It is copied if a flush may be writing it."""
         node = self.dirty.get(number)
         if node is None:
             node = self.load(number)
@@ -118,47 +120,47 @@ class Rows:
                 node = node.copy(self.epoch)
             else:
                 node.epoch = self.epoch
-                del self.hot[number]  # Nobody will look for it there.
+                del self.hot[number]  # The dirty node shadows it from now on.
                 self.hot_bytes -= node.weight
             self.dirty[number] = node
             self.dirty_bytes += node.weight
         return node
 
     def add(self, number: int, node: Node) -> None:
-        """A new row."""
+        """Add a new row as dirty."""
         self.dirty[number] = node
         self.dirty_bytes += node.weight
 
     def drop(self, number: int) -> None:
-        """A row that is not needed any more."""
+        """Mark a row as deleted."""
         self.dirty[number] = None
 
     def begin_value(self) -> int:
-        """The number of a value that gets its first row."""
+        """Allocate the ID of a collection that is getting its first row."""
         self.values += 1
         return self.values
 
     def forget(self, value: int) -> None:
-        """A value was deleted, with all its rows."""
+        """Schedule the deletion of all rows of the collection with ID `value`."""
         self.forgotten.append(value)
 
     def rotate(self) -> None:
-        """Drop what was not touched for a whole generation of the cache."""
+        """Start a new cache generation, evicting the rows that were unused for a whole generation."""
         self.cold, self.hot, self.hot_bytes = self.hot, {}, 0
 
     # -- flushing
 
     def begin_flush(self) -> None:
-        """Hand over what is dirty, and who was forgotten; they stay as they are from now on."""
+        """Freeze the dirty rows and the deleted collections for a flush, and start a new epoch."""
         self.epoch += 1
         self.flushing, self.dirty = self.dirty, {}
         self.flushing_bytes, self.dirty_bytes = self.dirty_bytes, 0
         self.forgotten_before, self.forgotten = self.forgotten, []
 
     def end_flush(self) -> None:
-        """What was handed over is in the engine now, and hot."""
+        """Move the flushed rows into the hot generation, if they fit."""
         if 2 * self.flushing_bytes > self.cache_bytes:
-            # Too much to keep, and the caches hold what was before.
+            # Too large to cache. Also drop the cached rows, which may be stale copies of these.
             self.hot, self.cold, self.hot_bytes = {}, {}, 0
         else:
             self.hot.update({number: node for number, node in self.flushing.items() if node is not None})
@@ -166,7 +168,7 @@ class Rows:
         self.flushing, self.flushing_bytes = {}, 0
 
     def restart(self, engine: Engine) -> None:
-        """Forget everything and go on, empty, above another engine."""
+        """Drop all cached and dirty rows, and continue on `engine`."""
         self.engine = engine
         self.epoch += 1
         self.forgotten = []
@@ -174,14 +176,16 @@ class Rows:
 
 
 def packed(node: Node) -> Packed:
-    """A node as it is written. Of its children it tells which rows of the value they are."""
+    """Return the stored form of a node, with child row numbers relative to the collection."""
     values = node.values if node.counts is None else [number & LAST_ROW for number in node.values]
     return node.keys, values, node.counts
 
 
 def unpacked(held: Packed, value: int, size: int = -1) -> Node:
-    """A node of the value with that number, as it was written. size: so many bytes, which will do for a
-    leaf."""
+    """Build a node of the collection with ID `value` from its stored form.
+
+    For a leaf, the encoded `size` serves as its approximate size. With -1, the size is computed.
+    """
     keys, values, counts = held
     if counts is None:
         return Node(keys, values, None, SHARED, size)
@@ -191,7 +195,7 @@ def unpacked(held: Packed, value: int, size: int = -1) -> Node:
 def puts(
     family: bytes, rows: dict[int, Node | None], forgotten: list[int]
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """What a flush writes of rows; for any thread."""
+    """Yield the engine writes for dirty rows, skipping deleted collections. Safe to run on any thread."""
     gone = frozenset(forgotten)
     for number, node in rows.items():
         if number >> ROW_BITS not in gone:
@@ -200,8 +204,11 @@ def puts(
 
 
 class ValueRows:
-    """What is a value's own of the rows that all have. number: of the value, 0 as long as it has none.
-    last: of its rows. held: bytes of all its keys and values."""
+    """The row allocator of one collection.
+
+    `number` is the collection's ID, or 0 until it has rows. `last` is the last row allocated, and `held` the
+    total bytes of its keys and values.
+    """
 
     __slots__ = ("held", "last", "number", "rows")
 
@@ -212,7 +219,7 @@ class ValueRows:
         self.held = held
 
     def add(self, node: Node) -> int:
-        """A new row; its number."""
+        """Store `node` in a new row and return the row number."""
         if not self.number:
             self.number = self.rows.begin_value()
         self.last += 1

@@ -1,12 +1,11 @@
-"""Counted trees: what every value is made of that has elements.
+"""Counted B-trees, from which all collection values are built.
 
-A tree keeps entries in order: a map has keys and values, a set keys alone, a sequence values alone, found by
-their position. Each inner node knows how many entries lie below each of its children, so a position, a rank
-and an end of a range are found in as many steps as the tree is high.
+A tree is a map (keys and values), a set (keys only) or a sequence (values only, addressed by position). Inner
+nodes count the entries under each child, so position, rank and range lookups take one step per level.
 
-The root lies in the record of the key. As long as it is a leaf the value is small and has nothing else; when
-it grows too large it is cut up, and its parts are rows of their own (`Rows`). When they have become small
-they go back. A node that a flush may be writing is never changed: it is copied first (`epoch`).
+The root is stored in the key's record, so a small collection is a single inline leaf. When it outgrows that,
+it is split into separate rows (`Rows`), which merge back as it shrinks. A node that a flush may be writing is
+copied before it is changed (see `Node.epoch`).
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from comity.store.values.node import ENTRY_BYTES, Node
 from comity.store.values.rows import ValueRows
 
 MOST_BYTES = 8 << 10
-"""Of a leaf with several entries."""
+"""The size limit of a leaf that has more than one entry."""
 
 Path = list[tuple[Node, int]]
-"""From the root down: inner nodes, and which of its children is meant."""
+"""The (inner node, child index) pairs from the root down to a leaf."""
 
 
 class Tree:
-    """One tree of a value; `len` is how many entries it has. valued: whether its keys have values."""
+    """One counted B-tree of a collection. `valued` is false for a set, whose keys have no values."""
 
     __slots__ = ("nodes", "number", "root", "valued")
 
@@ -56,13 +55,13 @@ class Tree:
         return at < len(keys) and keys[at] == key
 
     def get(self, key: bytes) -> Any:
-        """The value of a key; None where there is none."""
+        """Return the value of a key, or None."""
         leaf = self._leaf_of(key)
         at = bisect_left(leaf.keys, key)
         return leaf.values[at] if at < len(leaf.keys) and leaf.keys[at] == key else None
 
     def rank(self, key: bytes) -> int:
-        """How many keys are below this one."""
+        """Return the number of keys that sort before `key`."""
         node, load, below = self.root, self.nodes.rows.load, 0
         while node.counts is not None:
             at = bisect_right(node.keys, key) - 1
@@ -71,7 +70,7 @@ class Tree:
         return below + bisect_left(node.keys, key)
 
     def put(self, key: bytes, value: Any = None) -> Any:
-        """Have the key hold the value; the one before, True in a set, and None where the key is new."""
+        """Insert or update a key. Return None if it is new, and otherwise its old value (True in a set)."""
         path, leaf = self._own_leaf_of(key)
         keys = leaf.keys
         at = bisect_left(keys, key)
@@ -82,14 +81,14 @@ class Tree:
         return None
 
     def remove(self, key: bytes) -> bool:
-        """Remove a key; whether it was there."""
+        """Remove a key, and return True if it existed."""
         if key not in self:
             return False
         self.drop(key)
         return True
 
     def drop(self, key: bytes) -> None:
-        """Remove a key that is there."""
+        """Remove a key that is known to exist."""
         path, leaf = self._own_leaf_of(key)
         at = bisect_left(leaf.keys, key)
         self._delete(path, leaf, at, at + 1)
@@ -97,7 +96,7 @@ class Tree:
     # -- by position
 
     def at(self, position: int) -> tuple[bytes, Any]:
-        """(key, value) at a position that there is."""
+        """Return the (key, value) at `position`, which must be in range."""
         node, load = self.root, self.nodes.rows.load
         while node.counts is not None:
             place, position = node.child_at(position)
@@ -105,18 +104,20 @@ class Tree:
         return (node.keys[position] if node.keys else b"", node.values[position] if node.values else None)
 
     def set(self, position: int, value: Any) -> None:
-        """Replace the value at a position that there is."""
+        """Replace the value at `position`, which must be in range."""
         path, leaf, at = self._own_place_of(position)
         self._replace(path, leaf, at, value)
 
     def insert(self, position: int, value: Any) -> None:
-        """Put a value into a sequence, before what is at that position now."""
+        """Insert a value into a sequence so that it ends up at `position`."""
         path, leaf, at = self._own_place_of(max(0, position - 1))
         at += position > 0
         self._inserted(path, leaf, at, 0, value)
 
     def pop(self, left: bool, hand_out: Callable[[Any], None]) -> Any:
-        """Take the first or the last value out of a sequence. hand_out: told of it before; may raise."""
+        """Remove and return the first or last value of a sequence. `check` sees it first, and may raise to
+        cancel.
+        """
         path, leaf, at = self._own_place_of(0 if left else len(self) - 1)
         value = leaf.values[at]
         hand_out(value)
@@ -124,7 +125,7 @@ class Tree:
         return value
 
     def cut(self, start: int, stop: int) -> None:
-        """Remove what lies between two positions, a leaf at a time."""
+        """Remove the entries at positions [start, stop), one leaf at a time."""
         while start < stop:
             path, leaf, at = self._own_place_of(start)
             end = min(leaf.entries, at + stop - start)
@@ -132,7 +133,9 @@ class Tree:
             self._delete(path, leaf, at, end)
 
     def spans(self, start: int = 0, stop: int | None = None) -> Iterator[tuple[list[bytes], list[Any]]]:
-        """(keys, values) between two positions, a leaf's part at a time. Nothing may be changed meanwhile."""
+        """Yield (keys, values) for positions [start, stop), one leaf at a time. Do not modify the tree
+        meanwhile.
+        """
         stop = len(self) if stop is None else min(stop, len(self))
         return self._spans(self.root, start, stop) if start < stop else iter(())
 
@@ -149,17 +152,19 @@ class Tree:
             place, below = place + 1, 0
 
     def span_keys(self, start: int = 0, stop: int | None = None) -> list[bytes]:
-        """The keys between two positions."""
+        """Return the keys at positions [start, stop)."""
         return [key for keys, _ in self.spans(start, stop) for key in keys]
 
     def span_values(self, start: int = 0, stop: int | None = None) -> list[Any]:
-        """The values between two positions."""
+        """Return the values at positions [start, stop)."""
         return [value for _, values in self.spans(start, stop) for value in values]
 
-    # -- all at once
+    # -- bulk loading
 
     def fill(self, keys: list[bytes], values: list[Any]) -> None:
-        """Take entries that are in order into an empty tree, many times faster than one by one."""
+        """Bulk-load sorted entries into an empty tree, which is much faster than inserting them one
+        by one.
+        """
         rows = self.nodes.rows
         if self.nodes.number in rows.journals:
             rows.journals[self.nodes.number].invalidate()
@@ -191,7 +196,7 @@ class Tree:
             ]
         self.root = level[0]
 
-    # -- changing
+    # -- copy-on-write updates
 
     def _own_root(self) -> Node:
         root, epoch = self.root, self.nodes.rows.epoch
@@ -249,7 +254,9 @@ class Tree:
         return before
 
     def _inserted(self, path: Path, leaf: Node, at: int, size: int, value: Any) -> None:
-        """An entry has come: its value, the counts above it, its place. size: of its key."""
+        """Finish an insertion: store its value, update the counts and split if needed. `size` is the key's
+        length.
+        """
         if self.valued:
             leaf.values.insert(at, value)
             size += len(value) if value.__class__ is bytes else 8
@@ -270,14 +277,16 @@ class Tree:
             self._fit(path, leaf, at)
 
     def _fits(self, node: Node, most: int) -> bool:
-        """Whether a node is not too large. most: entries, 0 where there are no rows, and the root has all."""
+        """Return True if a node is within `limit` entries and the leaf size limit. A limit of 0 means
+        unbounded.
+        """
         count = node.entries
         return not most or (
             count <= most and (node.size <= MOST_BYTES or node.counts is not None or count < 2)
         )
 
     def _fit(self, path: Path, node: Node, at: int) -> None:
-        """Part a node that has become too large, and then its parent where that has. at: where it grew."""
+        """Split a node that has become too large at index `at`, and then its ancestors as needed."""
         rows = self.nodes.rows
         most = rows.leaf_entries if path else rows.most_entries
         while not self._fits(node, most):
@@ -305,7 +314,7 @@ class Tree:
             node, at, most = parent, place + 1, rows.inner_entries
 
     def _count(self, path: Path, more: int) -> None:
-        """So many entries have come below these nodes, or gone."""
+        """Add `more`, which may be negative, to the entry counts along a path."""
         for node, place in path:
             assert node.counts is not None
             node.counts[place] += more
@@ -330,19 +339,21 @@ class Tree:
         root = self.root
         while root.counts is not None and len(root.counts) < 2:
             if not root.counts:
-                root = self.root = leaf  # The last entry of all has gone.
+                root = self.root = leaf  # The tree is now empty.
                 break
             number = root.values[0]
             root = self.root = rows.own(number)
             rows.drop(number)
 
     def _shrink(self, parent: Node, place: int) -> bool:
-        """Have a child that has become small go, or into the one beside it; whether it does."""
+        """Remove an empty child, or merge a small one with a sibling. Return True if the parent may shrink
+        too.
+        """
         values, counts, keys, rows = parent.values, parent.counts, parent.keys, self.nodes.rows
         assert counts is not None
         if counts[place]:
             if len(values) == 1:
-                return True  # Nobody is beside it, but the parent may go.
+                return True  # There is no sibling, but the parent itself may be merged.
             place = max(1, place)
             one, other = rows.load(values[place - 1]), rows.load(values[place])
             most = rows.leaf_entries if one.counts is None else rows.inner_entries
@@ -362,8 +373,10 @@ class Tree:
 
 
 def cuts(count: int, at: int, full: int) -> Sequence[int]:
-    """Where to part a node of so many entries that grew there. What comes next will most likely go to the
-    same end: there the other parts are full."""
+    """Return the indexes at which to split a node of `count` entries that grew at index `at`.
+
+    Growth at one end is likely to continue there, so in that case the other parts are left full.
+    """
     if at == 0:
         return range(1, count, full)
     if at == count - 1:
@@ -373,7 +386,7 @@ def cuts(count: int, at: int, full: int) -> Sequence[int]:
 
 
 def _fitting(leaf: Node) -> Iterator[Node]:
-    """The leaf, in as many parts as it is too large for."""
+    """Yield a leaf, halved repeatedly until each part is within the size limit."""
     if leaf.entries > 1 and leaf.size > MOST_BYTES:
         right = leaf.part(leaf.entries // 2)
         yield from _fitting(leaf)
@@ -383,7 +396,7 @@ def _fitting(leaf: Node) -> Iterator[Node]:
 
 
 def between(left: bytes, right: bytes) -> bytes:
-    """The shortest key that is above the left one and not above the right one."""
+    """Return the shortest key that is greater than `left` and not greater than `right`."""
     for place, byte in enumerate(left):
         if right[place] != byte:
             return right[: place + 1]

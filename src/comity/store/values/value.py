@@ -1,4 +1,4 @@
-"""What a key holds that is no string: trees, and a few facts beside them."""
+"""Collection values: one or more B-trees, plus type-specific metadata."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ OVERHEAD_BYTES = 64
 
 
 class Kind(NamedTuple):
-    """A type of value. valued: for each of its trees, whether its keys have values."""
+    """A collection type. `valued` says, for each of its trees, whether the entries have values."""
 
     number: int
-    """In the records of keys, 2 to 127."""
+    """The type number in stored records, from 2 to 127."""
     name: bytes
-    """As TYPE says it."""
+    """The name that TYPE reports."""
     valued: tuple[bool, ...]
     may_be_empty: bool = False
     first: int = 9
-    """So many trees it has from the beginning, others when they are needed."""
+    """The maximum number of trees in a new value. The rest are added on demand."""
 
 
 HASH = Kind(2, b"hash", (True, True, False), first=1)
@@ -38,21 +38,21 @@ KINDS = {kind.number: kind for kind in (HASH, LIST, SET, SORTED_SET, STREAM)}
 
 
 class _Record(msgspec.Struct, array_like=True):
-    """What the record of a key has of its value."""
+    """The stored form of a collection, within its key's record."""
 
     number: int
     last: int
     roots: list[Packed]
     facts: Any
     held: int = -1
-    """-1 where nobody has counted."""
+    """The total bytes of keys and values, or -1 if unknown."""
 
 
 _decode = msgspec.msgpack.Decoder(_Record).decode
 
 
 class Value:
-    """A value with elements. Its `len` is about how many bytes its record has, never 0."""
+    """A hash, list, set, sorted set or stream. Its `len` is the approximate size of its record, never 0."""
 
     __slots__ = ("counted", "epoch", "facts", "kind", "rows", "size", "trees", "weight")
 
@@ -61,21 +61,21 @@ class Value:
         self.rows = rows
         self.trees = trees
         self.facts = facts
-        """Whatever else belongs to it; replaced, never changed."""
+        """Type-specific metadata. It is replaced, never mutated, because a flush may be encoding it."""
         self.epoch = epoch
-        """As of a node: it may be changed until the next flush begins."""
+        """The flush epoch in which this object may be modified in place; see `Node.epoch`."""
         self.weight = 0
-        """About how much memory all of it would take."""
+        """The approximate memory size of the whole collection, as of the last `weigh`."""
         self.size = self.weigh()
-        """What its record was counted as when it was last kept."""
+        """The size of the record, as charged to the cache when the value was last saved."""
         self.counted = self.weight
-        """What all of it was counted as."""
+        """The `weight` that was charged to the group when the value was last saved."""
 
     def __len__(self) -> int:
         return self.size
 
     def weigh(self) -> int:
-        """About how many bytes its record has now; `weight` is right then, too."""
+        """Recompute `weight`, and return the approximate size of the record."""
         size = weight = OVERHEAD_BYTES
         for tree in self.trees:
             root = tree.root
@@ -85,7 +85,7 @@ class Value:
         return size
 
     def owned(self) -> Value:
-        """The same to be changed: a copy where a flush may be writing this one."""
+        """Return this value if it is writable in the current epoch, and otherwise a copy-on-write copy."""
         rows = self.rows
         if self.epoch == rows.rows.epoch:
             return self
@@ -94,7 +94,7 @@ class Value:
         return Value(self.kind, rows, trees, self.facts, rows.rows.epoch)
 
     def complete(self) -> None:
-        """Have all trees that a value of its type may have."""
+        """Create the optional trees of this type that do not exist yet."""
         more = [
             Tree(self.rows, Node([], [], None, self.rows.rows.epoch), self.kind.valued[at], at)
             for at in range(len(self.trees), len(self.kind.valued))
@@ -102,7 +102,7 @@ class Value:
         self.trees = (*self.trees, *more)
 
     def duplicate(self) -> Value:
-        """Another value with the same content, and rows of its own."""
+        """Return a deep copy that has its own rows."""
         rows = ValueRows(self.rows.rows, held=self.rows.held)
         trees = tuple(
             [Tree(rows, _copied(tree, tree.root, rows), tree.valued, tree.number) for tree in self.trees]
@@ -110,7 +110,7 @@ class Value:
         return Value(self.kind, rows, trees, self.facts, rows.rows.epoch)
 
     def fill(self, *contents: tuple[list[bytes], list[Any]]) -> Value:
-        """Take elements into the trees of a value that is empty: the keys and values of each, in order."""
+        """Bulk-load an empty value from one sorted (keys, values) pair per tree, and return it."""
         for tree, (keys, values) in zip(self.trees, contents, strict=False):
             tree.fill(keys, values)
         self.size = self.weigh()
@@ -119,20 +119,22 @@ class Value:
 
     @property
     def elements(self) -> int:
-        """How many entries all its trees have."""
+        """The total number of entries in all of the value's trees."""
         return sum([len(tree) for tree in self.trees])
 
     def measure(self) -> int:
-        """How many bytes it has, however it lies: all of it is looked at."""
+        """Return the exact bytes of all keys and values, independent of the row layout. This reads
+        every row.
+        """
         return sum([size_of(part) for tree in self.trees for span in tree.spans() for part in span])
 
     def record(self) -> bytes:
-        """What the record of its key holds; for any thread."""
+        """Encode the value's part of its key's record. Safe to call on any thread."""
         roots = [packed(tree.root) for tree in self.trees]
         return encode((self.rows.number, self.rows.last, roots, self.facts, self.rows.held))
 
     def content(self) -> Iterator[Any]:
-        """All that it holds, however it lies in rows."""
+        """Yield the logical content for a digest, independent of the row layout."""
         yield self.kind.number, self.facts, [len(tree) for tree in self.trees]
         for tree in self.trees:
             for keys, values in tree.spans():
@@ -148,7 +150,7 @@ def _copied(tree: Tree, node: Node, rows: ValueRows) -> Node:
 
 
 def new_value(kind: Kind, rows: Rows) -> Value:
-    """An empty one."""
+    """Create an empty collection of the given kind."""
     rows.format = WITH_ELEMENTS
     held, epoch = ValueRows(rows), rows.epoch
     trees = tuple(
@@ -161,7 +163,7 @@ def new_value(kind: Kind, rows: Rows) -> Value:
 
 
 def value_of(number: int, record: bytes | memoryview, rows: Rows) -> Value:
-    """The inverse of `Value.record`, for the kind of that number."""
+    """Decode the output of `Value.record` for the kind with type number `number`."""
     kind = KINDS[number]
     found = _decode(record)
     value, held = found.number, ValueRows(rows, found.number, found.last, found.held)

@@ -1,4 +1,4 @@
-"""Sorted sets: two trees, one from members to scores, one in the order of scores, which tells ranks."""
+"""Sorted sets: one B-tree from member to score, and a second in score order that provides ranks."""
 
 from comity.store.types.sorted_sets import changes, combined, reads
 

@@ -33,7 +33,7 @@ NOT_A_NUMBER = b"ERR resulting score is not a number (NaN)"
 
 
 def options_of(args: list[bytes]) -> tuple[frozenset[bytes], list[bytes]]:
-    """(options, scores and members) of ZADD."""
+    """Split the arguments of ZADD into its validated options and its alternating scores and members."""
     at = 2
     while at < len(args) and args[at].upper() in _OPTIONS:
         at += 1
@@ -52,8 +52,8 @@ def options_of(args: list[bytes]) -> tuple[frozenset[bytes], list[bytes]]:
 
 
 def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add members with their scores, or change these; how many are new."""
-    if len(args) == 4 and args[2].upper() not in _OPTIONS:  # One member, as most often.
+    """ZADD: add members to a sorted set, or change their scores."""
+    if len(args) == 4 and args[2].upper() not in _OPTIONS:  # Fast path for a single member.
         score = decimal(args[2])
         value = ctx.change(args[1], SORTED_SET)
         old = put(value, args[3], score)
@@ -100,12 +100,12 @@ def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def zincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add to the score of a member."""
+    """ZINCRBY: increment the score of a member."""
     return zadd(ctx, [args[0], args[1], b"INCR", args[2], args[3]])
 
 
 def zrem(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Remove members; how many were there."""
+    """ZREM: remove members from a sorted set."""
     if ctx.value(args[1], SORTED_SET) is None:
         return ZERO
     value = ctx.change(args[1], SORTED_SET)
@@ -123,28 +123,28 @@ def _remove_range(ctx: CommandContext, key: bytes, start: int, stop: int) -> byt
 
 
 def zremrangebyrank(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Remove the members between two ranks; how many."""
+    """ZREMRANGEBYRANK: remove the members between two ranks."""
     start, end = integer(args[2]), integer(args[3])
     found = sorted_set(ctx, args[1])
     return ZERO if found is None else _remove_range(ctx, args[1], *window(len(found[1]), start, end))
 
 
 def zremrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Remove the members between two scores; how many."""
+    """ZREMRANGEBYSCORE: remove the members between two scores."""
     check_scores(args[2], args[3])
     found = sorted_set(ctx, args[1])
     return ZERO if found is None else _remove_range(ctx, args[1], *by_score(found[1], args[2], args[3]))
 
 
 def zremrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Remove the members between two strings; how many."""
+    """ZREMRANGEBYLEX: remove the members in a lexicographical range."""
     check_strings(args[2], args[3])
     found = sorted_set(ctx, args[1])
     return ZERO if found is None else _remove_range(ctx, args[1], *by_string(found[1], args[2], args[3]))
 
 
 def pop(ctx: CommandContext, key: bytes, count: int, least: bool) -> list[Scored]:
-    """Take out those with the least or the highest scores."""
+    """Remove and return up to `count` members with the lowest or the highest scores."""
     value = ctx.change(key, SORTED_SET)
     size = len(value.trees[1])
     count = min(count, size)
@@ -163,23 +163,23 @@ def _popped(ctx: CommandContext, args: list[bytes], least: bool) -> bytes:
     if sorted_set(ctx, args[1]) is None or not count:
         return b"*0\r\n"
     found = pop(ctx, args[1], count, least)
-    if len(args) == 2:  # One alone is no pair within an array.
+    if len(args) == 2:  # Without a count, the reply is a flat pair.
         return array([bulk(found[0][0]), score_reply(ctx, found[0][1])])
     return listed(ctx, found, with_scores=True)
 
 
 def zpopmin(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take out the members with the least scores."""
+    """ZPOPMIN: remove and return the members with the lowest scores."""
     return _popped(ctx, args, least=True)
 
 
 def zpopmax(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take out the members with the highest scores."""
+    """ZPOPMAX: remove and return the members with the highest scores."""
     return _popped(ctx, args, least=False)
 
 
 def zmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Take members out of the first sorted set that is there."""
+    """ZMPOP: pop members from the first non-empty sorted set."""
     keys, rest = counted(args, 1)
     if not rest or rest[0].upper() not in (b"MIN", b"MAX"):
         raise syntax_error()

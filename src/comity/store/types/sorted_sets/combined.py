@@ -1,4 +1,4 @@
-"""Commands that make one sorted set of several."""
+"""Union, intersection and difference of sorted sets."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Combine = Callable[[CommandContext, Inputs, list[float], Aggregate], Scores]
 
 def _sum(left: float, right: float) -> float:
     total = left + right
-    return total if total == total else 0.0  # noqa: PLR0124 - of both infinities Redis makes nothing
+    return total if total == total else 0.0  # noqa: PLR0124  # Redis defines inf + -inf as 0.
 
 
 _AGGREGATES: Mapping[bytes, Aggregate] = {b"SUM": _sum, b"MIN": min, b"MAX": max}
@@ -103,7 +103,9 @@ def _keys(args: list[bytes], at: int) -> tuple[list[bytes], list[bytes]]:
 
 
 def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine) -> tuple[list[Scored], bool]:
-    """(members in order, whether their scores are wanted), the number of keys being at that place."""
+    """Parse a command with numkeys at index `at`, and return (sorted result, whether WITHSCORES was
+    given).
+    """
     keys, options = _keys(args, at)
     sources = [_source(ctx, key) for key in keys]
     weights, aggregate, with_scores = [1.0] * len(keys), _AGGREGATES[b"SUM"], False
@@ -131,37 +133,37 @@ def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine)
 
 
 def zunion(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The members of any of the sorted sets."""
+    """ZUNION: return the union of sorted sets."""
     return listed(ctx, *_combined(ctx, args, 1, _union))
 
 
 def zinter(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The members of all of the sorted sets."""
+    """ZINTER: return the intersection of sorted sets."""
     return listed(ctx, *_combined(ctx, args, 1, _intersection))
 
 
 def zdiff(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The members of the first sorted set that are in none of the others."""
+    """ZDIFF: return the difference of sorted sets."""
     return listed(ctx, *_combined(ctx, args, 1, _difference))
 
 
 def zunionstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Keep the members of any of the sorted sets; how many."""
+    """ZUNIONSTORE: store the union of sorted sets."""
     return store(ctx, args[1], _combined(ctx, args, 2, _union)[0])
 
 
 def zinterstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Keep the members of all of the sorted sets; how many."""
+    """ZINTERSTORE: store the intersection of sorted sets."""
     return store(ctx, args[1], _combined(ctx, args, 2, _intersection)[0])
 
 
 def zdiffstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Keep the members of the first sorted set that are in none of the others; how many."""
+    """ZDIFFSTORE: store the difference of sorted sets."""
     return store(ctx, args[1], _combined(ctx, args, 2, _difference)[0])
 
 
 def zintercard(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many members are in all of the sorted sets, counted up to a limit."""
+    """ZINTERCARD: count the members of the intersection of sorted sets."""
     keys, options = _keys(args, 1)
     trees = [_source(ctx, key) for key in keys]
     size = intersection_size(ctx, trees, limit_of(options))

@@ -1,4 +1,4 @@
-"""Where the members of a sorted set lie, and what the ends of a range mean."""
+"""The tree keys of sorted sets, and the conversion of range bounds to ranks."""
 
 from __future__ import annotations
 
@@ -22,14 +22,16 @@ _word = Struct(">Q")
 _SIGN = 1 << 63
 _ALL = (1 << 64) - 1
 _ABOVE = [bytes((first | 128,)) for first in range(128)]
-"""The first byte of a score that is not negative -> that of its place."""
+"""Maps the first byte of a non-negative double to the first byte of its sortable form."""
 
 NOT_A_RANGE = b"ERR min or max is not a float"
 NOT_A_STRING_RANGE = b"ERR min or max not valid string range item"
 
 
 def sortable(score: float, after: int = 0) -> bytes:
-    """Eight bytes in the order of the scores; with after=1 the next ones."""
+    """Encode a score as 8 bytes that sort like the scores. With `after=1`, return the next higher
+    encoding.
+    """
     packed = _double.pack(score + 0.0)
     if packed[0] < 128 and not after:
         return _ABOVE[packed[0]] + packed[1:]
@@ -38,20 +40,20 @@ def sortable(score: float, after: int = 0) -> bytes:
 
 
 def score_of(place: bytes) -> float:
-    """The inverse, of a key of the second tree."""
+    """Decode the score from a key of the score-ordered tree."""
     (word,) = _word.unpack_from(place)
     (score,) = _double.unpack(_word.pack(word ^ (_SIGN if word & _SIGN else _ALL)))
     return float(score)
 
 
 def sorted_set(ctx: CommandContext, key: bytes) -> tuple[Tree, Tree] | None:
-    """(members, order) of a sorted set, to be read; None where there is none."""
+    """Return the (member tree, score-ordered tree) of a sorted set for reading, or None if it is missing."""
     value = ctx.value(key, SORTED_SET)
     return None if value is None else (value.trees[0], value.trees[1])
 
 
 def put(value: Value, member: bytes, score: float) -> float | None:
-    """Have a member have this score; the one before, None where it is new."""
+    """Set a member's score, and return its previous score, or None if it is new."""
     members, order = value.trees
     old: float | None = members.put(place_of(member), score)
     if old is None:
@@ -63,14 +65,14 @@ def put(value: Value, member: bytes, score: float) -> float | None:
 
 
 def contents(found: list[Scored]) -> tuple[tuple[list[bytes], list[float]], tuple[list[bytes], list[float]]]:
-    """What `Value.fill` takes for different members, in whatever order they are."""
+    """Return the arguments of `Value.fill` for distinct scored members in any order."""
     members = sorted([(place_of(member), score) for member, score in found])
     order = sorted([sortable(score) + member for member, score in found])
     return ([place for place, _ in members], [score for _, score in members]), (order, [])
 
 
 def remove(value: Value, member: bytes) -> bool:
-    """Remove a member; whether it was there."""
+    """Remove a member, and return True if it existed."""
     members, order = value.trees
     place = place_of(member)
     score = members.get(place)
@@ -82,7 +84,7 @@ def remove(value: Value, member: bytes) -> bool:
 
 
 def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, stop: int) -> list[Scored]:
-    """Remove those between two ranks, and keep the rest; who they were."""
+    """Remove and return the members with ranks [start, stop), and save the set."""
     members, order = value.trees
     found = scored(order, start, stop)
     if len(found) == len(order):
@@ -96,18 +98,18 @@ def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, st
 
 
 def scored(order: Tree, start: int, stop: int) -> list[Scored]:
-    """Those between two ranks, with their scores."""
+    """Return the members with ranks [start, stop) and their scores."""
     few(stop - start)
     return members_at(order.span_keys(start, stop))
 
 
 def members_at(places: list[bytes]) -> list[Scored]:
-    """The members that lie at these places of the second tree, with their scores."""
+    """Decode keys of the score-ordered tree into (member, score) pairs."""
     return [(place[SCORE_BYTES:], score_of(place)) for place in light(places)]
 
 
 def by_score(order: Tree, least: bytes, most: bytes) -> tuple[int, int]:
-    """The ranks that a range of scores such as (1 and +inf means."""
+    """Return the ranks [start, stop) of a score range such as `(1` to `+inf`."""
     ends = []
     for text, outside in ((least, 1), (most, 0)):
         excluded = text[:1] == b"("
@@ -118,21 +120,23 @@ def by_score(order: Tree, least: bytes, most: bytes) -> tuple[int, int]:
 
 
 def check_scores(least: bytes, most: bytes) -> None:
-    """Raise where these are no range of scores."""
+    """Raise `CommandError` unless both arguments are valid score bounds."""
     for text in (least, most):
         decimal(text.removeprefix(b"("), NOT_A_RANGE)
 
 
 def check_strings(least: bytes, most: bytes) -> None:
-    """Raise where these are no range of strings."""
+    """Raise `CommandError` unless both arguments are valid lexicographical bounds."""
     for text in (least, most):
         if text not in (b"-", b"+") and text[:1] not in (b"[", b"("):
             raise CommandError(NOT_A_STRING_RANGE)
 
 
 def by_string(order: Tree, least: bytes, most: bytes) -> tuple[int, int]:
-    """The ranks that a range such as [a and + means. Its members are in order where all scores are the
-    same."""
+    """Return the ranks [start, stop) of a lexicographical range such as `[a` to `+`.
+
+    As in Redis, the result is meaningful only if all scores are equal.
+    """
     check_strings(least, most)
     score = order.at(0)[0][:SCORE_BYTES]
     mixed = order.at(len(order) - 1)[0][:SCORE_BYTES] != score
@@ -148,17 +152,19 @@ def by_string(order: Tree, least: bytes, most: bytes) -> tuple[int, int]:
 
 
 def _place_of(order: Tree, member: bytes) -> int:
-    """Where a member would be, as if they were in order."""
+    """Binary-search for the rank of `member`, as if the set were ordered by member."""
     return bisect_left(range(len(order)), member, key=lambda place: order.at(place)[0][SCORE_BYTES:])
 
 
 def score_reply(ctx: CommandContext, score: float) -> bytes:
-    """A score: a double in RESP3, a string in RESP2."""
+    """Encode a score as a RESP3 double or a RESP2 bulk string."""
     return b",%b\r\n" % text_of(score) if ctx.protocol == 3 else bulk(text_of(score))
 
 
 def listed(ctx: CommandContext, found: list[Scored], with_scores: bool, in_pairs: bool = False) -> bytes:
-    """Members, with their scores if wanted: in pairs in RESP3, or always."""
+    """Encode members as a reply. Scores, if requested, are nested in pairs in RESP3 or if
+    `in_pairs` is set.
+    """
     if not with_scores:
         return strings(ctx, len(found), [[member for member, _ in found]])
     if in_pairs or ctx.protocol == 3:

@@ -1,4 +1,4 @@
-"""Commands that look at one sorted set."""
+"""Commands that read one sorted set."""
 
 from __future__ import annotations
 
@@ -33,20 +33,20 @@ from comity.store.values.value import SORTED_SET, new_value
 
 
 def zcard(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many members there are."""
+    """ZCARD: count the members of a sorted set."""
     found = sorted_set(ctx, args[1])
     return ZERO if found is None else number(len(found[0]))
 
 
 def zscore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The score of a member."""
+    """ZSCORE: return the score of a member."""
     found = sorted_set(ctx, args[1])
     score = None if found is None else found[0].get(place_of(args[2]))
     return ctx.null if score is None else score_reply(ctx, score)
 
 
 def zmscore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The scores of several members."""
+    """ZMSCORE: return the scores of several members."""
     found = sorted_set(ctx, args[1])
     scores = [None if found is None else found[0].get(place_of(member)) for member in args[2:]]
     return array([ctx.null if score is None else score_reply(ctx, score) for score in scores])
@@ -66,17 +66,17 @@ def _rank(ctx: CommandContext, args: list[bytes], reverse: bool) -> bytes:
 
 
 def zrank(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many members come before one."""
+    """ZRANK: return the rank of a member, by ascending score."""
     return _rank(ctx, args, reverse=False)
 
 
 def zrevrank(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many members come behind one."""
+    """ZREVRANK: return the rank of a member, by descending score."""
     return _rank(ctx, args, reverse=True)
 
 
 def zcount(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many members have a score between two."""
+    """ZCOUNT: count the members between two scores."""
     check_scores(args[2], args[3])
     found = sorted_set(ctx, args[1])
     start, stop = (0, 0) if found is None else by_score(found[1], args[2], args[3])
@@ -84,20 +84,20 @@ def zcount(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def zlexcount(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many members lie between two strings."""
+    """ZLEXCOUNT: count the members in a lexicographical range."""
     check_strings(args[2], args[3])
     found = sorted_set(ctx, args[1])
     start, stop = (0, 0) if found is None else by_string(found[1], args[2], args[3])
     return number(stop - start)
 
 
-# -- ranges: however they are said, they are two ranks
+# -- ranges, all of which are converted to a pair of ranks
 
 Ends = Callable[[Tree, bytes, bytes], tuple[int, int]]
 
 
 def by_rank(order: Tree, first: bytes, last: bytes) -> tuple[int, int]:
-    """The ranks from one to another, both included; negative ones count from the end."""
+    """Return the ranks [start, stop) for inclusive indexes, which count from the end if negative."""
     return window(len(order), integer(first), integer(last))
 
 
@@ -107,8 +107,10 @@ _CHECKS: dict[Ends, Callable[[bytes, bytes], None]] = {by_score: check_scores, b
 def between(
     ctx: CommandContext, args: list[bytes], at: int, ends: Ends, options: frozenset[bytes]
 ) -> tuple[list[Scored], bool]:
-    """(members, whether their scores are wanted) of a range command whose key is at that place. options:
-    those that the command may have, and REVERSED where it goes backwards."""
+    """Run a range query on the key at index `at`, and return (members, whether WITHSCORES was given).
+
+    `options` holds the options that the command allows, plus REVERSED if it always runs backwards.
+    """
     offset, count, limited, with_scores, reverse = 0, -1, False, False, b"REVERSED" in options
     words = iter(args[at + 3 :])
     for word in words:
@@ -169,43 +171,43 @@ _STORED = frozenset({b"BYSCORE", b"BYLEX", b"REV", b"LIMIT"})
 
 
 def zrange(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Members between two ranks, scores or strings."""
+    """ZRANGE: return a range of members by rank, score or lexicographical order."""
     return listed(ctx, *between(ctx, args, 1, by_rank, _STORED | _BY_RANK))
 
 
 def zrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Members between two ranks, from the highest score down."""
+    """ZREVRANGE: deprecated form of ZRANGE with REV."""
     return listed(ctx, *between(ctx, args, 1, by_rank, _BY_RANK | _REVERSED))
 
 
 def zrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Members between two scores."""
+    """ZRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE."""
     return listed(ctx, *between(ctx, args, 1, by_score, _BY_SCORE))
 
 
 def zrevrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Members between two scores, from the highest down."""
+    """ZREVRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE and REV."""
     return listed(ctx, *between(ctx, args, 1, by_score, _BY_SCORE | _REVERSED))
 
 
 def zrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Members between two strings."""
+    """ZRANGEBYLEX: deprecated form of ZRANGE with BYLEX."""
     return listed(ctx, *between(ctx, args, 1, by_string, _BY_STRING))
 
 
 def zrevrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Members between two strings, from the last one back."""
+    """ZREVRANGEBYLEX: deprecated form of ZRANGE with BYLEX and REV."""
     return listed(ctx, *between(ctx, args, 1, by_string, _BY_STRING | _REVERSED))
 
 
 def zrangestore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Keep what ZRANGE would list; how many."""
+    """ZRANGESTORE: store a range of members."""
     found, _ = between(ctx, args, 2, by_rank, _STORED)
     return store(ctx, args[1], found)
 
 
 def store(ctx: CommandContext, key: bytes, found: list[Scored]) -> bytes:
-    """Have a key hold these and nothing else; how many."""
+    """Replace `key` with a sorted set of these members, and return their number as the reply."""
     ctx.visit(len(found))
     ctx.make(2 * sum(len(member) + ENTRY_BYTES for member, _ in found))
     ctx.delete(key)
@@ -215,7 +217,7 @@ def store(ctx: CommandContext, key: bytes, found: list[Scored]) -> bytes:
 
 
 def zrandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Members at random, with their scores if wanted."""
+    """ZRANDMEMBER: return random members of a sorted set."""
     with_scores = len(args) == 4 and args[3].upper() == b"WITHSCORES"
     if len(args) > 4 or (len(args) == 4 and not with_scores):
         raise syntax_error()
@@ -229,7 +231,7 @@ def zrandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def zscan(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Some members from a cursor on with their scores, and the next cursor."""
+    """ZSCAN: iterate over the members of a sorted set."""
     trees = sorted_set(ctx, args[1])
     following, found, valued = scanned(ctx, args, None if trees is None else trees[0])
     parts = []

@@ -1,5 +1,4 @@
-"""Streams: a tree of entries by id, and one of what was delivered to groups of consumers and not
-acknowledged."""
+"""Streams: one B-tree of entries by ID, and a second for the pending entries of consumer groups."""
 
 from comity.store.types.streams import entries, groups, pending, xinfo
 

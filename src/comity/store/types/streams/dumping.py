@@ -1,4 +1,4 @@
-"""Streams in dumps: entries in listpacks, then the facts, the groups and what is pending."""
+"""The RDB encoding of streams: entries in listpacks, then metadata, groups and pending entries."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from comity.store.values.value import STREAM, Value, new_value
 
 OLDEST, COUNTED, NEWEST = 15, 19, 21
 FORMS = (OLDEST, COUNTED, NEWEST)
-"""The first bytes of dumps of streams; the later ones tell more."""
+"""The RDB type bytes of streams. Later ones have more fields."""
 VERSION = 11
-"""Of the newest: Redis 7.2 and later read them."""
+"""The RDB version of the newest stream encoding, which Redis 7.2 and later can read."""
 
 ENTRIES = 100
-"""Of one listpack."""
+"""The number of entries written to each listpack."""
 DELETED, SAME_FIELDS = 1, 2
-"""Flags of an entry."""
+"""The flags of a stream entry in a listpack."""
 MOST_READ = 1 << 63
 
 
@@ -45,7 +45,7 @@ def _time(milliseconds: int) -> bytes:
 
 
 def _pack(found: list[tuple[bytes, bytes]]) -> bytes:
-    """Some entries, whose ids are told from the first one's on."""
+    """Encode entries as one listpack node, with IDs relative to the first."""
     master = found[0][0]
     first_ms, first_sequence = int.from_bytes(master[:8], "big"), int.from_bytes(master[8:], "big")
     elements: list[int | bytes] = [len(found), 0, 0, 0]
@@ -58,12 +58,12 @@ def _pack(found: list[tuple[bytes, bytes]]) -> bytes:
 
 
 def _signed(number: int) -> int:
-    """The same in 64 bits."""
+    """Wrap a number to a signed 64-bit integer."""
     return (number + MOST_READ) % (2 * MOST_READ) - MOST_READ
 
 
 def written(value: Value) -> bytes:
-    """A stream without the footer of its dump."""
+    """Encode a stream as a DUMP payload without the footer."""
     tree, facts = value.trees[0], facts_of(value)
     starts = range(0, len(tree), ENTRIES)
     parts = [bytes((NEWEST,)), length(len(starts))]
@@ -88,7 +88,7 @@ def written(value: Value) -> bytes:
 
 
 def _entries(master: bytes, elements: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
-    """(id, fields and values) of what is in a listpack."""
+    """Yield (ID, alternating fields and values) for each undeleted entry of a listpack node."""
     numbers = iter(elements)
 
     def number() -> int:
@@ -113,26 +113,26 @@ def _entries(master: bytes, elements: list[bytes]) -> Iterator[tuple[bytes, list
 
 
 class _Stream(Reader):
-    """What a dump of a stream says."""
+    """An RDB reader with the field types of streams."""
 
     def id(self) -> bytes:
-        """Two numbers."""
+        """Read a stream ID stored as two lengths."""
         return made(self.length()[0], self.length()[0])
 
     def count(self) -> int:
-        """A number that others can be added to."""
+        """Read a counter, which must fit in a signed 64-bit integer."""
         found = self.length()[0]
         if found >= MOST_READ:
             raise FormatError("a count that is none")
         return found
 
     def time(self) -> int:
-        """Unix milliseconds."""
+        """Read a time in Unix milliseconds."""
         return int.from_bytes(self.take(8), "little", signed=True)
 
 
 def read(ctx: CommandContext, data: bytes) -> Value:
-    """A stream from a dump without its footer. Raises `FormatError`."""
+    """Decode a stream from a DUMP payload without its footer, or raise `FormatError`."""
     value = new_value(STREAM, ctx.rows)
     try:
         return _read(value, _Stream(data[1:]), data[0])
@@ -167,7 +167,7 @@ def _read(value: Value, reader: _Stream, form: int) -> Value:
 
 
 def _group(reader: _Stream, value: Value, facts: Facts, form: int) -> Facts:
-    """The facts with one group more."""
+    """Read one consumer group into the stream, and return the updated metadata."""
     name, last = reader.string(), reader.id()
     if name in facts.groups:
         raise FormatError("a group that is there twice")

@@ -33,30 +33,30 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import STREAM
 
 HUNDRED = 100
-"""As many entries as Redis keeps together."""
+"""The entries per node in Redis, which approximate (`~`) trimming emulates."""
 
 UNBALANCED = b"ERR Unbalanced '%b' list of streams: for each stream key an ID or %b must be specified."
 SMALLER = b"ERR The ID specified in XADD is equal or smaller than the target stream top item"
 
 
 class _Trim(NamedTuple):
-    """How far a stream is to be shortened."""
+    """The parsed trimming options of XADD or XTRIM."""
 
     length: int = -1
-    """To so many entries, -1 for however many."""
+    """The MAXLEN threshold, or -1 if there is none."""
     least: bytes = ZERO_ID
-    """To those from this id on."""
+    """The MINID threshold: entries with lower IDs are removed."""
     about: bool = False
-    """Whether it will do to remove what is hundreds of entries."""
+    """Whether trimming is approximate (`~`), and so removes only whole nodes of `NODE_ENTRIES`."""
     most: int = -1
-    """So many at a time, -1 for all."""
+    """The maximum number of entries to remove (LIMIT), or -1 for no limit."""
 
 
 _NO_TRIM = _Trim()
 
 
 def _trim_of(words: list[bytes], at: int) -> tuple[_Trim, int]:
-    """(what the words from there on say about trimming, where they end)."""
+    """Parse the trimming options at index `at`, and return them with the index that follows."""
     by_length = words[at].upper() == b"MAXLEN"
     at += 1
     about = at < len(words) and words[at] == b"~"
@@ -84,19 +84,19 @@ def _trim_of(words: list[bytes], at: int) -> tuple[_Trim, int]:
 
 
 def _trimmed(tree: Tree, trim: _Trim, added: int) -> int:
-    """Shorten a stream, to which so many entries were ever added; how many entries went."""
+    """Trim a stream that has had `added` entries in total, and return the number removed."""
     gone = max(0, len(tree) - trim.length if trim.length >= 0 else tree.rank(trim.least))
     if trim.most >= 0:
         gone = min(gone, trim.most)
     if trim.about and gone < len(tree):
-        # Redis keeps them by the hundred, and lets go of whole hundreds.
+        # Redis removes only whole nodes.
         gone = max(0, gone - (added - len(tree) + gone) % HUNDRED)
     tree.cut(0, gone)
     return gone
 
 
 def _new_id(ctx: CommandContext, text: bytes, last: bytes) -> bytes:
-    """The id that an entry is to have, above the last one."""
+    """Return the ID for a new entry from XADD's ID argument. It must be greater than `last`."""
     if text == b"*":
         place = max(made(ctx.now_ms, 0), next_id(last) if last != LAST_ID else LAST_ID)
     elif text.endswith(b"-*"):
@@ -113,7 +113,7 @@ def _new_id(ctx: CommandContext, text: bytes, last: bytes) -> bytes:
 
 
 def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Add an entry; its id."""
+    """XADD: add an entry to a stream."""
     at, creates, trim = 2, True, _NO_TRIM
     while at < len(args) and args[at] != b"*":
         option = args[at].upper()
@@ -144,7 +144,7 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Remove the oldest entries; how many."""
+    """XTRIM: remove the oldest entries of a stream."""
     if args[2].upper() not in (b"MAXLEN", b"MINID"):
         raise syntax_error()
     trim, at = _trim_of(args, 2)
@@ -160,7 +160,7 @@ def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def xdel(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Remove entries; how many were there."""
+    """XDEL: remove entries of a stream."""
     if ctx.value(args[1], STREAM) is None:
         return ZERO
     places = [id_of(text) for text in args[2:]]
@@ -174,7 +174,7 @@ def xdel(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def xsetid(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Say what the last id was."""
+    """XSETID: set the last ID of a stream."""
     last = id_of(args[2])
     added, deleted = -1, b""
     for at in range(3, len(args), 2):
@@ -213,7 +213,7 @@ def xsetid(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def xlen(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """How many entries there are."""
+    """XLEN: count the entries of a stream."""
     found = stream(ctx, args[1])
     return ZERO if found is None else count_of(len(found[0]))
 
@@ -232,27 +232,27 @@ def _range(ctx: CommandContext, args: list[bytes], start: bytes, end: bytes, rev
 
 
 def xrange_(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The entries between two ids."""
+    """XRANGE: return the entries between two IDs."""
     return _range(ctx, args, args[2], args[3], reverse=False)
 
 
 def xrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The entries between two ids, the last first."""
+    """XREVRANGE: return the entries between two IDs, in reverse order."""
     return _range(ctx, args, args[3], args[2], reverse=True)
 
 
 class Asked(NamedTuple):
-    """What XREAD and XREADGROUP are asked: the options they share."""
+    """The parsed arguments that XREAD and XREADGROUP share."""
 
     most: int
-    """Entries of each stream, -1 for all."""
+    """The maximum number of entries per stream (COUNT), or -1 for no limit."""
     keys: list[bytes]
     ids: list[bytes]
     no_ack: bool = False
 
 
 def asked(args: list[bytes], at: int) -> Asked:
-    """The words from there on."""
+    """Parse the arguments of XREAD or XREADGROUP from index `at` on."""
     count, no_ack = -1, False
     name = args[0].lower()
     while at < len(args):
@@ -283,7 +283,9 @@ def asked(args: list[bytes], at: int) -> Asked:
 
 
 def streams(ctx: CommandContext, found: list[tuple[bytes, bytes]]) -> bytes:
-    """Entries by key: (key, encoded entries) of each; null for none."""
+    """Encode (key, encoded entries) pairs as the reply of XREAD or XREADGROUP, which is null if there are
+    none.
+    """
     if not found:
         return ctx.null_array
     if ctx.protocol == 3:
@@ -292,11 +294,11 @@ def streams(ctx: CommandContext, found: list[tuple[bytes, bytes]]) -> bytes:
 
 
 def xread(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The entries behind ids, of several streams."""
+    """XREAD: read the entries after the given IDs from streams."""
     wanted = asked(args, 1)
     after = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
-        stream(ctx, key)  # It may be of another type.
+        stream(ctx, key)  # Raises WRONGTYPE for another type.
         after.append(text if text in (b"$", b"+") else id_of(text))
     found, room = [], ctx.limits.answer_bytes
     for key, place in zip(wanted.keys, after, strict=True):
@@ -316,7 +318,7 @@ def xread(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def last_ids(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The last ids of streams: from there on it is all new."""
+    """COMITY.LASTID: return each stream's last ID, with which the node resolves `$` before it blocks."""
     held = [stream(ctx, key) for key in args[1:]]
     return array([bulk(text_of(ZERO_ID if each is None else each[1].last)) for each in held])
 

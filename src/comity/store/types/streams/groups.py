@@ -1,4 +1,4 @@
-"""Groups of consumers: made, read for, forgotten."""
+"""Consumer group commands: XGROUP and XREADGROUP."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ NO_KEY = (
 
 
 def no_group(key: bytes, group: bytes) -> CommandError:
-    """Nobody made that group."""
+    """Return the NOGROUP error for a consumer group that does not exist."""
     return CommandError(b"NOGROUP No such consumer group '%b' for key name '%b'" % (group, key))
 
 
 def with_group(facts: Facts, name: bytes, group: Group | None) -> Facts:
-    """The same facts with that group, or without it."""
+    """Return stream metadata with the group `name` replaced by `group`, or removed if that is None."""
     groups = {each: held for each, held in facts.groups.items() if each != name}
     if group is not None:
         groups = {**facts.groups, name: group}
@@ -51,7 +51,10 @@ def with_group(facts: Facts, name: bytes, group: Group | None) -> Facts:
 
 
 def with_consumer(facts: Facts, name: bytes, who: bytes, now_ms: int, active: bool) -> tuple[Facts, Consumer]:
-    """(the same facts with a consumer who asks now, and gets something if active; that consumer)."""
+    """Create or update a consumer, and return the new stream metadata and the consumer.
+
+    Its seen time becomes `now_ms`, and so does its active time if `active` is set.
+    """
     group = facts.groups[name]
     consumer = group.consumers.get(who)
     if consumer is None:
@@ -67,7 +70,7 @@ def _place(facts: Facts, text: bytes) -> bytes:
 
 
 def _read_count(words: list[bytes], at: int) -> int:
-    """ENTRIESREAD, where it stands there."""
+    """Parse an optional ENTRIESREAD at index `at`. Return `UNKNOWN` if it is absent."""
     if len(words) == at:
         return UNKNOWN
     if len(words) != at + 2 or words[at].upper() != b"ENTRIESREAD":
@@ -97,7 +100,7 @@ def _create(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _held(ctx: CommandContext, args: list[bytes]) -> tuple[Value, Facts, Group]:
-    """The stream and the group that XGROUP is about, to be changed."""
+    """Return the writable stream, its metadata and the group that an XGROUP command names."""
     found = stream(ctx, args[2])
     if found is None:
         raise CommandError(NO_KEY)
@@ -125,7 +128,7 @@ def _destroy(ctx: CommandContext, args: list[bytes]) -> bytes:
     PendingEntries(value, group).forget_all()
     value.facts = with_group(facts, args[3], None)
     ctx.keep(args[2], value)
-    ctx.arrive(args[2])  # Who waits as one of the group is told that it is gone.
+    ctx.arrive(args[2])  # Wake the group's blocked consumers, so that they get an error.
     return ONE
 
 
@@ -160,7 +163,7 @@ _SUBCOMMANDS = {
 
 
 def xgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Make a group of consumers, change it or forget it."""
+    """XGROUP: create, change or delete consumer groups and consumers."""
     sub = args[1].upper()
     if sub == b"HELP":
         if len(args) > 2:
@@ -175,7 +178,7 @@ def xgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The next entries for a consumer of a group, which are then pending until they are acknowledged."""
+    """XREADGROUP: read entries as a consumer in a group."""
     if args[1].upper() != b"GROUP":
         raise syntax_error()
     name, who = args[2], args[3]
@@ -211,7 +214,9 @@ def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
 def _due(
     ctx: CommandContext, key: bytes, name: bytes, who: bytes, after: bytes | None, count: int
 ) -> list[bytes]:
-    """The fields of what a consumer is going to get, from behind an id on or of what is new."""
+    """Return the packed fields that XREADGROUP will deliver: new entries, or pending ones after the ID
+    `after`.
+    """
     value = ctx.value(key, STREAM)
     assert value is not None
     tree, group = value.trees[0], facts_of(value).groups[name]
@@ -230,7 +235,7 @@ def _due(
 def _news(
     ctx: CommandContext, value: Value, name: bytes, who: bytes, count: int, no_ack: bool
 ) -> bytes | None:
-    """What nobody of the group has got yet; None for nothing."""
+    """Deliver entries that are new to the group, and return their reply, or None if there are none."""
     tree, facts = value.trees[0], facts_of(value)
     group = facts.groups[name]
     news = between(tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
@@ -253,7 +258,7 @@ def _news(
 
 
 def _history(ctx: CommandContext, value: Value, name: bytes, who: bytes, after: bytes, count: int) -> bytes:
-    """What the consumer has got and not acknowledged, from behind an id on."""
+    """Redeliver a consumer's pending entries after the ID `after`, and return their reply."""
     facts = facts_of(value)
     value.facts, consumer = with_consumer(facts, name, who, ctx.now_ms, active=False)
     waiting, tree = PendingEntries(value, facts.groups[name]), value.trees[0]

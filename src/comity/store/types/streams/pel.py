@@ -1,4 +1,4 @@
-"""What was delivered to the consumers of a group and not acknowledged."""
+"""The pending entries list (PEL): entries delivered to a consumer group but not acknowledged."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from comity.store.types.streams.state import LAST_ID, ZERO_ID, Consumer, Group
 from comity.store.values.value import Value
 
 Delivered = tuple[int, int, int]
-"""(number of the consumer, when it last got it, how often it was delivered)."""
+"""(consumer number, time of the last delivery, delivery count)."""
 
 _pack = msgspec.msgpack.Encoder().encode
 _unpack = msgspec.msgpack.Decoder(Delivered).decode
 
 
 class PendingEntries:
-    """The part of a stream's second tree that belongs to a group: by id, and once more by consumer and id."""
+    """One consumer group's PEL in the stream's second tree, indexed by ID and by (consumer, ID)."""
 
     def __init__(self, value: Value, group: Group) -> None:
         self.tree = value.trees[1]
@@ -52,22 +52,22 @@ class PendingEntries:
             yield from (key[len(prefix) :] for key in keys)
 
     def count_of(self, consumer: Consumer) -> int:
-        """How many a consumer has."""
+        """Return the number of entries pending for a consumer."""
         prefix = self._prefix_of(consumer.number)
         return self.tree.rank(prefix + LAST_ID + b"\0") - self.tree.rank(prefix)
 
     def all(self, first: bytes = ZERO_ID, last: bytes = LAST_ID, count: int = -1) -> list[bytes]:
-        """Ids between two, so many."""
+        """Return up to `count` (-1 for all) of the group's pending IDs from `first` to `last`, inclusive."""
         return self._between(self.prefix, first, last, count)
 
     def of(
         self, consumer: Consumer, first: bytes = ZERO_ID, last: bytes = LAST_ID, count: int = -1
     ) -> list[bytes]:
-        """Those of a consumer."""
+        """Return up to `count` (-1 for all) of a consumer's pending IDs from `first` to `last`, inclusive."""
         return self._between(self._prefix_of(consumer.number), first, last, count)
 
     def get(self, place: bytes) -> Delivered:
-        """How an id was delivered that is here."""
+        """Return the delivery record of the ID `place`, which must be pending."""
         found: Delivered = _unpack(self.tree.get(self.prefix + place))
         return found
 
@@ -75,13 +75,13 @@ class PendingEntries:
         return self.prefix + place in self.tree
 
     def deliver(self, place: bytes, consumer: Consumer, at_ms: int, times: int) -> None:
-        """A consumer has it now, and nobody else."""
+        """Record an entry as pending for `consumer`, replacing any previous owner."""
         self.acknowledge(place)
         self.tree.put(self.prefix + place, _pack((consumer.number, at_ms, times)))
         self.tree.put(self._prefix_of(consumer.number) + place, b"")
 
     def acknowledge(self, place: bytes) -> bool:
-        """Nobody has it any more; whether somebody had."""
+        """Remove an ID from the PEL, and return True if it was pending."""
         held = self.tree.get(self.prefix + place)
         if held is None:
             return False
@@ -90,13 +90,13 @@ class PendingEntries:
         return True
 
     def forget(self, consumer: Consumer) -> int:
-        """All that a consumer has; how many."""
+        """Remove all of a consumer's pending entries, and return their number."""
         places = self.of(consumer)
         for place in places:
             self.acknowledge(place)
         return len(places)
 
     def forget_all(self) -> None:
-        """The group is no more."""
+        """Remove all pending entries of the group."""
         for prefix in (self.prefix, *map(self._prefix_of, self.consumers)):
             self.tree.cut(self.tree.rank(prefix), self.tree.rank(prefix + LAST_ID + b"\0"))

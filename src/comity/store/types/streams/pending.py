@@ -1,4 +1,4 @@
-"""Commands on what was delivered and not acknowledged."""
+"""Commands on pending entries: XACK, XPENDING, XCLAIM and XAUTOCLAIM."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ from comity.store.types.streams.state import (
 from comity.store.values.value import STREAM, Value
 
 MOST_CLAIMED = 10_000
-"""By one XAUTOCLAIM, which says where to go on."""
+"""The most entries that one XAUTOCLAIM claims. Its cursor lets the client continue."""
 LOOKED_AT = 10
-"""So many times COUNT are looked at by XAUTOCLAIM."""
+"""XAUTOCLAIM scans at most this many times COUNT entries."""
 MOST_COUNTED = ((1 << 63) - 1) // 16
-"""The highest COUNT that it takes."""
+"""The largest COUNT that XAUTOCLAIM accepts."""
 
 
 def xack(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Consumers are done with these; how many were pending."""
+    """XACK: acknowledge entries for a consumer group."""
     found = stream(ctx, args[1])
     if found is None or args[2] not in found[1].groups:
         return ZERO
@@ -52,7 +52,7 @@ def xack(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _of_group(ctx: CommandContext, key: bytes, name: bytes) -> tuple[Value, Facts, Group]:
-    """The stream and the group that a command is about, to be read."""
+    """Return a stream, its metadata and one of its groups for reading, or raise NOGROUP."""
     value = ctx.value(key, STREAM)
     group = None if value is None else facts_of(value).groups.get(name)
     if value is None or group is None:
@@ -61,7 +61,7 @@ def _of_group(ctx: CommandContext, key: bytes, name: bytes) -> tuple[Value, Fact
 
 
 def xpending(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """What is pending for a group: in short, or one by one."""
+    """XPENDING: list the entries that were delivered but not acknowledged."""
     if len(args) == 3:
         return _in_short(ctx, args)
     at, idle_ms = 3, 0
@@ -110,12 +110,12 @@ def _in_short(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Give a consumer what others have had for too long."""
+    """XCLAIM: transfer idle pending entries to a consumer."""
     _of_group(ctx, args[1], args[2])
     least_ms = positive(args[4], b"ERR Invalid min-idle-time argument for XCLAIM")
     at = 5
     places = []
-    with suppress(CommandError):  # Behind the last id are the options.
+    with suppress(CommandError):  # The first argument that is not an ID starts the options.
         while at < len(args):
             places.append(id_of(args[at]))
             at += 1
@@ -156,7 +156,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
     for place in places:
         held = waiting.get(place) if place in waiting else None
         if place not in tree:
-            waiting.acknowledge(place)  # It was deleted: nobody can have it any more.
+            waiting.acknowledge(place)  # The entry was deleted, so drop it from the PEL.
             continue
         if (held is None and not forces) or (held is not None and ctx.now_ms - held[1] < least_ms):
             continue
@@ -170,7 +170,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Give a consumer what others have had for too long, from an id on."""
+    """XAUTOCLAIM: scan for idle pending entries and transfer them to a consumer."""
     least_ms = positive(args[4], b"ERR Invalid min-idle-time argument for XAUTOCLAIM")
     first, _ = ends(args[5], b"+")
     count, just_id, at = 100, False, 6
@@ -212,7 +212,7 @@ def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
 def _due(
     ctx: CommandContext, value: Value, group: Group, first: bytes, count: int, least_ms: int
 ) -> tuple[list[bytes], bytes]:
-    """(so many ids that others have had for too long, or whose entries are deleted; where to go on)."""
+    """Return up to `count` pending IDs that are idle or deleted, and the cursor for the next XAUTOCLAIM."""
     waiting, tree = PendingEntries(value, group), value.trees[0]
     found: list[bytes] = []
     looked_at = waiting.all(first, LAST_ID, LOOKED_AT * count + 1)

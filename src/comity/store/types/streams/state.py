@@ -1,9 +1,7 @@
-"""What a stream is made of, and what ids mean.
+"""Stream IDs and stream metadata.
 
-An id is 16 bytes, milliseconds and a sequence, so that ids sort as bytes. Beside the entries a stream
-remembers its
-`Facts`; groups and consumers have numbers, by which what is pending lies in the second tree: by group and id,
-with who has it, and by consumer and id.
+An ID is 16 big-endian bytes (milliseconds, sequence), so IDs sort as bytes. Groups and consumers are stored
+in `StreamMetadata`. Each has a number, which prefixes its pending entries in the stream's second tree.
 """
 
 from __future__ import annotations
@@ -25,45 +23,45 @@ LAST_ID = b"\xff" * 16
 MOST = (1 << 64) - 1
 INVALID = b"ERR Invalid stream ID specified as stream command argument"
 UNKNOWN = -1
-"""Of how many entries a group has read."""
+"""The value of `Group.read` when the number of entries read is not known."""
 
 
 class Consumer(NamedTuple):
-    """Who reads for a group."""
+    """A consumer in a stream's consumer group."""
 
     number: int
     seen_ms: int
-    """When it last asked."""
+    """The time of its last attempt to read or claim."""
     active_ms: int
-    """When it last got something, -1 for never."""
+    """The time of its last successful read or claim, or -1 for never."""
 
 
 class Group(NamedTuple):
-    """Consumers that share the entries of a stream."""
+    """A consumer group, whose consumers share the entries of a stream."""
 
     number: int
     last: bytes
     """The id delivered last."""
     read: int
-    """How many entries that were, `UNKNOWN` where some were deleted."""
+    """The number of entries that the group has read, or `UNKNOWN`, for example after deletions."""
     consumers: dict[bytes, Consumer]
 
 
 class Facts(NamedTuple):
-    """Beside the entries of a stream. Never changed, but replaced: a flush may be writing it."""
+    """The metadata of a stream. It is replaced, never mutated, because a flush may be encoding it."""
 
     last: bytes = ZERO_ID
     deleted: bytes = ZERO_ID
     """The highest id that was ever deleted."""
     added: int = 0
-    """How many entries there ever were."""
+    """The number of entries ever added."""
     groups: dict[bytes, Group] = {}  # noqa: RUF012 - never changed
     numbers: int = 0
-    """How many groups and consumers there ever were."""
+    """The number of groups and consumers ever created, from which their numbers are allocated."""
 
 
 def facts_of(value: Value) -> Facts:
-    """Those of a stream, as they were or as they came from the disk."""
+    """Return a stream's metadata, converting it from its decoded msgpack form if needed."""
     held = value.facts
     if held.__class__ is Facts:
         return held
@@ -79,7 +77,7 @@ def _group(held: list[Any]) -> Group:
 
 
 def stream(ctx: CommandContext, key: bytes) -> tuple[Tree, Facts] | None:
-    """(entries, facts) of a stream, to be read; None where there is none."""
+    """Return the (entry tree, metadata) of a stream for reading, or None if the key does not exist."""
     value = ctx.value(key, STREAM)
     return None if value is None else (value.trees[0], facts_of(value))
 
@@ -88,40 +86,40 @@ def stream(ctx: CommandContext, key: bytes) -> tuple[Tree, Facts] | None:
 
 
 def made(milliseconds: int, sequence: int) -> bytes:
-    """An id."""
+    """Encode a stream ID as 16 bytes."""
     return (milliseconds << 64 | sequence).to_bytes(16, "big")
 
 
 def text_of(place: bytes) -> bytes:
-    """An id as people read it."""
+    """Format a stream ID as `milliseconds-sequence`."""
     return b"%d-%d" % (int.from_bytes(place[:8], "big"), int.from_bytes(place[8:16], "big"))
 
 
 def number(text: bytes) -> int:
-    """One half of an id."""
+    """Parse one half of a stream ID as an unsigned 64-bit integer."""
     if not text.isdigit() or len(text) > 20 or int(text) > MOST:
         raise CommandError(INVALID)
     return int(text)
 
 
 def id_of(text: bytes, sequence: int = 0) -> bytes:
-    """What is written there. sequence: where only the milliseconds are."""
+    """Parse a stream ID, using `sequence` if the text has only the milliseconds."""
     milliseconds, dash, rest = text.partition(b"-")
     return made(number(milliseconds), number(rest) if dash else sequence)
 
 
 def next_id(place: bytes) -> bytes:
-    """The one after it."""
+    """Return the next higher stream ID."""
     return (int.from_bytes(place, "big") + 1).to_bytes(16, "big")
 
 
 def previous_id(place: bytes) -> bytes:
-    """The one before it."""
+    """Return the next lower stream ID."""
     return (int.from_bytes(place, "big") - 1).to_bytes(16, "big")
 
 
 def ends(start: bytes, end: bytes) -> tuple[bytes, bytes]:
-    """(first id, last id) of a range such as - and (5."""
+    """Parse range bounds such as `-` and `(5` into an inclusive pair of stream IDs."""
     if start in (b"-", b"+"):
         first = ZERO_ID if start == b"-" else LAST_ID
     elif start[:1] == b"(":
@@ -153,7 +151,7 @@ unpack = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def between(tree: Tree, first: bytes, last: bytes, count: int, reverse: bool = False) -> list[Entry]:
-    """So many entries of a range from its beginning or its end, all where the count is negative."""
+    """Return up to `count` (-1 for all) entries from `first` to `last`, starting at the end if `reverse`."""
     start, stop = tree.rank(first), tree.rank(last + b"\0")
     if count >= 0:
         start, stop = (max(start, stop - count), stop) if reverse else (start, min(stop, start + count))
@@ -165,27 +163,29 @@ def between(tree: Tree, first: bytes, last: bytes, count: int, reverse: bool = F
 
 
 def entry(place: bytes, fields: bytes | None, ctx: CommandContext) -> bytes:
-    """An entry, encoded for a client; None for the fields of one that is deleted."""
+    """Encode a stream entry as a reply. `fields` is None for a deleted entry."""
     shown = ctx.null_array if fields is None else array([bulk(each) for each in unpack(fields)])
     return array([bulk(text_of(place)), shown])
 
 
 def entries(found: list[Entry], ctx: CommandContext) -> bytes:
-    """Several of them."""
+    """Encode stream entries as an array reply."""
     return gathered(ctx, len(found), (entry(place, fields, ctx) for place, fields in found))
 
 
-# -- how many entries there were
+# -- entry counts, for consumer group lag
 
 
 def has_gap(tree: Tree, facts: Facts, after: bytes) -> bool:
-    """Whether something was deleted behind an id, which then tells nothing of how many entries there were."""
+    """Return True if an entry at or after the ID `after` may have been deleted, which invalidates read
+    counts.
+    """
     deleted = facts.deleted
     return deleted != ZERO_ID and after <= deleted and len(tree) > 0 and tree.at(0)[0] <= deleted
 
 
 def counted(tree: Tree, facts: Facts, place: bytes) -> int:
-    """How many entries there ever were up to an id, `UNKNOWN` where that cannot be said."""
+    """Return the number of entries ever added up to the ID `place`, or `UNKNOWN` if it cannot be derived."""
     if not facts.added:
         return 0
     if not len(tree) and place <= facts.last:

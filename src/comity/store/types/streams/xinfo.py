@@ -1,4 +1,4 @@
-"""XINFO: what there is to know of a stream, its groups and their consumers."""
+"""XINFO, which describes a stream, its consumer groups and their consumers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _fields(fields: Fields, ctx: CommandContext) -> bytes:
 
 
 def _lag(tree: Tree, facts: Facts, group: Group, ctx: CommandContext) -> bytes:
-    """How many entries the group has still to read; null where some were deleted."""
+    """Return the number of entries that a group has yet to read as a reply, or null if that is unknown."""
     read = group.read
     if not facts.added:
         return number(0)
@@ -52,7 +52,7 @@ def _stream(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
     tree, facts = value.trees[0], facts_of(value)
     common = {
         "length": number(len(tree)),
-        # As Redis has them, with a hundred entries in each.
+        # Emulate Redis, which stores 100 entries per node.
         "radix-tree-keys": number(-(-len(tree) // 100)),
         "radix-tree-nodes": number(1 - -len(tree) // 100),
         "last-generated-id": bulk(text_of(facts.last)),
@@ -154,7 +154,7 @@ _SUBCOMMANDS = {b"STREAM": (_stream, 3, 6), b"GROUPS": (_groups, 3, 3), b"CONSUM
 
 
 def xinfo(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """What there is to know of a stream, its groups or the consumers of one."""
+    """XINFO: describe a stream, its groups or their consumers."""
     sub = args[1].upper()
     if sub == b"HELP":
         if len(args) > 2:
