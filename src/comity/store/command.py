@@ -1,4 +1,4 @@
-"""What the table knows of a command."""
+"""Entries of the command table: the metadata and the handler of each command."""
 
 from __future__ import annotations
 
@@ -30,24 +30,24 @@ BY_KEY = "request_policy:multi_shard"
 SUM = "response_policy:agg_sum"
 ALL_SUCCEED = "response_policy:all_succeeded"
 RANGED = "request_policy:special"
-"""Of a command on the keys from one up to another, if it has no other tip."""
+"""The routing tip of a range scan, which has no standard request policy."""
 
 LARGE_VALUE = "the value is large, because it is rewritten"
 MANY_KEYS = "there are many keys"
 
 
 FIRST_GROUPS = frozenset({"string", "generic", "server", "transactions", "connection", "comity"})
-"""The groups of commands that every version knows."""
+"""The command groups that every cluster format supports."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Command:
-    """One command, or one sub-command of a container such as CLIENT."""
+    """The table entry of a command, or of a subcommand of a container such as CLIENT."""
 
     name: bytes
-    """Upper case; of a sub-command `CONTAINER|NAME`."""
+    """The upper-case name, which is `CONTAINER|NAME` for a subcommand."""
     arity: int
-    """Arguments with the name, negative for "at least"."""
+    """The argument count, including the name. A negative value -N means at least N."""
     flags: frozenset[str]
     """The command's properties. COMMAND reports only the flags that Redis defines.
 
@@ -81,36 +81,36 @@ class Command:
     first_key: int
     last_key: int
     step: int
-    """Where its keys are, 0 for none; a negative last_key counts from the end. All as Redis has them."""
+    """With `first_key` and `last_key`, the key positions as in Redis: 0 for none, negative from the end."""
     apply: Apply
     group: str
     since: str
     summary: str
     complexity: str
     syntax: str = ""
-    """The arguments after the name, in the notation of the reference."""
+    """The arguments after the name, in the notation of `comity.store.syntax`."""
     slow_on: str = ""
-    """When it is slow, "" if never."""
+    """The condition under which the command is slow, for the reference. Empty if there is none."""
     key_access: tuple[str, ...] = ()
-    """For each key argument, how Redis's key specifications describe what happens to it."""
+    """The Redis key specification flags of each key argument, such as "RW update"."""
     tips: tuple[str, ...] = ()
-    """Hints for proxies, as in COMMAND INFO."""
+    """Redis command tips for proxies, as COMMAND INFO reports them."""
     subcommands: tuple[Command, ...] = ()
     counted: int = 0
-    """Where the number of keys is said that follow it, 0 where their places are always the same."""
+    """The position of the numkeys argument, or 0 if the command has none."""
     waits: int = 0
-    """Where it is said how many seconds it may wait for something to be there, 0 where it does not wait."""
+    """The position of a blocking command's timeout in seconds, or 0 if it has none."""
 
     @property
     def format(self) -> int:
-        """The format of the cluster from which on all nodes understand it, see `comity.formats.versions`."""
+        """The first cluster format in which all nodes support this command; see `comity.formats.versions`."""
         if "shards" in self.flags:
             return WITH_SHARDS
         return FIRST if self.group in FIRST_GROUPS and "elements" not in self.flags else WITH_ELEMENTS
 
     @property
     def title(self) -> str:
-        """The name as people write it, such as CLIENT ID."""
+        """The name as users type it, such as CLIENT ID."""
         return self.name.decode().replace("|", " ")
 
 
@@ -132,7 +132,10 @@ def command(
     counted: int = 0,
     waits: int = 0,
 ) -> Command:
-    """An entry. usage: the name and the syntax; key: first, last and step; flags and tips: words."""
+    """Build a table entry from a `usage` string, which is the name followed by the syntax.
+
+    `key` is (first, last, step). `flags` and `tips` are separated by spaces.
+    """
     if counted:
         key = (key[0] or counted + 1, -1, 1)
     name, _, syntax = usage.partition(" ")
@@ -159,16 +162,16 @@ def command(
 
 
 def elsewhere(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """A command that means something only to the node a client is connected to."""
+    """Reject a command that the client's node handles, and that must therefore never be in the log."""
     raise CommandError(b"ERR '%b' concerns a connection and cannot be in the log" % args[0].lower())
 
 
 _GROUPS = {"CLIENT": "connection", "SCRIPT": "scripting", "FUNCTION": "scripting", "PUBSUB": "pubsub"}
-"""Of the sub-commands of these containers; of comity's own and all others see `subcommand`."""
+"""The command group of each container's subcommands. `subcommand` chooses it for other containers."""
 
 
 def subcommand(usage: str, arity: int, flags: str, since: str, summary: str, tips: str = "") -> Command:
-    """An entry of a container. usage: container, name and syntax."""
+    """Build the table entry of a subcommand, whose `usage` is the container, the name and the syntax."""
     container, _, rest = usage.partition(" ")
     group = _GROUPS.get(container, "comity" if container in ("KEYSPACE", "COMITY.TOKEN") else "server")
     return command(

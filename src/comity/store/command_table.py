@@ -1,7 +1,7 @@
-"""The table of commands. A command is a function in `commands/` and its entry below it.
+"""The command table, collected from the entries that `commands/` and `types/` declare beside their handlers.
 
-Whatever else needs to know a command asks this table: the state machine, the node that routes it, the
-COMMAND replies, the reference in the documentation.
+It is the single source of command metadata for the state machine, request routing, COMMAND replies and the
+reference documentation.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ __all__ = [
 ]
 
 MOST_DIGITS = 10
-"""Of a number of keys."""
+"""A numkeys argument must have fewer digits than this."""
 
 TABLE: Mapping[bytes, Command] = MappingProxyType(
     {
@@ -104,7 +104,7 @@ INTERNAL: Mapping[bytes, Command] = MappingProxyType(
         )
     }
 )
-"""Commands that only nodes put into the log, never clients."""
+"""The internal commands, which nodes send and clients cannot."""
 
 _AS_WRITTEN: dict[bytes, Command] = {
     spelling: entry for name, entry in TABLE.items() for spelling in (name, name.lower(), name.capitalize())
@@ -112,7 +112,7 @@ _AS_WRITTEN: dict[bytes, Command] = {
 
 
 def find(name: bytes) -> Command | None:
-    """The command of that name in any letter case, None if there is none."""
+    """Return the command with this name in any letter case, or None."""
     return _AS_WRITTEN.get(name) or TABLE.get(name.upper())
 
 
@@ -125,7 +125,7 @@ def names_with(flag: str) -> frozenset[bytes]:
 
 
 def find_subcommand(container: Command, name: bytes) -> Command | None:
-    """The sub-command of that name in any letter case, None if there is none."""
+    """Return the subcommand of `container` with this name in any letter case, or None."""
     full = container.name + b"|" + name.upper()
     for entry in container.subcommands:
         if entry.name == full:
@@ -134,7 +134,7 @@ def find_subcommand(container: Command, name: bytes) -> Command | None:
 
 
 def arity_fits(entry: Command, count: int) -> bool:
-    """Whether a command takes that many arguments, its name (and its container's) counted."""
+    """Return True if a command accepts `count` arguments, including its name and its container's."""
     return count == entry.arity if entry.arity > 0 else count >= -entry.arity
 
 
@@ -147,7 +147,7 @@ _ONE_KEY = frozenset(
 
 
 def carried(args: list[bytes]) -> list[bytes]:
-    """The command that CLIENT ONCE or COMITY.AT has among its arguments; nothing where there is none."""
+    """Return the command nested in CLIENT ONCE or COMITY.AT, or an empty list if there is none."""
     name = args[0].upper()
     if name == b"CLIENT":
         return args[4:] if len(args) > 4 and args[1].upper() == b"ONCE" else []
@@ -157,7 +157,7 @@ def carried(args: list[bytes]) -> list[bytes]:
 
 
 def keys_of(entry: Command, args: list[bytes]) -> list[bytes]:
-    """The keys among the arguments."""
+    """Return the keys among a command's arguments."""
     if entry.name in _ONE_KEY:
         return args[1:2]
     if not entry.first_key:
@@ -176,11 +176,11 @@ def keys_of(entry: Command, args: list[bytes]) -> list[bytes]:
 
 
 _VALUES = {b"BY": 1, b"GET": 1, b"LIMIT": 2, b"COUNT": 1, b"STORE": 1, b"STOREDIST": 1}
-"""Options of SORT and of GEORADIUS, each with how many words follow it."""
+"""The number of arguments that each option of SORT and GEORADIUS takes."""
 
 
 def _stored(args: list[bytes]) -> list[bytes]:
-    """Where SORT or GEORADIUS writes: the last counts."""
+    """Return the destination key of SORT or GEORADIUS as a list. If there are several, the last one wins."""
     found: list[bytes] = []
     at = 2
     while at < len(args):
@@ -192,7 +192,7 @@ def _stored(args: list[bytes]) -> list[bytes]:
 
 
 def unknown_command(args: list[bytes]) -> bytes:
-    """The error reply for a command that is not in the table, in Redis's words."""
+    """Return Redis's error reply for an unknown command."""
     shown = b""
     for argument in args[1:]:
         if len(shown) >= 128:
@@ -203,12 +203,12 @@ def unknown_command(args: list[bytes]) -> bytes:
 
 
 def wrong_arity(entry: Command) -> bytes:
-    """The error reply for a command with too few or too many arguments."""
+    """Return the error reply for a wrong number of arguments."""
     return b"-ERR wrong number of arguments for '%b' command\r\n" % entry.name.lower()
 
 
 def unknown_subcommand(container: Command, name: bytes) -> bytes:
-    """The error reply for a sub-command that its container does not have."""
+    """Return the error reply for an unknown subcommand of `container`."""
     text = b"unknown subcommand '%b'. Try %b HELP." % (_c_string(name)[:128], container.name)
     return b"-ERR %b\r\n" % text.translate(_ONE_LINE)
 

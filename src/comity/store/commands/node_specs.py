@@ -1,4 +1,4 @@
-"""Commands of a connection that a transaction may contain; outside of one the node answers them itself."""
+"""Table entries for the commands that the node handles, and handlers for those that a transaction can log."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from comity.store.replies import bulk
 
 
 def ping(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Whether anybody is there."""
+    """PING: return PONG, or the message."""
     if len(args) > 2:
         raise arity_error(args[0])
     return bulk(args[1]) if len(args) == 2 else b"+PONG\r\n"
 
 
 def echo(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """The argument."""
+    """ECHO: return the message."""
     return bulk(args[1])
 
 
 def select(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Choose a database, of which there is one."""
+    """SELECT: select a database; only database 0 exists."""
     if integer(args[1]) != 0:
         raise CommandError(WRONG_DATABASE)
     return OK
