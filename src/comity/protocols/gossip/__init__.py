@@ -1,4 +1,6 @@
-"""Gossip: delta-state CRDTs with causal delivery; every replica takes writes, on any side of a partition."""
+"""Gossip replication: delta-state CRDTs with causal delivery. Every replica accepts writes, even when
+partitioned.
+"""
 
 from __future__ import annotations
 

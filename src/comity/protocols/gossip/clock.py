@@ -1,4 +1,4 @@
-"""A replica's hybrid time, and how far it follows what others say."""
+"""A gossip replica's hybrid logical clock, with plausibility checks on peers' timestamps and vectors."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from comity.replica.registers import Report
 
 MILLISECOND_NS = 1_000_000
 WRITES_PER_MS = 1000
-"""More than a replica takes."""
+"""A write rate that no replica reaches, which bounds plausible counters."""
 
 
 class Clock:
-    """A hybrid logical clock. `time` is the latest that it has given out or heard of."""
+    """A hybrid logical clock. `time` is the highest timestamp allocated or adopted so far."""
 
     def __init__(self, context: CoreContext, stamp: int, max_drift_ns: int, report: Report) -> None:
         self.context = context
@@ -22,17 +22,19 @@ class Clock:
         self.report = report
 
     def wall_ns(self) -> int:
-        """The wall clock of this turn."""
+        """Return the current turn's wall-clock time."""
         return max(self.context.wall_ms(), 0) * MILLISECOND_NS
 
     def next(self) -> int:
-        """Give out a time above every one seen."""
+        """Allocate a timestamp above all that this clock has allocated or adopted."""
         self.time = self.time.tick(self.wall_ns())
         return self.time.pack()
 
     def see(self, stamp: int) -> None:
-        """Go above another replica's time, unless its clock is badly wrong. Its writes then still count, and
-        on each key what has seen them comes after them."""
+        """Advance past a peer's timestamp, unless it is more than `max_drift_ns` ahead.
+
+        The peer's write is applied either way, and later writes to the same key still supersede it.
+        """
         try:
             self.time = self.time.receive(self.wall_ns(), HybridTime.unpack(stamp), self.max_drift_ns)
         except ClockDriftExceeded:
@@ -40,8 +42,10 @@ class Clock:
             self.context.note("gossip.clock", stamp=stamp)
 
     def conceivable(self, told: Counts, own: Counts) -> bool:
-        """Whether the nodes can have made as many writes by now as a peer says. What a replica counts of them
-        is durable, and what it has counted is never delivered again."""
+        """Return True if every origin could have made as many writes as the `reported` vector claims.
+
+        Adopting an inflated counter is permanent: the real writes below it would be dropped as duplicates.
+        """
         wall_ms = self.context.wall_ms()
         return all(
             within_reach(count, own.get(node, 0), wall_ms, WRITES_PER_MS) for node, count in told.items()

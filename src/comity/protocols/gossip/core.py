@@ -1,4 +1,4 @@
-"""One replica of one gossip keyspace: the rules of the papers. README.md says which method keeps which."""
+"""The replica logic of gossip replication. README.md maps each rule of the papers to its method."""
 
 from __future__ import annotations
 
@@ -56,7 +56,9 @@ COUNTED = ("collected", "transfers", "stale_parts", "duplicates", "overflows", "
 
 
 class GossipCore(RegisterCore):
-    """One replica: delta-state CRDTs, causal delivery, anti-entropy, causal stability."""
+    """One replica of a gossip keyspace: delta-state CRDTs, causal delivery, anti-entropy and causal
+    stability.
+    """
 
     protocol = "gossip"
 
@@ -72,7 +74,7 @@ class GossipCore(RegisterCore):
         book = self.book = self.disk.recovered(BOOKKEEPING, decode_bookkeeping, fresh)
         self.book_changed = False
         self.vector = book.vector
-        """What has been delivered here."""
+        """Version vector of the writes delivered here. The same object as `metadata.vector`."""
         self.clock = Clock(context, book.stamp, options.max_drift_ns, self.report)
         self.turns = PendingAcks(self.disk, book.vector)
         self.states = States(self.disk, self.turns, semantics)
@@ -84,21 +86,22 @@ class GossipCore(RegisterCore):
         self.exchange = Exchange(options, self.random, self.membership, self.logs, self.buffer, self.incoming)
 
         self.deltas: dict[bytes, bytes] = {}
-        """The writes of this turn, joined a key."""
+        """The current turn's local writes, joined into one delta per key."""
         self.deltas_bytes = 0
         self.known_after: Counts = {}
-        """What had been delivered when this replica published last in this life. Of an earlier life it does
-        not know, so the first batch names all it depends on."""
+        """The version vector when the last local batch was published. Empty after a restart, so that the
+        first batch lists all its dependencies.
+        """
         self.waiting: dict[RequestId, tuple[KeyOperation, Counts]] = {}
-        """Operations whose session has seen more than is here, in order of arrival."""
+        """Operations waiting for this replica to catch up with their session tokens, in order of arrival."""
         self.grew = False
-        """Whether some of them may be carried out now."""
+        """Whether the replica has made progress that may unblock operations in `waiting`."""
         self.alone_due_ns = self.retry_due_ns = NEVER
 
-    # -- life
+    # -- lifecycle
 
     def start(self, now_ns: int) -> None:
-        """Adopt the view given at birth, and hear from everyone."""
+        """Adopt the initial view, resume any interrupted state transfer, and pull from every peer."""
         book = self.book
         self.report.remember("start", now_ns, book.view.epoch, book.counter)
         self.view(now_ns, self.context.view)
@@ -109,10 +112,11 @@ class GossipCore(RegisterCore):
         self.exchange.ask_everyone(now_ns)
 
     def wake(self, now_ns: int) -> None:
-        """Carry out what is due."""
+        """Run the timers that have expired."""
         self.now_ns = now_ns
         if now_ns >= self.alone_due_ns:
             self.alone_due_ns = NEVER
+            # No peer with state answered in time. Prefer availability, and start empty.
             if not self.book.joined and self.book.transfer is None:
                 self.found()
                 self.grew = True
@@ -123,11 +127,13 @@ class GossipCore(RegisterCore):
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
-        """The least of the deadlines in force."""
+        """The earliest timer deadline."""
         return min(self.exchange.round_due_ns, self.retry_due_ns, self.incoming.due_ns, self.alone_due_ns)
 
     def take(self, now_ns: int) -> Effects:
-        """Close the turn: one batch of its writes, one message a peer."""
+        """End the turn: publish its writes as one batch, send at most one message per peer, and return the
+        effects.
+        """
         self.now_ns = now_ns
         if self.grew:
             self.carry_out_waiting(now_ns)
@@ -150,7 +156,7 @@ class GossipCore(RegisterCore):
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has anything to do or to hand over."""
+        """Whether this replica has buffered writes, messages or other work, and so needs its turn ended."""
         return bool(
             self.deltas
             or self.disk.dirty
@@ -166,7 +172,7 @@ class GossipCore(RegisterCore):
         )
 
     def persisted(self, now_ns: int, writes: int) -> None:
-        """Turns are durable: their answers may go, and reads need not wait for their keys."""
+        """Record that the first `writes` turns are durable, and send the replies that waited for them."""
         self.now_ns = now_ns
         for request, reply, seen in self.turns.persisted(writes):
             self.reply(request, self.turns.answered(reply, seen))
@@ -174,7 +180,7 @@ class GossipCore(RegisterCore):
     # -- peers
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """A message from a peer."""
+        """Validate a peer's message and handle it, unless the peer is fenced."""
         self.now_ns = now_ns
         peer = self.membership.peers.get(sender)
         if type(message) is not Gossip:
@@ -192,23 +198,27 @@ class GossipCore(RegisterCore):
             peer.ready = message.ready and not fenced
             if fenced:
                 self.report.drop(sender, message, "out of a view and has not started over")
+                # Our message lists the peer's readmission, which makes it reset itself.
                 peer.tell = True
             else:
                 self.on_gossip(now_ns, peer, message)
 
     def on_gossip(self, now_ns: int, peer: Peer, message: Gossip) -> None:
-        """A peer says what it has, gives what it was asked for, and asks."""
+        """Apply the batches and state chunk in a peer's message, and record its version vector and
+        requests.
+        """
         same_view = message.epoch == self.book.view.epoch
         if same_view:
             self.hear_standing(now_ns, message)
         for batch in message.batches:
             if self.disk.cells.full:
-                peer.ask = True  # for the rest, once this turn is over
+                peer.ask = True  # This turn's storage budget is spent; pull the rest afterwards.
                 break
             self.take_in(now_ns, peer.node, batch)
         if message.part is not None:
             self.take_cells(now_ns, peer, message.part)
         peer.reported = dict(message.vector)
+        # Stability counts only reports made in the current view, which include all of its members' writes.
         if same_view:
             self.stability.note(peer, peer.reported)
         peer.asks = peer.asks or message.pull
@@ -220,14 +230,16 @@ class GossipCore(RegisterCore):
             self.exchange.hurry(now_ns)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
-        """Push nothing to it until it is heard of."""
+        """Stop pushing writes to a disconnected peer until a message arrives from it."""
         if lost := self.membership.peers.get(peer):
             lost.unheard_bytes = self.options.max_unheard_bytes
 
     # -- views
 
     def view(self, now_ns: int, view: View) -> None:
-        """Adopt a later view."""
+        """Adopt a newer view, and bootstrap, reset or wait for a state transfer as this replica's history
+        requires.
+        """
         self.now_ns = now_ns
         before, book, membership = self.book.view, self.book, self.membership
         if view.epoch <= before.epoch:
@@ -241,23 +253,27 @@ class GossipCore(RegisterCore):
         if membership.must_start_over():
             self.start_over(now_ns)
         elif book.joined:
+            # We may have been absent from a view that we never saw. Stop serving until a peer rules that out.
             skipped = before.epoch and view.epoch > before.epoch + 1 and membership.peers
             membership.confirmed = membership.confirmed and not skipped
         elif view.epoch == 1 or not membership.peers:
+            # No other replica can have any state to fetch.
             self.found()
         elif book.transfer is None:
             self.alone_due_ns = now_ns + self.options.alone_ns
         self.exchange.ask_everyone(now_ns)
 
     def found(self) -> None:
-        """Begin with the empty state, as everybody else."""
+        """Join the keyspace with an empty state, without a state transfer."""
         self.report.remember("found", self.book.view.epoch)
         self.book.joined = self.book.view.epoch
         self.alone_due_ns = NEVER
         self.book_changed = True
 
     def start_over(self, now_ns: int) -> None:
-        """Give up what is here: have the state of those who stayed, and write under another name."""
+        """Discard the local state after a removal: fetch a peer's full state, and write under a new origin
+        ID.
+        """
         book, epoch, peers = self.book, self.book.view.epoch, self.membership.peers.values()
         self.report.remember("start over", epoch)
         self.context.note("gossip.start_over", epoch=epoch)
@@ -274,24 +290,27 @@ class GossipCore(RegisterCore):
         self.known_after = {}
         book.stable = {}
         book.joined = book.counter = 0
+        # The old origin's counters may collide with writes that peers never saw, so use a fresh ID. Its low
+        # bits still identify this node.
         book.origin = (max(epoch, (book.origin >> NODE_BITS) + 1) << NODE_BITS) | self.node
         self.membership.confirmed = True
         self.membership.gather()
         self.begin_transfer(now_ns, wipe=True)
 
     def learn_admissions(self, now_ns: int, message: Gossip) -> None:
-        """A peer names the nodes that were admitted, maybe this one, which was out of a view then."""
+        """Merge a peer's list of admissions, and reset this replica if it turns out to have been removed."""
         if self.membership.learn(message.admitted):
             self.book_changed = True
         if self.membership.must_start_over():
             self.start_over(now_ns)
 
     def hear_standing(self, now_ns: int, message: Gossip) -> None:
-        """A peer of the same view says whether it has a state: so this replica belongs, and has it sent, or
-        begins with the empty one."""
+        """Use the status of a peer in the same view to confirm our membership and, if we have no state, to
+        get one.
+        """
         membership, book = self.membership, self.book
         if not membership.confirmed and (message.ready or membership.all_heard()):
-            membership.confirmed = True  # Somebody who serves, or everybody, knows of no view without it.
+            membership.confirmed = True  # A serving peer, or every peer, knows of no view without us.
             self.report.remember("confirmed", book.view.epoch)
         if book.joined or book.transfer is not None:
             return
@@ -299,22 +318,25 @@ class GossipCore(RegisterCore):
             self.alone_due_ns = NEVER
             self.begin_transfer(now_ns, wipe=False)
         elif membership.all_heard() and not any(peer.joined for peer in membership.peers.values()):
+            # Every replica is new, so there is no state to fetch.
             self.found()
 
     @property
     def current(self) -> View:
-        """The view in force."""
+        """The current view."""
         return self.book.view
 
     @property
     def settled(self) -> int:
-        """The highest epoch whose state has moved, as far as this replica can tell."""
+        """Highest view epoch whose members are known to have all the data."""
         return self.membership.settled()
 
-    # -- causal delivery: a batch is applied when all it depends on has been
+    # -- causal delivery: a batch is applied only after all its dependencies
 
     def take_in(self, now_ns: int, sender: NodeId, batch: Batch) -> None:
-        """A batch has come, from whomever."""
+        """Deliver a received batch, buffer it if its dependencies are missing, or drop it if it is invalid or
+        old.
+        """
         if batch.last <= self.vector.get(batch.origin, 0):
             self.report.count("duplicates")
         elif flaw := self.flaw_of(batch):
@@ -327,7 +349,7 @@ class GossipCore(RegisterCore):
             self.deliver_buffered(now_ns)
 
     def flaw_of(self, batch: Batch) -> str:
-        """Why no honest replica can have sent a batch, empty where one can."""
+        """Return why a correct replica cannot have sent `batch`, or "" if it is valid."""
         if (
             batch.origin < 1
             or not 0 < batch.last - batch.previous <= self.options.max_unanswered
@@ -342,19 +364,21 @@ class GossipCore(RegisterCore):
         return ""
 
     def may_deliver(self, batch: Batch) -> bool:
-        """Whether the batch before it and all it depends on have been applied here."""
+        """Return True if the batch's causal dependencies are applied and no state transfer is receiving."""
         return not self.incoming.receiving and self.follows(batch) and self.depends_on_delivered(batch)
 
     def follows(self, batch: Batch) -> bool:
-        """Whether it is its origin's next (the causal delta-merging condition)."""
+        """Return True if `batch` directly follows its origin's last delivered one (causal delta-merging
+        condition).
+        """
         return self.vector.get(batch.origin, 0) == batch.previous
 
     def depends_on_delivered(self, batch: Batch) -> bool:
-        """Whether what its origin had seen of others is here (COPS)."""
+        """Return True if the batch's dependencies on other origins have been delivered (COPS)."""
         return covers(self.vector, batch.after)
 
     def deliver(self, now_ns: int, sender: NodeId, batch: Batch) -> bool:
-        """Apply all of a batch, or nothing where it is not legible. Whether it was applied."""
+        """Apply a batch atomically. Return False, applying nothing, if any delta is invalid."""
         states = self.states
         seen = {**self.vector, batch.origin: batch.last}
         after: list[tuple[bytes, bytes]] = []
@@ -369,14 +393,13 @@ class GossipCore(RegisterCore):
             states.store(key, state)
         rival = self.buffer.next(batch.origin, batch.previous)
         if rival is not None:
-            self.buffer.remove(rival)  # It said something else of the same writes.
+            self.buffer.remove(rival)  # A different batch for the same counters can never be delivered now.
         self.clock.see(batch.stamp)
         self.keep(now_ns, batch)
         return True
 
     def deliver_buffered(self, now_ns: int) -> None:
-        """Apply the buffered batches whose dependencies are here now, until none is left that can be. What is
-        too much for one turn will be asked for again."""
+        """Deliver buffered batches until no more are deliverable."""
         buffer = self.buffer
         progress = buffer.count > 0
         while progress:
@@ -384,6 +407,8 @@ class GossipCore(RegisterCore):
             for origin in sorted(buffer.of):
                 while (batch := buffer.next(origin, self.vector.get(origin, 0))) and self.may_deliver(batch):
                     if self.disk.cells.full:
+                        # This turn's storage budget is spent. No deliverable batch may stay buffered, so drop
+                        # them all and let anti-entropy fetch them again.
                         buffer.clear()
                         break
                     buffer.remove(batch)
@@ -396,15 +421,16 @@ class GossipCore(RegisterCore):
         self.stability.count_reports()
 
     def keep(self, now_ns: int, batch: Batch) -> None:
-        """Log an applied batch for those who lack it. Whoever lacks what goes for it needs the full state."""
+        """Append an applied batch to its origin's delta log, and advance the version vector."""
+        # A peer that is receiving the full state will need every delta since its transfer began.
         room = 4 if now_ns < self.exchange.sending_until_ns else 1
         self.logs.keep(now_ns, batch, room * self.options.max_log_bytes)
         self.book_changed = True
 
-    # -- operations of clients, answered by this replica alone
+    # -- client operations, served without contacting peers
 
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
-        """Carry out an operation, at once or when what its session has seen is here."""
+        """Execute a client operation, or queue it until this replica has caught up with its session token."""
         self.now_ns = now_ns
         seen = decode_token(operation.token)
         if seen is None:
@@ -423,7 +449,7 @@ class GossipCore(RegisterCore):
             self.waiting[request] = (operation, seen)
 
     def refusal(self, operation: KeyOperation) -> Refused | None:
-        """Why an operation cannot be carried out here, now or later."""
+        """Return the rejection for an operation that is invalid or cannot be admitted here, or None."""
         view = self.book.view
         if operation.level not in LEVELS:
             known = (
@@ -444,28 +470,29 @@ class GossipCore(RegisterCore):
         return None
 
     def may_carry_out(self, operation: KeyOperation, seen: Counts) -> bool:
-        """Whether the state here may be shown, and holds what the session has seen. At eventual, reads do
-        not ask."""
+        """Return True if the replica is ready and has caught up with the session. Eventual reads
+        never wait.
+        """
         if operation.level == EVENTUAL and not operation.writes:
             return True
         return self.membership.ready and self.session_covered(seen)
 
     def session_covered(self, seen: Counts) -> bool:
-        """Whether everything that a session has seen has been delivered here. What a node that has left for
-        good took with it cannot be waited for."""
+        """Return True if the writes in a session token have been delivered here, or are lost for good."""
         if covers(self.vector, seen):
             return True
+        # Once the view has settled, writes that only removed nodes had will never arrive.
         everyone = self.book.view.everyone()
         lacking = [origin for origin, count in seen.items() if self.vector.get(origin, 0) < count]
         gone = all(origin & NODE_MASK not in everyone for origin in lacking)
         return gone and self.settled == self.book.view.epoch
 
     def carry_out_waiting(self, now_ns: int) -> None:
-        """Carry out the operations whose time has come, in order of arrival."""
+        """Execute or reject the waiting operations that are no longer blocked, in order of arrival."""
         self.grew = False
         for request, (operation, seen) in list(self.waiting.items()):
             if self.disk.cells.full:
-                self.grew = True  # The others go on in the next turn.
+                self.grew = True  # Continue in the next turn.
                 return
             refused = self.refusal(operation)
             if refused is not None or self.may_carry_out(operation, seen):
@@ -476,7 +503,7 @@ class GossipCore(RegisterCore):
                     self.carry_out(now_ns, request, operation, seen)
 
     def carry_out(self, now_ns: int, request: RequestId, operation: KeyOperation, seen: Counts) -> None:
-        """Do it, and answer as soon as what the answer tells is durable."""
+        """Apply an operation to the local state, and reply once the data behind the reply is durable."""
         book, key = self.book, operation.key
         state = self.states.get(key)
         now_ms = max(self.context.wall_ms(), 0)
@@ -495,14 +522,14 @@ class GossipCore(RegisterCore):
     def answer(
         self, turn: Turn | None, request: RequestId, reply: bytes, seen: Counts, *, writes: bool
     ) -> None:
-        """Answer once that turn is durable, at once where there is none."""
+        """Reply when `turn` is durable, or immediately if `turn` is None."""
         if turn is None:
             self.reply(request, self.turns.answered(reply, seen))
         else:
             self.turns.wait(turn, request, reply, seen, writes=writes)
 
     def write(self, now_ns: int, key: bytes, state: bytes | None, delta: bytes) -> None:
-        """Join a delta made here, and have it published at the end of the turn."""
+        """Apply a local delta, and queue it for publication at the end of the turn."""
         self.book.counter += 1
         self.book_changed = True
         self.states.store(key, self.semantics.join(state, delta))
@@ -512,7 +539,9 @@ class GossipCore(RegisterCore):
         self.exchange.hurry(now_ns)
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
-        """The deadline of a request has passed."""
+        """Time out a request. Its outcome is unknown if it has written, and a definite failure if it waited
+        or read.
+        """
         self.now_ns = now_ns
         if self.waiting.pop(request, None) is not None:
             if self.membership.ready:
@@ -530,7 +559,7 @@ class GossipCore(RegisterCore):
         return Refused(REASON_BUSY, "the requested data is not durable yet")
 
     def publish(self, now_ns: int) -> Batch:
-        """Make one batch of the writes of this turn: they are delivered together everywhere."""
+        """Combine this turn's writes into one batch, which every replica delivers atomically, and log it."""
         book = self.book
         batch = Batch(
             book.origin,
@@ -547,7 +576,7 @@ class GossipCore(RegisterCore):
         return batch
 
     def dependencies(self) -> list[tuple[int, int]]:
-        """What has been delivered since the last own batch: the rest follows from that one."""
+        """Return the vector entries that grew since our previous batch, which implies all the others."""
         before, own = self.known_after, self.book.origin
         return [
             (origin, count)
@@ -558,14 +587,14 @@ class GossipCore(RegisterCore):
     # -- anti-entropy
 
     def begin_round(self, now_ns: int) -> None:
-        """Look for old tombstones, and ask some peers for what is missing here."""
+        """Run an anti-entropy round: continue the tombstone scan, and pull from some peers."""
         self.states.scan(self.options.scan_keys)
         if self.stranded():
             self.start_over(now_ns)
         self.exchange.ask_some(now_ns)
 
     def retry(self, now_ns: int) -> None:
-        """What came out of order was not followed by what it lacked: ask for that."""
+        """Pull from one peer if buffered batches are still missing their dependencies."""
         self.retry_due_ns = NEVER
         peers = self.membership.peers
         if self.buffer.count and peers and not self.incoming.receiving:
@@ -573,19 +602,21 @@ class GossipCore(RegisterCore):
             self.retry_due_ns = now_ns + self.options.round_ns
 
     def send(self, peer: NodeId, message: Gossip) -> None:
-        """Every message tells what has been delivered here, so it leaves when that is durable."""
+        """Send a message once the version vector that it reports is durable."""
         durable = self.disk.durable() and not self.book_changed
         (self.effects.send if durable else self.effects.send_durable).append(Send(peer, message))
 
-    # -- the full state, for whoever lacks deltas that are no longer kept
+    # -- full state transfer, for a replica that needs deltas that are no longer logged
 
     def fell_behind(self, now_ns: int, peer: Peer) -> None:
-        """A peer no longer keeps the deltas that are missing here."""
+        """Start a state transfer if `peer` has writes that we lack and no longer has their deltas."""
         if peer.joined and not self.incoming.receiving and not covers(self.vector, peer.reported):
             self.begin_transfer(now_ns, wipe=False)
 
     def begin_transfer(self, now_ns: int, *, wipe: bool) -> None:
-        """Have the full state sent by whoever has it. `wipe` removes what is here and not there."""
+        """Start fetching the full state. With `wipe` it replaces the local state instead of merging
+        into it.
+        """
         self.report.remember("transfer", wipe)
         self.context.note("gossip.transfer", wipe=wipe)
         self.report.count("transfers")
@@ -593,7 +624,7 @@ class GossipCore(RegisterCore):
         self.book_changed = True
 
     def pursue_transfer(self, now_ns: int) -> None:
-        """Ask for the next cells, another replica than before where there is one."""
+        """Request the next chunk of the full state, from a different source than last time if possible."""
         sources = self.membership.sources(self.incoming.source)
         if sources:
             source = self.random.pick(sources)
@@ -604,12 +635,12 @@ class GossipCore(RegisterCore):
             self.exchange.ask_everyone(now_ns)
 
     def take_cells(self, now_ns: int, peer: Peer, part: Part) -> None:
-        """The next cells have come."""
+        """Apply a chunk of the full state if it is the expected one, and request the next."""
         transfer = self.book.transfer
         if transfer is None or part.start != transfer.cursor:
             return
         if not covers(dict(part.vector), self.book.stable):
-            # They were read so long ago that they may hold keys that were removed and forgotten since.
+            # The chunk predates a stable write, so it could resurrect a key whose tombstone was collected.
             self.report.count("stale_parts")
         elif flaw := self.incoming.take(part):
             self.report.drop(peer.node, part, flaw)
@@ -622,7 +653,7 @@ class GossipCore(RegisterCore):
                 self.incoming.expect(now_ns, peer.node)
 
     def all_cells_here(self, now_ns: int, start: Counts) -> None:
-        """The vector jumps to what every source had at the beginning; deltas lead on from there."""
+        """Advance the version vector to `start`, which every chunk covers, and resume delivering deltas."""
         self.vector.update(merged(self.vector, start))
         self.logs.jump()
         self.buffer.purge(self.vector)
@@ -631,7 +662,7 @@ class GossipCore(RegisterCore):
         self.exchange.ask_everyone(now_ns)
 
     def finish_transfer(self) -> None:
-        """Serve again: the state is causally consistent."""
+        """End the state transfer and resume serving, now that the state is causally consistent."""
         book = self.book
         self.report.remember("transferred", book.view.epoch)
         book.transfer = None
@@ -642,29 +673,32 @@ class GossipCore(RegisterCore):
         self.book_changed = True
 
     def stranded(self) -> bool:
-        """Whether all cells are here, everyone has just what is here, and yet a cause may be missing: a
-        sender was removed and took it along. Nobody lacks anything, so starting over loses nothing."""
+        """Return True if a fully received transfer waits for deltas that no peer has.
+
+        That happens if a source was removed with writes that only it had. Every peer has the same vector as
+        we do, so a reset loses nothing.
+        """
         membership = self.membership
         waits = self.book.transfer is not None and not self.incoming.receiving
         return waits and bool(membership.peers) and membership.all_heard() and membership.in_step()
 
-    # -- looking inside
+    # -- introspection
 
     def client_value(self, cell: bytes) -> bytes | None:
-        """The state of a key without what remembers removals, None for a removed one."""
+        """Return a key's CRDT state without tombstones, or None if the key is deleted."""
         return self.semantics.collect(cell)
 
     def is_stable(self, token: bytes) -> bool:
-        """Whether the writes of a token are causally stable."""
+        """Return True if all writes in a session token are causally stable."""
         seen = decode_token(token)
         return seen is not None and self.membership.ready and covers(self.book.stable, seen)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
-        """A vector that covers both; what is no token covers nothing."""
+        """Merge two session tokens. An invalid token counts as empty."""
         return joined_tokens(first, second)
 
     def status(self) -> Mapping[str, Any]:
-        """For people and dashboards."""
+        """Return the replica's state and counters for status output and the dashboard."""
         book = self.book
         peers = self.membership.peers.values()
         return {
@@ -686,7 +720,9 @@ class GossipCore(RegisterCore):
         }
 
     def lag_of(self, peer: Peer) -> Mapping[str, Any]:
-        """What a peer lacks of what is here, as far as it has told: writes, and the age of the oldest."""
+        """Return a peer's replication lag by its last report: the number of missing writes and the age of the
+        oldest.
+        """
         writes, since_ns = self.logs.lag(peer.reported)
         return {
             "ready": peer.ready,
@@ -696,7 +732,7 @@ class GossipCore(RegisterCore):
         }
 
     def flaw(self) -> str:
-        """What the parts contradict each other in; empty where nothing does."""
+        """Describe a violated invariant of this replica or its components, or return "" if all hold."""
         book = self.book
         published = self.vector.get(book.origin, 0)
         if published > book.counter or (book.joined and not self.deltas and published != book.counter):

@@ -1,7 +1,7 @@
-"""Who is asked when, and told what: one message a peer a turn.
+"""Push-pull dissemination (Demers et al. 1987), with at most one message per peer and turn.
 
-Push and pull as in Demers et al. 1987: the writes of a turn go to every peer at once, and in rounds a
-replica asks some peers, with its version vector, for what it lacks.
+A turn's writes are pushed to every peer at once. In periodic anti-entropy rounds, a replica sends its version
+vector to some peers to pull the writes that it lacks.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from comity.replica import NEVER, NodeId, SeededRng
 
 
 class Exchange:
-    """The rounds of this replica, and the messages of a turn."""
+    """Schedules anti-entropy rounds and builds each turn's outgoing messages."""
 
     def __init__(
         self,
@@ -41,22 +41,23 @@ class Exchange:
         self.incoming = incoming
         self.round_due_ns = NEVER
         self.sending_until_ns = 0
-        """Until then somebody may be receiving the full state, and will need the deltas since it began."""
+        """Until this time a peer may be receiving our full state, so the delta logs may grow larger."""
         self.told: list[tuple[int, int]] = []
-        """The vector, as this turn's messages tell it."""
+        """The version vector in this turn's messages. Empty while our membership is unconfirmed."""
 
     # -- rounds
 
     def ask_everyone(self, now_ns: int) -> None:
-        """Hear from every peer, at the end of this turn."""
+        """Pull from every peer at the end of this turn."""
         for peer in self.membership.peers.values():
             peer.ask = True
         self.schedule_round(now_ns)
 
     def ask_some(self, now_ns: int) -> None:
-        """Ask some peers, first those who are known to have more."""
+        """Pull from `fanout` random peers, preferring those known to be ahead."""
         ahead = self.random.shuffled(self.membership.ahead())
-        if not ahead:  # A node that was removed may have taken along what the buffered batches wait for.
+        # No peer has the buffered batches' dependencies; they may have been lost with a removed node.
+        if not ahead:
             self.buffer.clear()
         others = [peer for peer in self.membership.peers.values() if peer not in ahead]
         for peer in [*ahead, *self.random.shuffled(others)][: self.options.fanout]:
@@ -64,7 +65,7 @@ class Exchange:
         self.schedule_round(now_ns)
 
     def schedule_round(self, now_ns: int) -> None:
-        """Set the next round: seldom while nobody lacks anything, at random, so that nodes part."""
+        """Schedule the next round, less often when idle, and with jitter to desynchronize the nodes."""
         if not self.membership.peers:
             self.round_due_ns = NEVER
             return
@@ -72,7 +73,7 @@ class Exchange:
         self.round_due_ns = now_ns + interval_ns * 3 // 4 + self.random.below(interval_ns // 2 + 1)
 
     def idle(self) -> bool:
-        """Whether everyone is known to have what is here, and nothing waits."""
+        """Return True if all peers are known to be in sync and no background work is pending."""
         return (
             not self.buffer.count
             and not self.states.collectable
@@ -83,14 +84,14 @@ class Exchange:
         )
 
     def hurry(self, now_ns: int) -> None:
-        """Something differs now: do not wait for an idle round."""
+        """Bring the next round forward to within `round_ns`, because replicas now differ."""
         if self.membership.peers:
             self.round_due_ns = min(self.round_due_ns, now_ns + self.options.round_ns)
 
     # -- messages
 
     def messages(self, now_ns: int, published: Batch | None) -> Iterator[tuple[NodeId, Gossip]]:
-        """What is to be said now, and to whom. `published` are the writes of this turn."""
+        """Yield this turn's (peer, message) pairs. `published` is the batch of this turn's writes, if any."""
         confirmed = self.membership.confirmed
         self.told = pairs(self.book.vector) if confirmed else []
         pushed: Gossip | None = None
@@ -104,12 +105,14 @@ class Exchange:
                 yield peer.node, pushed
 
     def may_push(self, peer: Peer, batch: Batch) -> bool:
-        """Whether a peer is sent writes unasked: not one that has long been silent."""
+        """Return True if `batch` fits the push window of `peer`, which limits the data sent to a
+        silent peer.
+        """
         most = self.options.max_unheard_bytes
         return not peer.unheard_bytes or peer.unheard_bytes + batch.size_bytes <= most
 
     def conversation(self, now_ns: int, peer: Peer, batches: list[Batch]) -> Gossip:
-        """What this peer is told, and asked."""
+        """Build a message that answers a peer's pending requests and carries ours, and clear those flags."""
         more = behind = False
         part: Cells | None = None
         if self.membership.confirmed:
@@ -125,7 +128,7 @@ class Exchange:
         return message
 
     def message(self, batches: list[Batch], **more: Any) -> Gossip:
-        """A message of this replica as it stands."""
+        """Build a message with `batches` and this replica's current status."""
         book = self.book
         admitted = pairs(book.admitted)
         return Gossip(
@@ -133,9 +136,10 @@ class Exchange:
         )
 
     def read_cells(self, now_ns: int, start: int) -> Cells:
-        """The cells from a hash on that fit into a message."""
+        """Read one message's worth of the full state, starting at key hash `start`."""
         self.sending_until_ns = now_ns + 20 * self.options.round_ns
         transfer = self.book.transfer
+        # If we are in a transfer ourselves, our keys may reflect writes beyond our own vector.
         horizon = pairs(merged(self.book.vector, transfer.horizon)) if transfer else self.told
         end, cells = self.states.part(start, self.options.max_message_bytes)
         return Cells(start, end, self.told, horizon, cells)

@@ -1,4 +1,4 @@
-"""What a gossip keyspace promises."""
+"""The guarantees and costs of a gossip keyspace."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from comity.replica.guarantees import ANYWHERE, spelled
 
 
 def promise(options: GossipOptions, replicas: int) -> Guarantees:
-    """Every replica answers alone, on any side of a partition."""
+    """Return the guarantees of a gossip keyspace with these options on `replicas` nodes."""
     alone = replicas == 1
     answers_alone = "each replica serves requests on its own, even during a partition"
     instead = "Use raft, paxos, chain or primary-backup"

@@ -1,4 +1,4 @@
-"""The deltas that are kept for replicas that lack them, one log an origin."""
+"""Per-origin logs of recent delta batches, kept for replicas that have not received them."""
 
 from __future__ import annotations
 
@@ -15,48 +15,49 @@ from comity.replica.registers import DurabilityTracker
 
 
 class Held:
-    """A batch that is kept."""
+    """A batch in a delta log."""
 
     __slots__ = ("batch", "position", "since_ns", "size_bytes")
 
     def __init__(self, position: int, batch: Batch, since_ns: int) -> None:
         self.position = position
-        """Its place in the order of delivery here."""
+        """The batch's position in this replica's delivery order, across all origins."""
         self.batch = batch
         self.since_ns = since_ns
         self.size_bytes = batch.size_bytes
 
 
 class DeltaLog:
-    """The latest batches of one origin, oldest first, each following the one before."""
+    """The latest batches of one origin, oldest first and without gaps."""
 
     __slots__ = ("floor", "held", "size_bytes")
 
     def __init__(self, floor: int) -> None:
         self.floor = floor
-        """The last dot before the oldest batch. A replica that has less needs the full state."""
+        """The last counter before the oldest batch. A replica that is behind it needs a full state
+        transfer.
+        """
         self.held: deque[Held] = deque()
         self.size_bytes = 0
 
     @property
     def last(self) -> int:
-        """The last dot in it, `floor` where it is empty."""
+        """The last counter in the log, or `floor` if the log is empty."""
         return self.held[-1].batch.last if self.held else self.floor
 
     def append(self, held: Held) -> None:
-        """Keep the next batch."""
         self.held.append(held)
         self.size_bytes += held.size_bytes
 
     def pop(self) -> Batch:
-        """Forget the oldest batch."""
+        """Remove and return the oldest batch."""
         held = self.held.popleft()
         self.size_bytes -= held.size_bytes
         self.floor = held.batch.last
         return held.batch
 
     def after(self, counter: int) -> list[Held]:
-        """The batches beyond that dot, oldest first."""
+        """Return the entries that end after `counter`, oldest first."""
         found: list[Held] = []
         for held in reversed(self.held):
             if held.batch.last <= counter:
@@ -67,7 +68,7 @@ class DeltaLog:
 
 
 class DeltaLogs:
-    """The logs of all origins. What `book.vector` counts of an origin is where its log ends."""
+    """The delta logs of all origins. Each log ends at its origin's entry in the version vector."""
 
     def __init__(self, book: Bookkeeping, disk: DurabilityTracker, states: States) -> None:
         self.book = book
@@ -78,7 +79,7 @@ class DeltaLogs:
             self.recover(origin)
 
     def recover(self, origin: NodeId) -> None:
-        """Find the kept batches of an origin, each by the one after it."""
+        """Load an origin's log from storage, following `Batch.previous` back from the newest batch."""
         found: list[Logged] = []
         last = self.book.vector[origin]
         while last and (logged := self.disk.recovered(delta_key(origin, last), decode_logged, None)):
@@ -90,7 +91,9 @@ class DeltaLogs:
             self.states.touch(logged.batch)
 
     def keep(self, now_ns: int, batch: Batch, most_bytes: int) -> None:
-        """Keep a batch that has been applied. The oldest ones go where the log grows beyond its bound."""
+        """Log an applied batch and advance the version vector. Evict the oldest batches beyond
+        `max_bytes`.
+        """
         book, origin = self.book, batch.origin
         log = self.of.get(origin)
         if log is None:
@@ -104,20 +107,20 @@ class DeltaLogs:
             self.forget_oldest(log)
 
     def forget_oldest(self, log: DeltaLog) -> None:
-        """Drop the oldest batch of a log."""
+        """Remove the oldest batch of `log` from memory and storage."""
         batch = log.pop()
         self.disk.put(delta_key(batch.origin, batch.last), None)
         self.states.release(batch)
 
     def forget_all(self) -> None:
-        """Drop everything."""
+        """Remove all logs from memory and storage."""
         for log in self.of.values():
             while log.held:
                 self.forget_oldest(log)
         self.of.clear()
 
     def forget_stable(self) -> None:
-        """Drop the batches that nobody lacks."""
+        """Remove the causally stable batches, which every replica has."""
         for origin in sorted(self.of):
             log = self.of[origin]
             limit = self.book.stable.get(origin, 0)
@@ -125,11 +128,13 @@ class DeltaLogs:
                 self.forget_oldest(log)
 
     def all_else_stable(self) -> bool:
-        """Whether every write that is not kept here is stable. A key that no kept batch names then is."""
+        """Return True if every write that is no longer logged is stable, and so is every key in no logged
+        batch.
+        """
         return all(self.book.stable.get(origin, 0) >= log.floor for origin, log in self.of.items())
 
     def jump(self) -> None:
-        """The vector has grown by a full state. Logs that end before it are of no use, and begin anew."""
+        """Restart the logs that end before the version vector, after a state transfer has advanced it."""
         for origin, count in sorted(self.book.vector.items()):
             log = self.of.setdefault(origin, DeltaLog(count))
             if log.last < count:
@@ -138,8 +143,11 @@ class DeltaLogs:
                 log.floor = count
 
     def lacking(self, reported: Counts, most_bytes: int) -> tuple[list[Batch], bool, bool]:
-        """(batches, more, behind): what a replica that has `reported` can be given now, in an order in which
-        it can deliver them; whether there is more; whether it lacks what is no longer kept."""
+        """Return (batches, more, behind) for a peer whose version vector is `reported`.
+
+        The batches are in a valid delivery order. `more` means that `max_bytes` cut the list short, and
+        `behind` that the peer needs batches that are no longer logged.
+        """
         found: list[list[Held]] = []
         for origin in sorted(self.of):
             log = self.of[origin]
@@ -157,30 +165,32 @@ class DeltaLogs:
             size_bytes += held.size_bytes
         return batches, False, False
 
-    # -- looking inside
+    # -- introspection
 
     def lag(self, reported: Counts) -> tuple[int, int]:
-        """(writes, since when): what a replica that has `reported` lacks; `NEVER` for nothing kept."""
+        """Return how many writes `reported` lacks, and when the oldest logged one was delivered (or
+        `NEVER`).
+        """
         vector = self.book.vector
         writes = sum(max(vector.get(origin, 0) - reported.get(origin, 0), 0) for origin in self.of)
         missing = [log.after(reported.get(origin, 0)) for origin, log in self.of.items()]
         return writes, min((held[0].since_ns for held in missing if held), default=NEVER)
 
     def status(self) -> dict[str, Any]:
-        """For people and dashboards."""
+        """Return the total size and length of the logs, for status output."""
         return {
             "log_bytes": sum(log.size_bytes for log in self.of.values()),
             "unstable_deltas": sum(len(log.held) for log in self.of.values()),
         }
 
     def waits_for(self, counted: Counts) -> bool:
-        """Whether a batch is kept for a replica that has delivered `counted`."""
+        """Return True if a peer with the vector `counted` lacks the oldest batch of some log."""
         return any(
             log.held and counted.get(origin, 0) < log.held[0].batch.last for origin, log in self.of.items()
         )
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant, or return "" if all hold."""
         vector = self.book.vector
         if vector.keys() - self.of.keys():
             return f"of {sorted(vector)} were delivered, and there are logs of {sorted(self.of)}"

@@ -1,10 +1,9 @@
-"""Who is in the view, and since when.
+"""Membership of a gossip keyspace, and fencing of replicas that were removed and added again.
 
-The control group gives out views. Everyone in a view (members, those joining, those leaving) counts for
-causal stability, so whoever belongs can be brought up to date by joining states. Whoever was out of a view
-does not: meanwhile the others may have forgotten removals of what it still holds. It comes back
-empty-handed: its state is replaced, and its writes go under a name never used before. `joined` and
-`admitted` are the fence that enforces it.
+The metadata group issues views. Every node in a view (member, joining or outgoing) counts for causal
+stability, so it can always catch up by merging states. A node that was absent from a view cannot: the others
+may have collected tombstones for keys that it still holds. It must replace its state and write under a new
+origin ID. A node whose `joined` epoch is older than its `admitted` epoch is fenced until it has done so.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from comity.replica import NodeId, View
 
 
 class Peer:
-    """Another replica: what it said last, and what is to be said to it at the end of the turn."""
+    """The last known state of another replica, and what to send it at the end of the turn."""
 
     def __init__(self, node: NodeId) -> None:
         self.node = node
@@ -27,45 +26,47 @@ class Peer:
         self.joined = 0
         self.ready = False
         self.reported: dict[int, int] = {}
-        """What it has delivered, as it said last."""
+        """The version vector in the peer's last message."""
         self.heard_ns = -1
-        """When it was heard of last, -1 for never."""
+        """Arrival time of the peer's last message, or -1 if there was none."""
         self.counted: Counts | None = None
-        """Its newest report in the view in force all of which has been delivered here, too."""
+        """The peer's newest vector in the current view whose writes have all been delivered here too."""
         self.pending: Counts | None = None
-        """The oldest report that does not count yet. It waits while newer ones come, so none starves."""
+        """The peer's oldest vector that is not counted yet. Newer ones do not replace it, so that stability
+        advances even if this replica always lags.
+        """
         self.latest: Counts | None = None
         self.asks = False
-        """It wants what it lacks."""
+        """Whether the peer has asked for the batches that it lacks."""
         self.wants = -1
-        """It wants cells from this hash on, -1 for none."""
+        """The key hash from which the peer has requested our full state, or -1."""
         self.ask = False
-        """It is to be asked for what is missing here."""
+        """Whether to ask the peer for the batches that we lack."""
         self.tell = False
-        """It is to hear from this replica."""
+        """Whether to send the peer a message even if there is nothing to push or pull."""
         self.unheard_bytes = 0
-        """Sent to it since it was heard of."""
+        """Bytes of batches sent to the peer since its last message."""
 
     def hear(self, now_ns: int, message: Gossip) -> None:
-        """It has spoken."""
+        """Record the status in a message from this peer, and reopen its push window."""
         self.epoch, self.joined, self.heard_ns = message.epoch, message.joined, now_ns
         self.unheard_bytes = 0
 
 
 class Membership:
-    """The replicas of the view in force, and how this one stands among them."""
+    """The peers in the current view, and this replica's own membership status."""
 
     def __init__(self, node: NodeId, book: Bookkeeping) -> None:
         self.node = node
         self.book = book
         self.confirmed = True
-        """Whether no view can have come between the last two seen here in which this replica was missing."""
+        """False after skipping an epoch, until peers confirm that this replica was not removed in between."""
         self.peers: dict[NodeId, Peer] = {}
-        """The others of the view, by rising node."""
+        """The other nodes of the view, in order of node ID. Empty if this node is not in the view."""
         self.gather()
 
     def adopt(self, view: View) -> None:
-        """A later view is in force."""
+        """Switch to a newer view, and record its new nodes as admitted in its epoch."""
         before = self.book.view
         if before.epoch:
             came = [node for node in view.everyone() if node not in before.everyone()]
@@ -74,14 +75,14 @@ class Membership:
         self.gather()
 
     def gather(self) -> None:
-        """Know the others of the view. Of their reports only those count that they make within it."""
+        """Rebuild `peers` from the view, and discard their earlier stability reports."""
         others = [node for node in self.book.view.everyone() if node != self.node and self.belongs]
         self.peers = {node: self.peers.get(node) or Peer(node) for node in others}
         for peer in self.peers.values():
             peer.counted = peer.pending = peer.latest = None
 
     def learn(self, admitted: Iterable[tuple[NodeId, int]]) -> bool:
-        """A peer names the nodes that were admitted, each with its epoch. Whether any of that is new."""
+        """Merge a peer's (node, admission epoch) pairs. Return True if any was new."""
         view, known = self.book.view, self.book.admitted
         news = {
             node: epoch
@@ -93,45 +94,55 @@ class Membership:
 
     @property
     def belongs(self) -> bool:
-        """Whether this replica is in the view in any way."""
+        """Whether this replica is in the view, as a member, joining or outgoing."""
         return self.node in self.book.view.everyone()
 
     @property
     def ready(self) -> bool:
-        """Whether the state here is causally consistent: nothing in it lacks its cause."""
+        """Whether this replica may serve: it has joined, is confirmed, and has no state transfer in
+        progress.
+        """
         return self.book.joined > 0 and self.book.transfer is None and self.confirmed
 
     def must_start_over(self) -> bool:
-        """Whether this replica was out of a view since it has joined."""
+        """Return True if this replica was removed and readmitted since it joined."""
         return 0 < self.book.joined < self.book.admitted.get(self.node, 0)
 
     def fenced(self, peer: Peer) -> bool:
-        """Whether a peer was out of a view and has not started over: nothing it says may be believed."""
+        """Return True if `peer` was removed and readmitted but has not reset its state, so its data is
+        unsafe.
+        """
         return 0 < peer.joined < self.book.admitted.get(peer.node, 0)
 
     def all_heard(self) -> bool:
-        """Whether everybody was heard of, and has adopted the view."""
+        """Return True if every peer has sent a message with the current epoch."""
         epoch = self.book.view.epoch
         return all(peer.heard_ns >= 0 and peer.epoch == epoch for peer in self.peers.values())
 
     def in_step(self) -> bool:
-        """Whether everybody has told that it has just what is here."""
+        """Return True if every peer last reported the same version vector as ours."""
         return all(peer.reported == self.book.vector for peer in self.peers.values())
 
     def ahead(self) -> list[Peer]:
-        """Peers known to have delivered what is missing here."""
+        """Return the peers that reported writes that we lack."""
         return [peer for peer in self.peers.values() if not covers(self.book.vector, peer.reported)]
 
     def sources(self, last: NodeId) -> list[Peer]:
-        """Peers that can send the full state, others than the last one asked where there are any. They need
-        not serve: where each of two lacks what the other no longer keeps as deltas, both give and take."""
+        """Return the candidates to send the full state, preferring ready peers and avoiding the `last`
+        source.
+
+        A source need not be ready: two replicas that each need the other's state would otherwise deadlock.
+        """
         epoch = self.book.view.epoch
         able = [p for p in self.peers.values() if p.joined and p.epoch >= epoch and not self.fenced(p)]
         able = [peer for peer in able if peer.ready] or able
         return [peer for peer in able if peer.node != last] or able
 
     def settled(self) -> int:
-        """The epoch in force once everyone it names has its state and what those leaving had."""
+        """Return the current epoch if all remaining nodes are ready and have the outgoing nodes' writes.
+
+        Otherwise return the previous epoch.
+        """
         view = self.book.view
         before = max(view.epoch - 1, 0)
         if not self.belongs or not self.ready:
@@ -147,7 +158,7 @@ class Membership:
         return view.epoch
 
     def status(self) -> dict[str, Any]:
-        """For people and dashboards."""
+        """Return this replica's role and view, for status output."""
         view = self.book.view
         role = "member" if self.node in view.nodes else "joining" if self.node in view.joining else "leaving"
         return {
@@ -160,7 +171,7 @@ class Membership:
         }
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant, or return "" if all hold."""
         view = self.book.view
         if self.book.joined > view.epoch:
             return f"joined in {self.book.joined}, but the view is {view.epoch}"

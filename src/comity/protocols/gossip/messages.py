@@ -1,5 +1,4 @@
-"""What gossiping replicas say to each other, and its bytes: one kind of message, at most one a peer a
-turn."""
+"""The wire message of gossip replication. A replica sends each peer at most one per turn."""
 
 from __future__ import annotations
 
@@ -10,20 +9,20 @@ import msgspec
 from comity.replica import Codec
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=1 << 60)]
-"""A node, a counter or an epoch."""
+"""A node ID, counter or epoch."""
 Stamp = Annotated[int, msgspec.Meta(ge=0)]
-"""A hybrid time or a hash: 64 bits, as much as a number may have here."""
+"""A 64-bit hybrid timestamp or key hash. It needs no upper bound, because msgpack has no larger integers."""
 Vector = Annotated[list[tuple[Natural, Natural]], msgspec.Meta(max_length=4096)]
-"""(node, counter) by rising node: what has been delivered of each."""
+"""A version vector on the wire: (origin, counter) pairs sorted by origin."""
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The writes of one turn of `origin`: a delta-interval (Almeida 2018), delivered whole or not at all.
+    """The writes of one turn of `origin`: a delta-interval (Almeida 2018), delivered atomically.
 
-    It holds the dots after `previous` up to `last`, and is applied where exactly those before it have been.
-    after: what else the origin had delivered, as far as it grew since the batch before: the nearest
-    dependencies of COPS (Lloyd 2011, section 4), the others follow from `previous`.
-    stamp: the highest hybrid time in it. deltas: (key, joined delta), one a key.
+    It covers the counters in (`previous`, `last`], and is applied only when the origin's counter is exactly
+    `previous`. `after` lists the entries of the origin's vector that grew since its previous batch: the
+    nearest dependencies of COPS (Lloyd 2011, section 4). `stamp` is at least the highest hybrid timestamp in
+    the batch, and `deltas` has one joined delta per key.
     """
 
     origin: Natural
@@ -35,7 +34,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def size_bytes(self) -> int:
-        """About what it takes in memory and in a message."""
+        """The approximate size of the batch in memory and on the wire."""
         size = 64 + 16 * (len(self.after) + len(self.deltas))
         for key, delta in self.deltas:
             size += len(key) + len(delta)
@@ -43,10 +42,10 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Cells(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A part of the sender's state: every key whose hash is in [start, end), end 0 for "to the last".
+    """A chunk of a full state transfer: every key whose hash is in [start, end). An `end` of 0 marks the
+    last.
 
-    vector: what the sender had delivered when it read them: the cells hold all of that. horizon: they hold
-    nothing beyond that.
+    The chunk reflects every write in the version vector `vector`, and none beyond `horizon`.
     """
 
     start: Stamp
@@ -57,14 +56,18 @@ class Cells(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Everything that one replica has to say to another at the end of a turn.
+    """One turn's status, data and requests from one replica to another.
 
-    epoch: of the view the sender has adopted. joined: since which epoch it belongs without a break. ready:
-    whether its state is causally consistent, so that it serves. vector: what it has delivered. admitted:
-    (node, epoch) of those that came (again) and since when, as far as it knows. batches: in an order in
-    which they can be delivered. more: there are others that the receiver lacks. pull: the sender asks for
-    what its vector lacks. behind: what the receiver lacks is no longer kept as deltas. wanted: the sender
-    asks for cells from this hash on, -1 for no. part: the answer to that.
+    Status: `epoch` is the sender's view, `joined` the epoch since which it has been a member without a break,
+    `ready` whether it is serving, and `vector` its version vector. `admitted` has the epochs in which nodes
+    were last added.
+
+    Data: `batches` are in a valid delivery order, and `more` means that the receiver lacks further ones.
+    `behind` means that the receiver needs deltas that are no longer logged. `part` is a chunk of the full
+    state.
+
+    Requests: `pull` asks for the batches that `vector` lacks. `wanted`, unless -1, asks for the chunk that
+    starts at that key hash.
     """
 
     epoch: Natural
@@ -81,4 +84,4 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Gossip).decode)
-"""bytes <-> messages; decode raises `msgspec.DecodeError` (or its `ValidationError`)."""
+"""The message codec. Decoding raises `msgspec.DecodeError` for malformed input."""

@@ -1,4 +1,4 @@
-"""What a keyspace may choose about its gossip."""
+"""Options of a gossip keyspace."""
 
 from __future__ import annotations
 
@@ -10,42 +10,43 @@ MIB = 1024 * KIB
 
 
 class GossipOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Options of one gossip keyspace; the same on every member. Durations are nanoseconds.
+    """Options of one gossip keyspace, identical on every member. Durations are in nanoseconds.
 
-    Raises `ValueError` with the option's name where a value or a combination makes no sense.
+    Raises `ValueError`, naming the option, for an invalid value or combination.
     """
 
     round_ns: int = 100 * MILLISECOND_NS
-    """Between two rounds of anti-entropy while anything differs."""
+    """Interval between anti-entropy rounds while replicas differ."""
     idle_ns: int = 1000 * MILLISECOND_NS
-    """The same while every peer is known to have what this replica has."""
+    """Interval between anti-entropy rounds while all replicas are known to be in sync."""
     fanout: int = 3
-    """Peers asked in a round."""
+    """Number of peers pulled from in each round."""
     retry_ns: int = 30 * MILLISECOND_NS
-    """What was asked for and did not come is asked for again after this."""
+    """How long an out-of-order batch waits before its missing dependencies are requested."""
     alone_ns: int = 2000 * MILLISECOND_NS
-    """A replica without any state that hears of nobody who serves begins to serve after this."""
+    """How long a new replica waits for a peer with state before it starts serving with an empty one."""
     max_message_bytes: int = 512 * KIB
-    """Deltas or cells in one message, unless a single one is larger."""
+    """Size limit for the deltas or state chunk in one message. A single larger item is still sent."""
     max_unheard_bytes: int = 4 * MIB
-    """Pushed to a peer since it was last heard of; beyond it waits until it asks."""
+    """Maximum data pushed to a peer since its last message. Beyond it, the peer has to pull."""
     max_batch_bytes: int = 16 * MIB
-    """The writes of one turn; beyond it they are refused as overloaded."""
+    """Maximum size of one turn's writes. Further writes are rejected as overloaded."""
     max_buffer_bytes: int = 32 * MIB
-    """Deltas that came before what they depend on; beyond it they are dropped and asked for again."""
+    """Maximum size of buffered out-of-order batches. Further ones are dropped and requested again."""
     max_log_bytes: int = 16 * MIB
-    """Deltas kept of each origin for members that lack them. A member that lacks more needs the full state.
-    While a state is being sent, up to four times as much is kept."""
+    """Maximum size of each origin's delta log; four times this while a state transfer is being sent. A
+    member that falls further behind needs the full state.
+    """
     max_waiting: int = 10_000
-    """Operations that wait for what their session has seen."""
+    """Maximum operations waiting for the replica to catch up with their sessions."""
     max_unanswered: int = 100_000
-    """Operations that wait for the disk."""
+    """Maximum operations waiting for fsync."""
     collect_keys: int = 256
-    """Tombstones collected in one turn."""
+    """Maximum keys whose tombstones are collected per turn."""
     scan_keys: int = 1000
-    """Cells looked at in one round after a restart."""
+    """Records scanned for tombstones per round after a restart."""
     max_drift_ns: int = 60_000 * MILLISECOND_NS
-    """How far another's clock may be ahead before it is no longer followed."""
+    """A peer's timestamp that is further ahead than this does not advance the local clock."""
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:

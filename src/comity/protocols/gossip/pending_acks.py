@@ -1,4 +1,4 @@
-"""Turns that are not durable yet, and the answers that wait for them."""
+"""Client replies that wait for their turn's writes to become durable."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from comity.replica import Answered, RequestId
 from comity.replica.registers import DurabilityTracker
 
 Answer = tuple[RequestId, bytes, Counts]
-"""(request, reply, what its session had seen)."""
+"""A held reply: (request, reply, version vector from the request's session token)."""
 
 
 class Turn:
-    """What one turn wrote, until it is durable."""
+    """The keys written in one turn and the replies waiting for it, kept until the turn is durable."""
 
     __slots__ = ("answers", "keys", "number", "vector")
 
@@ -25,37 +25,38 @@ class Turn:
 
 
 class PendingAcks:
-    """What clients may be told: nothing that a crash can undo."""
+    """Holds back client replies until a crash can no longer undo the data that they reveal."""
 
     def __init__(self, disk: DurabilityTracker, vector: Counts) -> None:
         self.disk = disk
         self.open = Turn(1)
         self.unsynced: deque[Turn] = deque()
         self.dirty: dict[bytes, int] = {}
-        """The turn that wrote a key last, while that is not durable."""
+        """For each key with a closed but unsynced write, the last turn that wrote it."""
         self.whole = 0
-        """The turn in which a transfer ended. Its cells may be durable before it, but the vector that names
-        what they hold, and so the token of those who read them, is not."""
+        """The turn in which the last state transfer ended. Reads wait for it: the transferred keys may be
+        durable earlier, but the version vector for the readers' tokens is not.
+        """
         self.unanswered: dict[RequestId, bool] = {}
-        """Requests carried out and not answered yet, and whether they write."""
+        """Requests that were executed but not answered yet, mapped to True for writes."""
         self.vector: Counts = dict(vector)
-        """What had been delivered at the end of the last durable turn."""
+        """The version vector at the end of the last durable turn."""
         self.token = encode_token(vector)
 
     def wait(self, turn: Turn, request: RequestId, reply: bytes, seen: Counts, *, writes: bool) -> None:
-        """Keep an answer until that turn is durable."""
+        """Hold a reply until `turn` is durable."""
         turn.answers.append((request, reply, seen))
         self.unanswered[request] = writes
 
     def before_reading(self, key: bytes) -> Turn | None:
-        """The turn that must be durable before anybody is told what this key holds, None for none."""
+        """Return the turn that must be durable before a read of `key` is answered, or None."""
         if key in self.open.keys or self.whole == self.open.number:
             return self.open
         number = max(self.dirty.get(key, 0), self.whole)
         return self.unsynced[number - self.unsynced[0].number] if number > self.disk.synced else None
 
     def close(self, vector: Counts) -> None:
-        """The turn ends, and what it wrote is one unit from here on."""
+        """Close the current turn, if it wrote anything, and record its version vector."""
         if not self.disk.close_turn():
             return
         turn = self.open
@@ -65,7 +66,7 @@ class PendingAcks:
         self.open = Turn(turn.number + 1)
 
     def persisted(self, writes: int) -> list[Answer]:
-        """Turns are durable. The answers that waited for them."""
+        """Record that the first `writes` turns are durable, and return the replies that waited for them."""
         self.disk.persisted(writes)
         answers: list[Answer] = []
         while self.unsynced and self.unsynced[0].number <= writes:
@@ -79,14 +80,13 @@ class PendingAcks:
         return answers
 
     def answered(self, reply: bytes, seen: Counts) -> Answered:
-        """An answer, whose token says what the session has seen now: all that is durable here, and what it
-        had seen before."""
+        """Build a reply whose session token covers both `seen` and everything that is durable here."""
         if covers(self.vector, seen):
             return Answered(reply, self.token)
         return Answered(reply, encode_token(merged(self.vector, seen)))
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant, or return "" if all hold."""
         synced, written = self.disk.synced, self.disk.written
         if [turn.number for turn in self.unsynced] != list(range(synced + 1, written + 1)):
             return f"{len(self.unsynced)} turns wait, {synced} of {written} are durable"

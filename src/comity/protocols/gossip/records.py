@@ -1,4 +1,4 @@
-"""What a replica keeps in its cells beside its clients' keys."""
+"""The records that a gossip replica persists besides client keys."""
 
 from __future__ import annotations
 
@@ -12,46 +12,47 @@ DELTAS = b"d"
 
 
 class Transfer(msgspec.Struct, array_like=True):
-    """A full state that is being received, or was received and is not covered by deltas yet."""
+    """Progress of an incoming state transfer, kept until deltas have made the state causally consistent."""
 
     cursor: int
-    """The hash up to which cells have come, -1 where all have."""
+    """The key hash at which the next chunk starts, or -1 once all chunks have arrived."""
     start: dict[int, int] | None
-    """What every source had delivered when its first cells were read. Once all cells have come, all of that
-    is here."""
+    """The pointwise minimum of the chunks' version vectors. The complete state contains all these writes."""
     horizon: dict[int, int]
-    """What the cells may hold at most. Until that is covered too, an effect may be here without its cause."""
+    """An upper bound on the writes in the chunks. Until it is delivered, an effect may be missing
+    its cause.
+    """
     wipe: bool
-    """Whether cells that the source has not are removed: they are of an earlier membership."""
+    """Whether the transfer replaces the local keys, because they date from an earlier membership."""
 
 
 class Bookkeeping(msgspec.Struct, array_like=True):
-    """What must survive a crash beside cells and deltas."""
+    """A gossip replica's persistent metadata."""
 
     vector: dict[int, int] = {}
-    """What has been delivered here of every origin; of this replica, what it has published."""
+    """The version vector of delivered writes. The local origin's entry counts the published ones."""
     origin: int = 0
-    """The name under which this replica writes: its node, or after it came back a name never used before."""
+    """The ID under which this replica writes: its node ID, or a never-used ID after a reset."""
     counter: int = 0
-    """The last own dot used."""
+    """The counter of the last local write."""
     stamp: int = 0
-    """The hybrid time."""
+    """The packed hybrid clock."""
     position: int = 0
-    """How many batches have been delivered."""
+    """Number of batches delivered so far."""
     view: View = View(0, ())
     joined: int = 0
-    """Since which epoch this replica has belonged without a break; 0 until it has a state to belong with."""
+    """The epoch since which this replica has been a member without a break; 0 until it has a state."""
     admitted: dict[int, int] = {}
-    """Nodes that came, or came again, and in which epoch."""
+    """The epoch in which each node was last added to the view."""
     transfer: Transfer | None = None
     discarded: int = 0
-    """Own writes given up when this replica came back after it had been removed."""
+    """Number of local writes discarded by resets after this replica was removed."""
     stable: dict[int, int] = {}
-    """What everyone in the view has delivered, and nothing concurrent to which is on its way."""
+    """The causally stable writes: delivered on every node of the view, with no concurrent write in flight."""
 
 
 class Logged(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A batch, and its place in the order of delivery on this replica."""
+    """The stored form of a logged batch, with its position in this replica's delivery order."""
 
     position: int
     batch: Batch
@@ -63,5 +64,5 @@ decode_logged = msgspec.msgpack.Decoder(Logged).decode
 
 
 def delta_key(origin: NodeId, last: int) -> bytes:
-    """Where the batch that ends with this dot lies."""
+    """Return the storage key of the batch of `origin` that ends at counter `last`."""
     return DELTAS + origin.to_bytes(8, "big") + last.to_bytes(8, "big")

@@ -1,4 +1,4 @@
-"""How simulations try and draw lattices that gossip."""
+"""Simulation profiles and diagram styles for gossip replication."""
 
 from __future__ import annotations
 

@@ -1,10 +1,9 @@
-"""Causal stability: what everyone has delivered, and what may be forgotten then.
+"""Causal stability, which determines when deltas and tombstones can be discarded.
 
 Baquero, Almeida & Shoker 2014, 2017: a write is causally stable at a replica when every message delivered
-there from now on has it in its past. A report of what a peer has delivered is not enough for that: writes
-of that peer, or that it has from others, may be on their way that were made without knowing of the write.
-So a report counts only once everything in it has been delivered here too, and only within the view in
-force.
+there from now on causally follows it. A peer's report that it has the write is not enough, because concurrent
+writes known to that peer may still be in flight. So a report (a version vector) counts only once all its
+writes have been delivered here too, and only in the current view.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from comity.protocols.gossip.vectors import Counts, covers, merged
 
 
 class Stability:
-    """Reports of peers, and the stable vector that follows from them."""
+    """Computes the stable version vector from the vectors that peers report."""
 
     def __init__(self, book: Bookkeeping, membership: Membership, logs: DeltaLogs) -> None:
         self.book = book
@@ -24,18 +23,18 @@ class Stability:
         self.logs = logs
 
     def note(self, peer: Peer, report: Counts) -> None:
-        """A peer has told what it has delivered, durably."""
+        """Record a peer's durable version vector, and advance stability if possible."""
         peer.latest = report
         if peer.pending is None:
             peer.pending = report
         self.count_reports()
 
     def counts(self, report: Counts) -> bool:
-        """Whether everything that the peer had has been delivered here."""
+        """Return True if every write in a peer's `report` has been delivered here."""
         return covers(self.book.vector, report)
 
     def count_reports(self) -> None:
-        """Move on to the newest reports that count, and to what is stable by them."""
+        """Count each peer's newest fully delivered report, and advance the stable vector."""
         changed = False
         for peer in self.membership.peers.values():
             if peer.latest is not None and self.counts(peer.latest):
@@ -48,7 +47,7 @@ class Stability:
             self.advance()
 
     def delivered_everywhere(self) -> Counts | None:
-        """What everyone in the view has delivered, None while somebody has not told."""
+        """Return the pointwise minimum of our vector and all counted reports, or None if a peer has none."""
         result = dict(self.book.vector)
         for peer in self.membership.peers.values():
             counted = peer.counted
@@ -61,14 +60,16 @@ class Stability:
         return result
 
     def advance(self) -> None:
-        """Drop the deltas that nobody lacks."""
+        """Raise the stable vector, and drop the logged batches that it covers."""
         stable = self.delivered_everywhere()
         if stable is not None:
             self.book.stable = merged(self.book.stable, stable)
             self.logs.forget_stable()
 
     def collect(self, most: int) -> int:
-        """Forget the removals in some keys all of whose writes are stable. How many keys it were."""
+        """Collect the tombstones of up to `limit` keys whose writes are all stable. Return the number of
+        keys.
+        """
         if not self.membership.ready or not self.logs.all_else_stable():
             return 0
         return self.logs.states.collect(most)

@@ -1,4 +1,4 @@
-"""The states of clients' keys, and which of them remember removals."""
+"""The CRDT states of client keys, and tombstone collection."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from comity.replica import LatticeSemantics
 from comity.replica.registers import CLIENT, DurabilityTracker
 
 SCAN_LIMIT = 20_000
-"""Cells looked at for one message, whatever they hold."""
+"""Maximum records scanned for one chunk of a state transfer, including records that are not client keys."""
 
 
 class States:
-    """What this replica holds of each key. Removals can be forgotten of a key that no kept delta names."""
+    """The local CRDT state of each key. A key's tombstones are collectable once no logged batch
+    contains it.
+    """
 
     def __init__(self, disk: DurabilityTracker, turns: PendingAcks, semantics: LatticeSemantics) -> None:
         self.disk = disk
@@ -22,24 +24,23 @@ class States:
         self.turns = turns
         self.semantics = semantics
         self.touched: dict[bytes, int] = {}
-        """In how many of the kept batches a key is."""
+        """For each key, the number of logged batches that contain it. Never 0."""
         self.tombstones: dict[bytes, None] = {}
-        """Keys whose state remembers removals worth forgetting, as far as they have been looked at."""
+        """Keys known to have tombstones worth collecting. Incomplete until the scan after a restart ends."""
         self.collectable: deque[bytes] = deque()
-        """Those that no kept batch names."""
+        """Keys with tombstones that were in no logged batch when queued."""
         self.scan_at = 0 if len(self.cells) else -1
-        """Where looking for tombstones among the cells goes on after a restart, -1 for nowhere."""
+        """The key hash at which the tombstone scan after a restart continues, or -1 when it is done."""
 
     def get(self, key: bytes) -> bytes | None:
-        """The state of a key."""
         return self.cells.get(CLIENT + key)
 
     def merge(self, state: bytes | None, delta: bytes) -> bytes:
-        """The join of what is here and what came."""
+        """Return the CRDT join of a state and a delta."""
         return self.semantics.join(state, delta)
 
     def store(self, key: bytes, state: bytes) -> None:
-        """Replace the state of a key."""
+        """Write a key's new state, and update the tombstone index."""
         self.disk.put(CLIENT + key, state)
         self.turns.open.keys[key] = None
         if self.semantics.worth_collecting(state):
@@ -48,20 +49,20 @@ class States:
             self.tombstones.pop(key, None)
 
     def remove(self, key: bytes) -> None:
-        """Forget a key."""
+        """Erase a key without leaving a tombstone."""
         self.disk.put(CLIENT + key, None)
         self.turns.open.keys[key] = None
         self.tombstones.pop(key, None)
 
-    # -- removals
+    # -- tombstones
 
     def touch(self, batch: Batch) -> None:
-        """A batch that names these keys is kept."""
+        """Count a newly logged batch as a reference to each of its keys."""
         for key, _ in batch.deltas:
             self.touched[key] = self.touched.get(key, 0) + 1
 
     def release(self, batch: Batch) -> None:
-        """The batch is kept no longer."""
+        """Drop an evicted batch's references, and queue the keys that have become collectable."""
         for key, _ in batch.deltas:
             self.touched[key] -= 1
             if not self.touched[key]:
@@ -69,15 +70,16 @@ class States:
                 self.consider(key)
 
     def consider(self, key: bytes) -> None:
-        """Have removals of this key forgotten, if there are any and no kept batch names it."""
+        """Queue `key` for collection if it has tombstones and is in no logged batch."""
         if key in self.tombstones and key not in self.touched:
             self.collectable.append(key)
 
     def collect(self, most: int) -> int:
-        """Forget the removals of some keys, for everybody has seen all of them. How many keys it were."""
+        """Strip the tombstones from up to `limit` queued keys. Return the number of keys collected."""
         collected = 0
         for _ in range(min(most, len(self.collectable))):
             key = self.collectable.popleft()
+            # Check again: the key may have been written since it was queued.
             if key in self.tombstones and key not in self.touched:
                 state = self.get(key)
                 self.disk.put(CLIENT + key, None if state is None else self.semantics.collect(state))
@@ -87,7 +89,7 @@ class States:
         return collected
 
     def scan(self, most: int) -> None:
-        """Look for tombstones that the memory lost in a restart knew of, a few cells at a time."""
+        """Scan about `limit` more records to rebuild the tombstone index after a restart."""
         if self.scan_at < 0:
             return
         for seen, (position, stored, state) in enumerate(self.cells.walk(self.scan_at)):
@@ -100,10 +102,10 @@ class States:
                 self.consider(key)
         self.scan_at = -1
 
-    # -- by hash
+    # -- state transfer
 
     def keys_between(self, start: int, end: int) -> list[bytes]:
-        """The keys with hashes in [start, end)."""
+        """Return the client keys whose hashes are in [start, end)."""
         found: list[bytes] = []
         for position, stored, _ in self.cells.walk(start):
             if position >= end:
@@ -113,8 +115,10 @@ class States:
         return found
 
     def part(self, start: int, most_bytes: int) -> tuple[int, list[tuple[bytes, bytes]]]:
-        """(where the next part starts, states): all from a hash on that fit into a message. Those of one hash
-        are not parted. 0 for the last part."""
+        """Return the next chunk's start (0 at the end) and about `max_bytes` of states from hash `start`.
+
+        Keys with equal hashes stay in one chunk.
+        """
         found: list[tuple[bytes, bytes]] = []
         size_bytes, last = 0, -1
         for seen, (position, stored, state) in enumerate(self.cells.walk(start)):

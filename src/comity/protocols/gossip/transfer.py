@@ -1,10 +1,11 @@
-"""Receiving the full state, where the deltas that are missing are no longer kept (Almeida 2018, algorithm 2).
+"""The receiving side of a full state transfer, used when deltas are no longer logged (Almeida 2018, algorithm
+2).
 
-The receiver asks for cells in the order of their hashes, a message at a time, and the sender keeps nothing
-about it: a transfer goes on after a crash of either, and with another sender. When all cells have come, all
-that every sender had delivered when it began is here (`start`). But a cell read late may hold more than one
-read early: until the deltas up to `horizon`, what the senders had at most, are delivered too, an effect may
-lack its cause. So this replica serves nobody until its vector covers the horizon.
+The receiver requests chunks in key hash order, one at a time. The sender is stateless, so a transfer survives
+a crash of either side and can switch senders. The complete state contains every write that all chunks cover
+(`start`). But a late chunk may reflect writes that an early one does not, so an effect may be missing its
+cause. The replica is therefore not ready until deltas have brought its vector up to `horizon`, the upper
+bound of all chunks.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ HASHES = 1 << 64
 
 
 class IncomingState:
-    """The cells that have come so far, and the replica that is asked for the next ones."""
+    """Applies the chunks of an incoming state transfer, and tracks its source and retry timer."""
 
     def __init__(self, book: Bookkeeping, states: States, clock: Clock, retry_ns: int) -> None:
         self.book = book
@@ -28,36 +29,37 @@ class IncomingState:
         self.states = states
         self.retry_ns = retry_ns
         self.source: NodeId = 0
-        """The replica that is asked."""
+        """The peer from which the next chunk was requested, or 0."""
         self.due_ns = NEVER
-        """When to ask again, maybe another."""
+        """When to request the chunk again, possibly from another peer."""
 
     @property
     def receiving(self) -> bool:
-        """Whether cells are still to come. Until then the vector stands still."""
+        """Whether chunks are still outstanding. No deltas are delivered meanwhile."""
         transfer = self.book.transfer
         return transfer is not None and transfer.cursor >= 0
 
     def begin(self, now_ns: int, *, wipe: bool) -> None:
-        """Have everything sent. `wipe` removes what is here and not there."""
+        """Start or restart the transfer at the first key. With `wipe` it replaces the local state."""
         before = self.book.transfer
+        # Chunks of an unfinished transfer remain in the state, so its horizon still applies.
         horizon = {} if wipe or before is None else before.horizon
         self.book.transfer = Transfer(0, None, horizon, wipe or (before is not None and before.wipe))
         self.source = 0
         self.due_ns = now_ns
 
     def expect(self, now_ns: int, source: NodeId) -> None:
-        """The next cells are asked of this replica."""
+        """Record that the next chunk is requested from `source`, and start the retry timer."""
         self.source = source
         self.due_ns = now_ns + self.retry_ns
 
     def wanted(self, peer: NodeId) -> int:
-        """From which hash on a peer is to send cells, -1 where it is not to."""
+        """Return the key hash to request from `peer`, or -1 if no chunk is wanted from it."""
         transfer = self.book.transfer
         return transfer.cursor if transfer is not None and peer == self.source else -1
 
     def take(self, part: Cells) -> str:
-        """Join the next cells. Returns why no honest replica can have sent them, empty where one can."""
+        """Merge a chunk and advance the cursor. Return why the chunk is invalid, or "" on success."""
         transfer, states = self.book.transfer, self.states
         vector = dict(part.vector)
         horizon = merged(vector, dict(part.horizon))
@@ -84,6 +86,6 @@ class IncomingState:
         return ""
 
     def complete(self) -> bool:
-        """Whether no cell can hold an effect whose cause is missing."""
+        """Return True if all chunks have arrived and the version vector covers their horizon."""
         transfer = self.book.transfer
         return transfer is not None and transfer.cursor < 0 and covers(self.book.vector, transfer.horizon)

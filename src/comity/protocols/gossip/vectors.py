@@ -1,6 +1,7 @@
-"""Version vectors as they change in place: node -> how many of its dots have been delivered, absent for none.
+"""Version vectors as dictionaries (origin -> number of delivered writes), and session tokens.
 
-`comity.clocks.VectorClock` is the immutable value; a replica counts in dictionaries and sends sorted pairs.
+`comity.clocks.VectorClock` is the immutable equivalent. A replica updates dictionaries in place and sends
+them as sorted pairs.
 """
 
 from __future__ import annotations
@@ -14,19 +15,19 @@ Counts = Mapping[int, int]
 
 MAX_TOKEN_NODES = 4096
 REMEMBERED_TOKENS = 256
-"""All that is answered after one turn carries the same token."""
+"""A small cache suffices, because the replies of one turn share a token."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(list[tuple[int, int]])
 
 
 def pairs(counts: Counts) -> list[tuple[int, int]]:
-    """By rising node, without zeros."""
+    """Return a vector's nonzero (origin, counter) pairs, sorted by origin."""
     return [(node, counts[node]) for node in sorted(counts) if counts[node]]
 
 
 def covers(counts: Counts, other: Counts | Sequence[tuple[int, int]]) -> bool:
-    """Whether everything that `other` has, `counts` has."""
+    """Return True if `counts` is at least `other` for every origin."""
     for node, count in other.items() if isinstance(other, Mapping) else other:
         if counts.get(node, 0) < count:
             return False
@@ -34,7 +35,7 @@ def covers(counts: Counts, other: Counts | Sequence[tuple[int, int]]) -> bool:
 
 
 def merged(left: Counts, right: Counts) -> dict[int, int]:
-    """The least vector that covers both."""
+    """Return the pointwise maximum of two version vectors."""
     result = dict(left)
     for node, count in right.items():
         if count > result.get(node, 0):
@@ -43,18 +44,18 @@ def merged(left: Counts, right: Counts) -> dict[int, int]:
 
 
 def common(left: Counts, right: Counts) -> dict[int, int]:
-    """The greatest vector that both cover."""
+    """Return the pointwise minimum of two version vectors."""
     return {node: min(left[node], right[node]) for node in sorted(left) if right.get(node, 0)}
 
 
 def encode_token(counts: Counts) -> bytes:
-    """What a session has seen, for the client to keep."""
+    """Encode a version vector as a session token."""
     return _encoder.encode(pairs(counts))
 
 
 @lru_cache(REMEMBERED_TOKENS)
 def decode_token(token: bytes) -> Counts | None:
-    """The inverse, {} for b""; None where it is no token."""
+    """Decode a session token. Return {} for an empty token and None for an invalid one."""
     if not token:
         return {}
     try:
@@ -68,7 +69,7 @@ def decode_token(token: bytes) -> Counts | None:
 
 @lru_cache(REMEMBERED_TOKENS)
 def joined_tokens(first: bytes, second: bytes) -> bytes:
-    """A token that says a session has seen what either says; what is no token says nothing."""
+    """Return a session token that covers both tokens. An invalid token counts as empty."""
     left, right = decode_token(first), decode_token(second)
     if left is None or right is None:
         return second if left is None else first

@@ -1,4 +1,4 @@
-"""Quorums: N replicas, R answers, W acknowledgements (Dynamo, SOSP 2007; ABD, JACM 1995)."""
+"""Leaderless replication with read and write quorums of N replicas (Dynamo, SOSP 2007; ABD, JACM 1995)."""
 
 from __future__ import annotations
 

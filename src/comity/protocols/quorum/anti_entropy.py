@@ -1,16 +1,16 @@
-"""Anti-entropy (Dynamo 4.7): with one peer at a time, from the root of the hash tree down to what differs.
+"""Anti-entropy (Dynamo 4.7): compare Merkle trees with one peer at a time and exchange the keys that differ.
 
-A round is a conversation with one message of each side under way: hashes of some nodes of the tree, which of
-them differ, and so on down; then for each leaf that differs the keys and digests in a range of it, the
-copies that either side lacks, and the acknowledgement that they are durable. Everything is bounded: hashes,
-keys and bytes in a message, attempts, rounds begun (one at a time). A lost message is sent again.
+A round is a sequence of requests and responses, one in flight at a time. The initiator descends the tree
+(`Compare`, `Differ`). For each leaf that differs it lists its keys and digests (`Listing`, `Missing`) and
+sends the copies that the peer lacks (`Push`, `Pushed`). Message sizes and retransmissions are bounded, and a
+node initiates one round at a time.
 
-A round that was completed means: what either side held when it began, both hold, durably. Collecting
-tombstones and leaving a view rely on that, so all of it travels behind the disk.
+After a completed round, both nodes durably hold every shared key that either held when the round began.
+Tombstone collection and membership changes rely on that, so every message of a round waits for fsync.
 
-While a view has outgoing nodes, both memberships are holders. A node has settled when, under this view, a
-round with every new node was completed: what it held then, acknowledged under the old view or not, is at all
-of them. The view without the outgoing nodes may come when all of them have settled.
+While a view has outgoing nodes, both the old and the new membership are replicas. A node has *settled* once
+it has completed a round with every new member under this view: all its data, acknowledged under the old view
+or not, is then on the new members. The outgoing nodes may be removed when all of them have settled.
 """
 
 from __future__ import annotations
@@ -29,37 +29,37 @@ from comity.replica import NEVER, NodeId, SeededRng
 from comity.replica.registers import CLIENT
 
 STRIDE = 4
-"""Levels of the tree that one exchange goes down."""
+"""Number of tree levels that one `Compare` descends."""
 ROOT = 1
 
 
 class Round(msgspec.Struct):
-    """A round that this node has begun."""
+    """State of an anti-entropy round that this node initiated."""
 
     number: int
     peer: NodeId
     began_ns: int
     nodes: list[int] = []
-    """Nodes of the tree that differ, yet to be gone into."""
+    """Inner tree nodes that differ and whose descendants are still to be compared."""
     ranges: list[tuple[int, int]] = []
-    """(first, last) hashes yet to be listed."""
+    """Inclusive ranges of key hashes that differ and are still to be listed."""
     step: int = 0
-    """The number of the message under way."""
+    """Sequence number of the request in flight."""
     message: Any = None
     attempts: int = 0
     wanted: list[bytes] = []
-    """Keys yet to be pushed."""
+    """Keys that the peer asked for and that are still to be pushed."""
     proof: int = 0
-    """What the peer calls this round."""
+    """The peer's nonce for this round, echoed in `Agreed`."""
 
     def awaits(self, sender: NodeId, answer: Differ | Missing | Pushed, kind: type) -> bool:
-        """Whether this is the answer to the message under way, which is of that kind."""
+        """Return True if `answer` responds to the request in flight, and that request has type `kind`."""
         named = (sender, answer.round, answer.step)
         return named == (self.peer, self.number, self.step) and type(self.message) is kind
 
 
 class AntiEntropy:
-    """The round begun here, the answers to those of others, and what completed ones have shown."""
+    """Initiates and answers anti-entropy rounds, and tracks when each peer was last in sync."""
 
     def __init__(self, random: SeededRng, copies: LocalStore, handoff: Handoff, mail: Mail) -> None:
         self.random = random
@@ -74,52 +74,59 @@ class AntiEntropy:
         self.retry_ns = NEVER
         self.turn_of = 0
         self.agreed: dict[NodeId, int] = {}
-        """When the last completed round with a peer began, in this life and under this view."""
+        """Start time of the last completed round with each peer, since this process started and in
+        this view.
+        """
         self.heard: dict[NodeId, tuple[int, int, int]] = {}
-        """The round a peer is holding with this node: (its number, when it was first heard of, what it is
-        called here). The name makes an `Agreed` of an earlier round, or life, recognisable."""
+        """Rounds initiated by peers: (round number, arrival time of its first message, our nonce). The nonce
+        exposes a delayed `Agreed` from an earlier round or from before a restart.
+        """
         self.settled = 0
-        """The highest epoch whose keys have moved, as far as this replica can tell."""
+        """Highest view epoch for which this replica has finished rebalancing. Never above the
+        current epoch.
+        """
 
-    # -- moving
+    # -- rebalancing after a view change
 
     @property
     def moving(self) -> bool:
-        """Whether the keys that this node held under the view before are still on their way."""
+        """Whether this node is still copying the keys of the previous view to their new replicas."""
         return bool(self.placement.view.outgoing) and self.settled < self.placement.view.epoch
 
     def start_anew(self) -> None:
-        """Another view is in force: what rounds of the old one have shown does not count."""
+        """Abort the current round and forget completed ones, which say nothing about the new view."""
         self.end()
         self.agreed.clear()
         self.heard.clear()
 
     def has_moved(self) -> bool:
-        """Whether all that this node held when it adopted the view is at the nodes that are to hold it."""
+        """Return True if every key held when the view was adopted has reached its new replicas."""
         if not self.copies.trees_built or self.copies.strays:
             return False
         view, own = self.placement.view, self.copies.node
         return not view.outgoing or all(node == own or node in self.agreed for node in view.nodes)
 
     def check_settled(self, now_ns: int) -> None:
-        """Settle when all has moved."""
+        """Mark the current epoch as settled if rebalancing is complete."""
         epoch = self.placement.view.epoch
         if self.settled < epoch and self.has_moved():
             self.settled = epoch
             self.report.remember("settled", now_ns, epoch)
 
-    # -- as the one who begins
+    # -- initiator
 
     def schedule(self, now_ns: int) -> None:
-        """Set the next round: soon while keys move, else a little at random, so that nodes do not march in
-        step."""
+        """Schedule the next round: soon while rebalancing, otherwise with jitter to desynchronize
+        the nodes.
+        """
         pause_ns = self.options.anti_entropy_ns
         pause_ns += 0 if self.moving else self.random.below(pause_ns // 4 + 1)
         self.due_ns = now_ns + (self.options.settle_ns if self.moving else pause_ns)
 
     def begin(self, now_ns: int) -> None:
-        """Begin a round with the next peer in turn that seems to be there; while keys move, with one that
-        lacks such a round."""
+        """Start a round with the next unsuspected peer, round-robin. While rebalancing, prefer unsynced
+        peers.
+        """
         self.schedule(now_ns)
         if self.current is not None:
             return
@@ -128,6 +135,7 @@ class AntiEntropy:
             partners = [node for node in partners if node not in self.agreed] or partners
         if not self.copies.trees_built or not partners or self.copies.node not in self.placement.nodes:
             return
+        # If every peer is suspected, the last one tried is used anyway.
         for _ in partners:
             peer = partners[self.turn_of % len(partners)]
             self.turn_of += 1
@@ -138,7 +146,7 @@ class AntiEntropy:
         self.compare(now_ns, self.current, [ROOT])
 
     def tell(self, now_ns: int, current: Round, kind: type, *fields: Any) -> None:
-        """Send the next message of the round."""
+        """Send the round's next request and start its retransmission timer."""
         current.step += 1
         current.message = kind(self.placement.view.epoch, current.number, current.step, *fields)
         current.attempts = 0
@@ -146,7 +154,7 @@ class AntiEntropy:
         self.mail.acknowledge(current.peer, current.message)
 
     def retry(self, now_ns: int) -> None:
-        """Nobody has answered: ask once more, or give up; the next round begins anew."""
+        """Retransmit the request in flight. After `round_attempts`, abort the round and suspect the peer."""
         current = self.current
         assert current is not None
         current.attempts += 1
@@ -159,16 +167,15 @@ class AntiEntropy:
         self.mail.acknowledge(current.peer, current.message)
 
     def end(self) -> None:
-        """Nothing is under way."""
         self.current = None
         self.retry_ns = NEVER
 
     def compare(self, now_ns: int, current: Round, nodes: list[int]) -> None:
-        """Ask which of these nodes of the tree differ."""
+        """Send the peer our hashes of the given tree nodes."""
         self.tell(now_ns, current, Compare, nodes, self.copies.forest.hashes(current.peer, nodes))
 
     def on_differ(self, now_ns: int, sender: NodeId, differ: Differ) -> None:
-        """Go into the nodes that differ."""
+        """Queue the tree nodes that the peer reports as different, and continue the round."""
         current, forest = self.current, self.copies.forest
         if current is None or not current.awaits(sender, differ, Compare):
             return
@@ -184,7 +191,7 @@ class AntiEntropy:
         self.go_on(now_ns, current)
 
     def go_on(self, now_ns: int, current: Round) -> None:
-        """Do the next thing in the round; ranges first, so that what waits stays short."""
+        """Send the round's next request, or complete the round. Leaves go first, to keep the queues short."""
         if current.ranges:
             self.list_range(now_ns, current)
             return
@@ -200,13 +207,14 @@ class AntiEntropy:
         self.complete(current.peer, current.began_ns)
 
     def list_range(self, now_ns: int, current: Round) -> None:
-        """Tell the keys and digests of the first part of a range that differs."""
+        """Send the keys and digests of as much of the next differing range as fits into a message."""
         first, last = current.ranges[-1]
         keys: list[bytes] = []
         digests: list[int] = []
         end, before = last, -1
         for position, key, cell in self.shared_cells(current.peer, first, last):
             full = len(keys) >= self.options.sync_keys or (keys and self.copies.cells.full)
+            # The next listing resumes at a hash, so keys with equal hashes must not be split.
             if full and position > before:
                 end = position - 1
                 break
@@ -216,7 +224,7 @@ class AntiEntropy:
         self.tell(now_ns, current, Listing, first, end, keys, digests)
 
     def on_missing(self, now_ns: int, sender: NodeId, missing: Missing) -> None:
-        """Take what this node lacks, push what the peer wants."""
+        """Merge the copies that the peer sent, and start pushing those that it asked for."""
         current = self.current
         if current is None or not current.awaits(sender, missing, Listing):
             return
@@ -235,7 +243,7 @@ class AntiEntropy:
         self.push(now_ns, current)
 
     def push(self, now_ns: int, current: Round) -> None:
-        """Send the next of the copies that the peer wants."""
+        """Send the next batch of copies that the peer asked for, or advance if none is left."""
         if not current.wanted:
             self.go_on(now_ns, current)
             return
@@ -253,15 +261,15 @@ class AntiEntropy:
         self.tell(now_ns, current, Push, keys, cells)
 
     def on_pushed(self, now_ns: int, sender: NodeId, pushed: Pushed) -> None:
-        """The copies are durable there."""
+        """Continue the round now that the peer has persisted the pushed copies."""
         current = self.current
         if current is not None and current.awaits(sender, pushed, Push):
             self.push(now_ns, current)
 
-    # -- as the one who is asked
+    # -- responder
 
     def on_compare(self, now_ns: int, sender: NodeId, compare: Compare) -> None:
-        """Tell which hashes are others here, once all that is held is in the trees."""
+        """Reply with the tree nodes whose hashes differ here. Stay silent while the trees are being built."""
         nodes = compare.nodes
         bottom = 2 << self.options.merkle_depth
         if len(nodes) != len(compare.hashes) or len(nodes) > self.options.compare_nodes:
@@ -281,7 +289,9 @@ class AntiEntropy:
             self.mail.acknowledge(sender, answer)
 
     def on_listing(self, now_ns: int, sender: NodeId, listing: Listing) -> None:
-        """Send what the peer lacks of that range, and ask for what this node lacks."""
+        """Reply with our copies that are missing or different in the listing, and with the keys
+        that we need.
+        """
         if len(listing.keys) != len(listing.digests) or listing.last < listing.low:
             self.report.drop(sender, listing, "digests without keys")
             return
@@ -309,7 +319,7 @@ class AntiEntropy:
         self.mail.acknowledge(sender, answer)
 
     def on_push(self, now_ns: int, sender: NodeId, push: Push) -> None:
-        """Take the copies that this node wanted."""
+        """Merge the pushed copies, and acknowledge them after fsync."""
         if len(push.keys) != len(push.cells):
             self.report.drop(sender, push, "keys without copies")
             return
@@ -317,32 +327,36 @@ class AntiEntropy:
         self.mail.acknowledge(sender, Pushed(push.epoch, push.round, push.step))
 
     def on_agreed(self, now_ns: int, sender: NodeId, agreed: Agreed) -> None:
-        """The round that a peer began is complete."""
+        """Record the completion of a round that the peer initiated."""
         number, began_ns, proof = self.heard.get(sender, (0, 0, 0))
         if number == agreed.round and self.proves(proof, agreed):
             del self.heard[sender]
             self.complete(sender, began_ns)
 
     def proves(self, proof: int, agreed: Agreed) -> bool:
-        """Whether the round named was compared with what this life of the replica holds."""
+        """Return True if `agreed` echoes our nonce, so its round compared this incarnation's data."""
         return proof == agreed.proof
 
-    # -- both
+    # -- both roles
 
     def complete(self, peer: NodeId, began_ns: int) -> None:
-        """Remember since when this node and a peer are known to have had the same."""
+        """Record that this node and `peer` have exchanged everything they held at `began_ns`."""
         self.report.count("rounds")
         self.agreed[peer] = max(began_ns, self.agreed.get(peer, began_ns))
 
     def agreed_since(self, key: bytes, since_ns: int) -> bool:
-        """Whether a round with every other node of the key's list began after that."""
+        """Return True if every other replica of `key` completed a round with us that began after
+        `since_ns`.
+        """
         own = self.copies.node
         return not self.placement.view.outgoing and all(
             node == own or self.agreed.get(node, -1) > since_ns for node in self.placement.holders(key)
         )
 
     def shared_cells(self, peer: NodeId, first: int, last: int) -> Iterator[tuple[int, bytes, bytes]]:
-        """(hash, key, cell) of the keys in a range that this node and a peer hold together."""
+        """Yield (hash, key, stored copy) for the keys in a hash range that this node and `peer` both
+        replicate.
+        """
         for position, cell_key, cell in self.copies.cells.walk(first):
             if position > last:
                 return
@@ -353,24 +367,26 @@ class AntiEntropy:
                     yield position, key, cell
 
     def take_all(self, now_ns: int, sender: NodeId, message: Missing | Push) -> None:
-        """Merge the copies that a round has brought."""
+        """Validate the copies in an anti-entropy message and merge them into the local store."""
         for key, cell in zip(message.keys, message.cells, strict=True):
             copy = self.copies.legal(sender, message, cell)
             if copy is not None and self.copies.accept(now_ns, sender, message, key, copy):
                 self.report.count("keys_moved")
 
-    # -- looking inside
+    # -- introspection
 
     def staleness_ns(self, now_ns: int) -> int:
-        """How long ago the oldest of the last rounds with each peer began: what a peer was told before is
-        here, too. -1 where a round with one of them is still to come."""
+        """Return an upper bound on this replica's staleness, or -1 if some peer has never been synced.
+
+        The bound is the age of the oldest among the latest completed rounds with each peer.
+        """
         others = [node for node in self.placement.nodes if node != self.copies.node]
         if any(node not in self.agreed for node in others):
             return -1
         return now_ns - min((self.agreed[node] for node in others), default=now_ns)
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant, or return "" if all hold."""
         current = self.current
         if (current is None) != (self.retry_ns == NEVER):
             return "a round without a deadline, or a deadline without a round"

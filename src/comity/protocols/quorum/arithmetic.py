@@ -1,9 +1,8 @@
-"""How many replicas a read and a write need, and what may be promised then.
+"""Quorum sizes, and the consistency level that follows from them. Pure functions.
 
-Gifford, "Weighted Voting for Replicated Data", SOSP 1979 (a read quorum meets every write quorum where
-R + W > N); DeCandia and others, "Dynamo", SOSP 2007, 4.5 and 4.6 (sloppy quorums); Attiya, Bar-Noy and
-Dolev, "Sharing Memory Robustly in Message-Passing Systems", JACM 1995 (a read writes back what it found).
-Pure functions.
+Gifford, "Weighted Voting for Replicated Data", SOSP 1979 (read and write quorums overlap if R + W > N);
+DeCandia and others, "Dynamo", SOSP 2007, 4.5 and 4.6 (sloppy quorums); Attiya, Bar-Noy and Dolev, "Sharing
+Memory Robustly in Message-Passing Systems", JACM 1995 (a read writes its result back).
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ SIBLINGS = "siblings"
 
 
 class Quorums(msgspec.Struct, frozen=True):
-    """Of `n` replicas, `r` answer a read and `w` acknowledge a write."""
+    """Replication factor `n`, read quorum `r` and write quorum `w`."""
 
     n: int
     r: int
@@ -25,38 +24,40 @@ class Quorums(msgspec.Struct, frozen=True):
 
     @property
     def meet(self) -> bool:
-        """Whether every read quorum has a replica in common with every write quorum."""
+        """Whether every read quorum intersects every write quorum."""
         return self.r + self.w > self.n
 
     @property
     def meeting_read(self) -> int:
-        """The least number of answers that meets every write quorum."""
+        """The smallest read quorum that intersects every write quorum."""
         return self.n - self.w + 1
 
 
 class Promise(msgspec.Struct, frozen=True):
-    """level: the strongest one. reasons: in words, for people."""
+    """The strongest consistency level of a quorum configuration, with human-readable reasons."""
 
     level: str
     reasons: tuple[str, ...]
 
 
 def majority(n: int) -> int:
-    """More than half of n."""
     return n // 2 + 1
 
 
 def quorums_of(nodes: int, n: int = 0, r: int = 0, w: int = 0) -> Quorums:
-    """What counts among `nodes` nodes: 0 stands for all (n) or a majority (r, w), and nothing is more
-    than there is. If R + W > N holds for n, it still holds where there are fewer nodes than n."""
+    """Return the effective quorums for a membership of `nodes` nodes.
+
+    An `n` of 0 means all nodes, and an `r` or `w` of 0 a majority. Every value is capped at the number of
+    replicas, which preserves R + W > N when there are fewer than `n` nodes.
+    """
     held = min(n, nodes) if n else nodes
     return Quorums(held, min(r or majority(held), held), min(w or majority(held), held))
 
 
 def quorum_promise(n: int, r: int, w: int, sloppy: bool, conflicts: str) -> Promise:
-    """The strongest level that these numbers can keep, and why. 0 for r and w: a majority of n.
+    """Return the strongest consistency level of a configuration. An `r` or `w` of 0 means a majority.
 
-    Raises `ValueError` where the numbers make no sense.
+    Raises `ValueError` if `n`, `r` or `w` is out of range.
     """
     if n < 1:
         raise ValueError(f"n must be 1 or more, not {n}: in place of 0, pass the number of nodes")
@@ -107,10 +108,10 @@ def quorum_promise(n: int, r: int, w: int, sloppy: bool, conflicts: str) -> Prom
 
 
 def lowered(quorums: Quorums, level: str, read_quorum: int, write_quorum: int) -> str:
-    """Why a request may not bring these quorums of its own (0: the keyspace's) to this level; "" if it may.
+    """Return why a request's quorum overrides (0 for none) are invalid at `level`, or "" if they are valid.
 
-    Readers count on W acknowledgements of every write, whoever wrote: so a write may ask for more than the
-    keyspace's W and not for fewer, and a read for no fewer than meet W.
+    Session and linearizable reads assume that every write has W acknowledgements. So at those levels a write
+    may raise W but not lower it, and a read quorum must still overlap W.
     """
     if read_quorum < 0 or write_quorum < 0:
         return "a quorum must be 1 or more, or 0 for the keyspace's default"

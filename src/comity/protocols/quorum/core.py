@@ -1,13 +1,13 @@
-"""One replica of one quorum keyspace: the rules of the papers. README.md says which method keeps which.
+"""The replica and coordinator logic of quorum replication. README.md maps each rule to its method.
 
-Linearizable (Attiya, Bar-Noy, Dolev 1995; with several writers: Lynch & Shvartsman 1997): a write asks a read
-quorum for the highest tag, then stores the value under a higher one at a write quorum; a read collects from a
-read quorum, and before it answers makes sure that the highest copy is at a write quorum.
+Linearizable (Attiya, Bar-Noy, Dolev 1995; multi-writer: Lynch & Shvartsman 1997): a write queries a read
+quorum for the highest tag, then stores the value under a higher tag on a write quorum. A read queries a read
+quorum, and makes sure that the newest copy is on a write quorum before it replies.
 
-Session and eventual (Dynamo 2007): a write stores under a time of this node's clock, later than all its
-session has seen; a read takes what R replicas tell. A session's read writes back as well, but only where
-replicas disagree, and meets every write quorum: so what a session has seen is at a write quorum, and a token
-of one hybrid time is enough, whatever node the session goes on at.
+Session and eventual (Dynamo 2007): a write is tagged with a local hybrid timestamp above everything its
+session has seen, and a read returns the newest of R copies. A session read also overlaps every write quorum
+and writes back when needed. Everything a session has seen is therefore on a write quorum, and a single
+timestamp suffices as the session token, even if the session moves to another node.
 """
 
 from __future__ import annotations
@@ -75,9 +75,13 @@ VIEW_CELL = b"q-view"
 TOKEN_BYTES = 8
 REMEMBERED_REFUSALS = 256
 BACKLOG_KEYS, BACKLOG_SPEEDUP = 250, 100
-"""A step that collects `BACKLOG_KEYS` tombstones divides the pause before the next by the speedup."""
+"""A pass that collects at least `BACKLOG_KEYS` tombstones makes the next come `BACKLOG_SPEEDUP`
+times sooner.
+"""
 LEFT_IN_BYTES = 512
-"""To take the value out of a smaller copy, where only its tags are wanted, costs more than to send it."""
+"""A tags-only query gets a copy up to this size unchanged: stripping its values costs more than
+sending them.
+"""
 NOT_ATOMIC = Refused(
     REASON_INVALID,
     "this is a read-modify-write command, which a quorum keyspace cannot run atomically; use raft, paxos, "
@@ -86,9 +90,9 @@ NOT_ATOMIC = Refused(
 
 
 class QuorumCore(RegisterCore):
-    """One replica: it answers for its copies, and coordinates the operations of its clients.
+    """One replica of a quorum keyspace. Serves its local copies and coordinates its clients' operations.
 
-    Raises `UnusableRecord` at construction where what is stored cannot be used.
+    The constructor raises `UnusableRecord` if the stored state cannot be decoded.
     """
 
     protocol = "quorum"
@@ -109,8 +113,9 @@ class QuorumCore(RegisterCore):
         self.phases = Phases(options, self.report)
         self.repairs = Repairs(self.copies)
         self.own: deque[tuple[int, int, bytes | None, bool]] = deque()
-        """(turn that must be durable, phase, copy, whether it is an answer): this node's own part in
-        its phases, which counts only then."""
+        """This node's responses to its own phases: (turn, phase number, copy, is a query response). Like a
+        peer's response, each counts toward a quorum only after its turn is durable.
+        """
         self.taken_ns = 0
         self.handlers: dict[type, Handler] = {
             Turn: self.on_turn,
@@ -125,15 +130,15 @@ class QuorumCore(RegisterCore):
             Agreed: self.rounds.on_agreed,
         }
 
-    # -- life
+    # -- lifecycle
 
     def recovered_view(self) -> View:
-        """The latest view that this replica has adopted: a promise to refuse older ones survives a crash."""
+        """Return the newer of the persisted and the given view, so that fencing survives a crash."""
         stored = self.disk.recovered(VIEW_CELL, msgspec.msgpack.Decoder(View).decode, self.context.view)
         return max(self.context.view, stored, key=lambda view: view.epoch)
 
     def start(self, now_ns: int) -> None:
-        """Begin to hash what is held; the first round comes after a while."""
+        """Start building the Merkle trees, and schedule the first anti-entropy round."""
         self.report.remember("start", now_ns, self.placement.view)
         self.stamps.begin_numbering()
         self.copies.begin_building(now_ns)
@@ -142,8 +147,10 @@ class QuorumCore(RegisterCore):
         self.handoff.arm_heartbeat(now_ns)
 
     def view(self, now_ns: int, view: View) -> None:
-        """Adopt a later view. That is durable before anything of it is answered, since answers wait for the
-        disk. Quorums are counted anew among its replicas; what is being stored keeps its tag."""
+        """Adopt a newer view, and restart the pending phases with its quorums.
+
+        The view is durable before any response is sent under it, because responses wait for fsync.
+        """
         if view.epoch <= self.placement.view.epoch:
             return
         self.report.remember("view", now_ns, view)
@@ -158,13 +165,14 @@ class QuorumCore(RegisterCore):
             if pending.phase.store is None:
                 self.begin_asking(now_ns, pending, pending.phase.values)
             else:
+                # Keep the tag: the write may already be visible, and a new tag would apply it twice.
                 self.begin_storing(now_ns, pending, decode_copy(pending.phase.store), [])
         self.rounds.schedule(now_ns)
         self.handoff.arm_heartbeat(now_ns)
         self.hear_early(now_ns, view.epoch)
 
     def wake(self, now_ns: int) -> None:
-        """Carry out what is due."""
+        """Run the timers that have expired."""
         if now_ns >= self.copies.build_due_ns:
             self.copies.build(now_ns)
             self.rounds.check_settled(now_ns)
@@ -182,7 +190,7 @@ class QuorumCore(RegisterCore):
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
-        """The least of the deadlines of the parts."""
+        """The earliest timer deadline of any component."""
         copies, rounds = self.copies, self.rounds
         return min(
             copies.build_due_ns,
@@ -194,7 +202,7 @@ class QuorumCore(RegisterCore):
         )
 
     def take(self, now_ns: int) -> Effects:
-        """Close the batch of this turn."""
+        """End the turn: flush the outbox, close the write batch and return the effects."""
         self.taken_ns = now_ns
         self.count_own(now_ns)
         if self.mail.boxes:
@@ -204,21 +212,25 @@ class QuorumCore(RegisterCore):
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has anything to do or to hand over."""
+        """Whether this replica has buffered writes, messages or replies, and so needs its turn ended."""
         own = self.own
         return bool(
             self.disk.dirty or self.mail.boxes or self.effects or (own and self.own_counts(own[0][0]))
         )
 
     def persisted(self, now_ns: int, writes: int) -> None:
-        """Turns are durable: this node's own part in its phases counts."""
+        """Record that the first `writes` turns are durable, and count the local responses that waited for
+        them.
+        """
         self.disk.persisted(writes)
         self.count_own(now_ns)
 
     # -- peers
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """A message from a peer; of another view than the one in force it is not looked at."""
+        """Dispatch a peer message of the current view. Buffer one of a newer view, and reject one of an older
+        view.
+        """
         handler = self.handlers.get(type(message))
         epoch = self.placement.view.epoch
         if sender == self.node or sender < 1:
@@ -241,30 +253,34 @@ class QuorumCore(RegisterCore):
             self.mail.send(sender, Stale(epoch))
 
     def fenced(self, epoch: int) -> bool:
-        """Whether a message is of another view and must not count, older or newer: quorums of two views need
-        not meet (Vertical Paxos: the epoch is the fencing token)."""
+        """Return True if `epoch` is not the current view's.
+
+        Quorums of different views need not overlap, so the epoch is a fencing token (Vertical Paxos).
+        """
         return epoch != self.placement.view.epoch
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
-        """Perhaps it is gone: others stand in sooner, and it is asked again later."""
+        """Suspect a disconnected peer, so that it is pinged and sloppy quorums use a fallback node
+        at once.
+        """
         if peer in self.placement.view.everyone():
             self.handoff.suspect(now_ns, peer)
 
     def on_ping(self, now_ns: int, sender: NodeId, ping: Ping) -> None:
-        """Somebody suspects this node."""
         self.mail.send(sender, Pong(ping.epoch))
 
     def on_pong(self, now_ns: int, sender: NodeId, pong: Pong) -> None:
-        """That it was heard of has cleared the suspicion."""
+        """Do nothing: any message from a peer clears its suspicion on receipt."""
 
-    # -- the replica's half: what coordinators ask, this node among them
+    # -- replica role: serve requests from coordinators, including this node
 
     def on_turn(self, now_ns: int, sender: NodeId, turn: Turn) -> None:
-        """Everything a peer had for this replica in one of its turns."""
+        """Handle a peer's batch of acknowledgements, query responses, stores and queries."""
         if max(len(turn.asks), len(turn.stores), len(turn.answers), len(turn.stored)) > MAX_ITEMS:
             self.report.drop(sender, turn, "too many items")
             return
         for number in turn.stored:
+            # Handoffs and phases draw their numbers from one sequence, so the number tells them apart.
             if number in self.handoff.handovers:
                 self.handoff.given(now_ns, sender, number)
             else:
@@ -287,14 +303,18 @@ class QuorumCore(RegisterCore):
                 answers.append(Answer(ask.number, self.held(ask.key, ask.values)))
 
     def put_off(self) -> bool:
-        """Whether this turn has done enough for others: what is not answered is asked again."""
+        """Return True if this turn's storage budget is spent. Coordinators retransmit the skipped
+        requests.
+        """
         if self.disk.cells.full:
             self.report.count("put_off")
             return True
         return False
 
     def accept(self, now_ns: int, sender: NodeId, store: Store) -> bool:
-        """Merge a copy, or hold it for another; whether this replica has it now."""
+        """Merge a `Store` into the local copy, or keep it as a hint. Return True if it may be
+        acknowledged.
+        """
         copy = self.copies.legal(sender, store, store.cell)
         if copy is None:
             return False
@@ -309,7 +329,9 @@ class QuorumCore(RegisterCore):
         return held
 
     def held(self, key: bytes, values: bool) -> bytes | None:
-        """What this replica knows of a key, what it holds for others included."""
+        """Return the encoded local copy of `key`, merged with any hints. Unless `values`, only its tags are
+        needed.
+        """
         cell = self.disk.cells.get(CLIENT + key)
         hinted = self.hints.of_anybody(key) if self.hints.to else NOTHING
         if not hinted.entries and (values or cell is None or len(cell) <= LEFT_IN_BYTES):
@@ -318,7 +340,7 @@ class QuorumCore(RegisterCore):
         return encode_copy(copy if values else copy.without_values())
 
     def request(self, now_ns: int, peer: NodeId, item: Ask | Store) -> None:
-        """Ask a peer or this node itself for its part in a phase."""
+        """Queue a query or store for `peer`, or execute it directly if `peer` is this node."""
         if peer != self.node:
             box = self.mail.to(peer)
             if isinstance(item, Ask):
@@ -331,11 +353,10 @@ class QuorumCore(RegisterCore):
             self.own.append((self.disk.turn, item.number, None, False))
 
     def own_counts(self, turn: int) -> bool:
-        """Whether what this node itself did in that turn may be counted: once it is durable."""
         return turn <= self.disk.synced
 
     def count_own(self, now_ns: int) -> None:
-        """Count answers and acknowledgements of this node itself."""
+        """Count this node's own responses toward their quorums, as far as their turns are durable."""
         while self.own and self.own_counts(self.own[0][0]):
             _, number, cell, answer = self.own.popleft()
             if answer:
@@ -343,13 +364,15 @@ class QuorumCore(RegisterCore):
             else:
                 self.stored(now_ns, self.node, number)
 
-    # -- the coordinator's half
+    # -- coordinator role
 
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
-        """Begin an operation, or say why not."""
+        """Start coordinating a client operation, or reject it."""
         refusal = self.refusal(operation)
         pending = Pending(request, operation, int.from_bytes(operation.token, "big"), now_ns, NOT_BEGUN)
         if refusal is None and operation.writes:
+            # Evaluate the write against an absent key. A write that depends on the old value cannot be atomic
+            # here, so it is allowed only if it creates nothing, as with DEL.
             now_ms = self.stamps.wall_ms()
             pending.value, pending.answer = self.semantics.change(operation.payload, None, now_ms)
             pending.removes = not self.semantics.blind(operation.payload)
@@ -365,7 +388,7 @@ class QuorumCore(RegisterCore):
             self.begin_writing(now_ns, pending, self.copies.of(operation.key))
 
     def refusal(self, operation: KeyOperation) -> Refused | None:
-        """Why this operation cannot be carried out as asked; None if it can."""
+        """Return the rejection for an operation that is invalid or cannot be admitted now, or None."""
         level, most = operation.level, self.options.max_pending
         if not self.placement.view.nodes:
             return Refused(REASON_BUSY, "the membership of this keyspace is not known yet")
@@ -389,6 +412,7 @@ class QuorumCore(RegisterCore):
             )
         if not self.placement.everywhere:
             return self.beyond_promise(operation)
+        # With full replication the result does not depend on the key, so it can be cached.
         asked = (level, operation.read_quorum, operation.write_quorum)
         refusals = self.placement.refusals
         if asked not in refusals:
@@ -398,7 +422,7 @@ class QuorumCore(RegisterCore):
         return refusals[asked]
 
     def beyond_promise(self, operation: KeyOperation) -> Refused | None:
-        """Whether the replicas of its key cannot give what it asks for."""
+        """Return a rejection if the key's quorums cannot provide the requested consistency level, or None."""
         options, level = self.options, operation.level
         for nodes, quorums in self.placement.lists(operation.key):
             if level != EVENTUAL and options.sloppy:
@@ -415,35 +439,39 @@ class QuorumCore(RegisterCore):
         return None
 
     def read_need(self, quorums: Quorums, operation: KeyOperation) -> int:
-        """How many answers of one list are needed: at session and linearizable never fewer than meet every
-        write."""
+        """Return the read quorum of an operation. Above the eventual level it always overlaps every write
+        quorum.
+        """
         need = operation.read_quorum or quorums.r
         return need if operation.level == EVENTUAL else max(need, quorums.meeting_read)
 
     def write_need(self, quorums: Quorums, operation: KeyOperation) -> int:
-        """How many acknowledgements of one list are needed."""
+        """Return the write quorum of an operation: its own override, or the keyspace's W."""
         return operation.write_quorum or quorums.w
 
     def lists_of(self, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
-        """Where quorums are needed: in both memberships while a view has outgoing nodes."""
+        """Return the replicas and quorums of `key`, one entry for each membership (two during a change)."""
         return self.placement.lists(key)
 
     def asks_before_writing(self, pending: Pending) -> bool:
-        """Whether a write has to know what there is: for a tag above all (ABD), for the reply of a removal,
-        or for a causal context where this node holds no copy."""
+        """Return True if a write must query a read quorum first.
+
+        A linearizable write needs the highest tag (ABD), a delete needs the old value for its reply, and a
+        write with siblings needs a causal context if this node is not a replica of the key.
+        """
         operation = pending.operation
         if operation.level == LINEARIZABLE or pending.removes:
             return True
         return self.options.conflicts == SIBLINGS and self.node not in self.placement.holders(operation.key)
 
     def begin_asking(self, now_ns: int, pending: Pending, values: bool) -> None:
-        """Ask all replicas, wait for R."""
+        """Start a query phase: send to all replicas of the key and wait for a read quorum."""
         operation = pending.operation
         parts = [Part(nodes, self.read_need(q, operation)) for nodes, q in self.lists_of(operation.key)]
         self.begin(now_ns, pending, Phase(self.stamps.next_number(), parts, None, values))
 
     def begin_writing(self, now_ns: int, pending: Pending, seen: Copy) -> None:
-        """Take a new tag; from here on the write may happen."""
+        """Tag the new value and start storing it. From here on, a timeout leaves the outcome unknown."""
         stamp = self.stamp_after(pending, seen)
         pending.writing = True
         pending.token = max(pending.token, stamp)
@@ -451,28 +479,30 @@ class QuorumCore(RegisterCore):
         self.begin_storing(now_ns, pending, copy, [])
 
     def stamp_after(self, pending: Pending, seen: Copy) -> int:
-        """A time above all that the operation and its session have seen."""
+        """Allocate a timestamp above the tag of `seen` and above everything the session has seen."""
         return self.stamps.next(max(seen.tag[0], self.session_time(pending)))
 
     def session_time(self, pending: Pending) -> int:
-        """Writes of a session follow what it has seen."""
+        """Return the timestamp that a write must exceed (monotonic writes, writes follow reads)."""
         return pending.token
 
     def begin_storing(self, now_ns: int, pending: Pending, copy: Copy, holding: Iterable[NodeId]) -> None:
-        """Store at all replicas that do not hold it yet, wait for W."""
+        """Start a store phase and wait for a write quorum. Replicas in `holding` count as acknowledged."""
         operation = pending.operation
         parts = [Part(nodes, self.write_need(q, operation)) for nodes, q in self.lists_of(operation.key)]
         phase = Phase(self.stamps.next_number(), parts, encode_copy(copy), False, dict.fromkeys(holding))
         self.begin(now_ns, pending, phase)
 
     def begin(self, now_ns: int, pending: Pending, phase: Phase) -> None:
-        """Send a phase to its replicas."""
+        """Register `phase` as the operation's current phase and send its requests."""
         self.phases.begin(now_ns, pending, phase)
         self.ask_members(now_ns, pending, phase)
 
     def ask_members(self, now_ns: int, pending: Pending, phase: Phase) -> None:
-        """Ask every replica that has not answered; in sloppy quorums also one that stands in for a suspected
-        one."""
+        """Send a phase's request to each replica that has not responded.
+
+        With sloppy quorums, a suspected replica's request also goes to a fallback node (Dynamo 4.6).
+        """
         key, suspected = pending.operation.key, self.handoff.suspected
         item = self.item(phase, key, 0)
         for node in phase.members():
@@ -488,13 +518,15 @@ class QuorumCore(RegisterCore):
                 self.request(now_ns, other, self.item(phase, key, node))
 
     def item(self, phase: Phase, key: bytes, hint: NodeId) -> Ask | Store:
-        """What a phase says to a replica."""
+        """Build a phase's query or store. A nonzero `hint` names the replica that the receiver substitutes
+        for.
+        """
         if phase.store is None:
             return Ask(phase.number, key, phase.values)
         return Store(phase.number, key, phase.store, hint)
 
     def ask_again(self, now_ns: int, pending: Pending) -> None:
-        """Suspect the replicas that have not answered in time, and ask them again."""
+        """Suspect the replicas that have not responded in time, and resend the phase to them."""
         for node in pending.phase.members():
             if node not in pending.phase.answers:
                 self.handoff.suspect(now_ns, node)
@@ -502,7 +534,7 @@ class QuorumCore(RegisterCore):
         self.ask_members(now_ns, pending, pending.phase)
 
     def answered(self, now_ns: int, node: NodeId, number: int, cell: bytes | None) -> None:
-        """A replica told what it holds, durably."""
+        """Count a replica's query response. One that arrives after its phase ended goes to read repair."""
         pending = self.phases.of.get(number)
         if pending is None:
             self.repair(now_ns, self.repairs.late(node, number, cell))
@@ -520,19 +552,22 @@ class QuorumCore(RegisterCore):
             self.asked(now_ns, pending, phase)
 
     def asked(self, now_ns: int, pending: Pending, phase: Phase) -> None:
-        """A read quorum has answered: answer the client, or write."""
+        """Merge the copies from a read quorum, then finish the read or start the write."""
         copy = NOTHING
         for held in phase.answers.values():
             if held is not None and held.entries:
                 copy = self.copies.merge(copy, held) if copy.entries else held
         operation = pending.operation
         if not operation.writes or pending.removes:
-            # Not the tag's time: one that others' clocks have led astray is ahead of when the value expires.
+            # Evaluate TTLs by the wall clock, not the tag: another node's fast clock may have pushed the tag
+            # past the expiry.
             now_ms = self.stamps.wall_ms()
             pending.value, pending.answer = self.semantics.change(operation.payload, copy.value, now_ms)
+        # A delete that changes nothing is just a read.
         if not operation.writes or (pending.removes and pending.value == copy.value):
             self.finish_read(now_ns, pending, phase, copy)
         elif pending.removes and pending.value is not None:
+            # Given the actual value, the command turns out to be a read-modify-write.
             self.phases.end(pending)
             self.report.count("refused")
             self.reply(pending.request, NOT_ATOMIC)
@@ -540,7 +575,7 @@ class QuorumCore(RegisterCore):
             self.begin_writing(now_ns, pending, copy)
 
     def finish_read(self, now_ns: int, pending: Pending, phase: Phase, copy: Copy) -> None:
-        """Answer, after writing back where the level wants it."""
+        """Complete a read, first writing its result back if the consistency level requires that."""
         pending.token = max(pending.token, copy.tag[0])
         if self.must_write_back(pending, phase, copy):
             self.report.count("write_backs")
@@ -550,12 +585,16 @@ class QuorumCore(RegisterCore):
             self.repair(now_ns, self.repairs.after(pending.operation.key, phase, copy))
 
     def must_write_back(self, pending: Pending, phase: Phase, copy: Copy) -> bool:
-        """Whether a read has yet to make sure that no later read finds less (ABD)."""
+        """Return True if `copy` must be stored on a write quorum so that no later read returns older data
+        (ABD).
+        """
         return pending.operation.level != EVENTUAL and not self.at_write_quorum(pending, phase, copy)
 
     def at_write_quorum(self, pending: Pending, phase: Phase, copy: Copy) -> bool:
-        """Whether a write quorum of each membership has told that it holds this copy, durably. That all of a
-        read quorum do is not enough where R < W."""
+        """Return True if a write quorum of each membership reported holding `copy` durably.
+
+        A unanimous read quorum is not enough if R < W.
+        """
         if not copy.entries:
             return True
         holding = phase.holding(copy)
@@ -565,15 +604,14 @@ class QuorumCore(RegisterCore):
         )
 
     def repair(self, now_ns: int, repairs: Iterable[Repair]) -> None:
-        """Send stale replicas the newest copy. No acknowledgement is wanted: what is lost is repaired by the
-        next read, or by anti-entropy."""
+        """Send read repairs, unacknowledged: the next read or anti-entropy makes up for a lost one."""
         for node, key, copy in repairs:
             if copy.entries:
                 self.report.count("repairs")
                 self.request(now_ns, node, Store(0, key, encode_copy(copy)))
 
     def stored(self, now_ns: int, node: NodeId, number: int) -> None:
-        """A replica holds the copy of a phase, or a later one, durably."""
+        """Count a replica's acknowledgement of a store phase, and reply to the client at a write quorum."""
         pending = self.phases.of.get(number)
         if pending is None:
             return
@@ -587,14 +625,16 @@ class QuorumCore(RegisterCore):
             self.succeed(pending)
 
     def succeed(self, pending: Pending) -> None:
-        """An operation took effect."""
+        """Send the client its result and updated session token."""
         self.phases.end(pending)
         self.report.count("writes" if pending.writing else "reads")
         token = pending.token.to_bytes(TOKEN_BYTES, "big") if pending.token else b""
         self.reply(pending.request, Answered(pending.answer, token))
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
-        """The deadline of a request has passed."""
+        """Time out a request. Its outcome is unknown if its write was sent, and a definite failure
+        otherwise.
+        """
         pending = self.phases.pending.get(request)
         if pending is None:
             return Unknown("this node has no record of the request")
@@ -607,15 +647,15 @@ class QuorumCore(RegisterCore):
             )
         return Refused(REASON_BUSY, f"{progress}: nothing was written")
 
-    # -- forgetting removals
+    # -- tombstone collection
 
     def collect(self, now_ns: int) -> None:
-        """Look at some tombstones, the oldest first.
+        """Examine up to `collect_keys` tombstones, oldest first, and drop those that are no longer needed.
 
-        A tombstone is in the way of older copies of its key. It may go when no replica of the key's list can
-        still hold one: when it is older than the grace time, which bounds how late a message or a hint may
-        come, and when a round with every other node of the list began after this replica had the tombstone.
-        A node that is down holds up the collection of the removals it has not heard of.
+        A tombstone hides older copies of its key, so it must stay while any could exist. It is dropped when
+        it is older than the grace period, which bounds the delay of messages and hints, and every other
+        replica of the key has completed an anti-entropy round that began after the tombstone arrived here. A
+        replica that is down therefore blocks collection.
         """
         copies = self.copies
         copies.collect_due_ns = NEVER
@@ -629,25 +669,26 @@ class QuorumCore(RegisterCore):
                 copies.remove(key)
                 self.report.count("tombstones_collected")
             else:
-                copies.tombstones[key] = copies.tombstones.pop(key)  # to the end: the others have their turn
+                # Requeue, so that it does not starve the rest.
+                copies.tombstones[key] = copies.tombstones.pop(key)
         if copies.tombstones:
             backlog = before - len(copies.tombstones) >= BACKLOG_KEYS
             copies.collect_due_ns = now_ns + self.options.collect_ns // (BACKLOG_SPEEDUP if backlog else 1)
 
-    # -- looking inside
+    # -- introspection
 
     @property
     def current(self) -> View:
-        """The view in force."""
+        """The current view."""
         return self.placement.view
 
     @property
     def settled(self) -> int:
-        """The highest epoch whose state has moved, as far as this replica can tell."""
+        """Highest view epoch for which this replica has finished rebalancing."""
         return self.rounds.settled
 
     def client_value(self, cell: bytes) -> bytes | None:
-        """The client's value in a cell of this core."""
+        """Decode a stored copy and return its newest value, or None for a tombstone."""
         try:
             return decode_copy(cell).value
         except msgspec.DecodeError as error:
@@ -659,7 +700,7 @@ class QuorumCore(RegisterCore):
         return True
 
     def version(self, cell: bytes) -> tuple[int, int]:
-        """The highest tag in a cell."""
+        """Return the highest tag of a stored copy."""
         return decode_copy(cell).tag
 
     def covers(self, nodes: Collection[NodeId]) -> bool:
@@ -670,7 +711,7 @@ class QuorumCore(RegisterCore):
         )
 
     def values(self, cell: bytes) -> list[bytes]:
-        """The siblings in a cell, without tombstones."""
+        """Return the sibling values of a stored copy, without tombstones."""
         return [values[0] for _, _, values in decode_copy(cell).entries if values and values[0]]
 
     def trim(self, now_ns: int, key: bytes, remainder: Callable[[bytes], bytes | None]) -> None:
@@ -678,16 +719,16 @@ class QuorumCore(RegisterCore):
         self.copies.trim(now_ns, key, remainder)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
-        """The later of two hybrid times."""
+        """Merge two session tokens by keeping the later timestamp."""
         return max(first, second)
 
     def siblings(self, key: bytes) -> tuple[tuple[bytes, ...], Any]:
-        """(concurrent values that this replica holds of a key, the latest first; their causal context)."""
+        """Return the local concurrent values of `key`, newest first, and their causal context."""
         copy = self.copies.of(key)
         return tuple(value for value in copy.values if value is not None), copy.context()
 
     def flaw(self) -> str:
-        """What the parts contradict each other in; empty where nothing does."""
+        """Describe a violated invariant of this replica or its components, or return "" if all hold."""
         if len(self.phases.pending) > self.options.max_pending:
             return f"{len(self.phases.pending)} operations are pending"
         if self.own and self.own[-1][0] > self.disk.turn:
@@ -696,13 +737,13 @@ class QuorumCore(RegisterCore):
         return next((flaw for part in parts if (flaw := part.flaw())), "")
 
     def deep_check(self) -> None:
-        """Walk the cells and compare the trees and the books with them."""
+        """Check the invariants, then scan the store to verify the Merkle trees and in-memory indexes."""
         self.check()
         if flaw := self.copies.flaw_within() or self.hints.flaw_within():
             raise self.report.broken(flaw)
 
     def status(self) -> Mapping[str, Any]:
-        """For people and dashboards."""
+        """Return the replica's state and counters for status output and the dashboard."""
         view, options, resolver = self.placement.view, self.options, self.copies.resolver
         now_ns, current = self.taken_ns, self.rounds.current
         status: dict[str, Any] = {

@@ -1,4 +1,4 @@
-"""What a quorum keyspace promises: what the arithmetic of N, R and W says."""
+"""The guarantees and costs of a quorum keyspace, derived from N, R and W."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ ATOMIC_ELSEWHERE = "raft, paxos, chain or primary-backup"
 
 
 def promise(options: QuorumOptions, replicas: int) -> Guarantees:
-    """What is served at each level, and what the strongest one is."""
+    """Return the guarantees of a quorum keyspace with these options on `replicas` nodes."""
     quorums = quorums_of(replicas, options.n, options.r, options.w)
     strongest = quorum_promise(quorums.n, quorums.r, quorums.w, options.sloppy, options.conflicts).level
     services = {
@@ -22,7 +22,8 @@ def promise(options: QuorumOptions, replicas: int) -> Guarantees:
     order = tuple(services)
     levels = order[order.index(strongest) :]
     first = services[strongest]
-    # Where R+W <= N some sides of any size may be left with reads, and reads there may be stale.
+    # PACELC "A": the keyspace is only eventual, and a minority partition can still form a read or write
+    # quorum.
     gives_up_consistency = (
         strongest == EVENTUAL and min(quorums.r, quorums.w) <= replicas // 2 and replicas > 1
     )
@@ -64,28 +65,29 @@ def promise(options: QuorumOptions, replicas: int) -> Guarantees:
 
 
 def _phase(need: int, quorums: Quorums, replicas: int) -> RoundTrips:
-    """All replicas are asked at once, so any quorum costs one; what needs one answer has it here, where the
-    replica asked is one of the key's."""
+    """Return the (min, max) round trips of a phase that needs `need` responses.
+
+    Replicas are contacted in parallel. A quorum of one needs none if the coordinator is a replica of the key.
+    """
     if need > 1:
         return (1, 1)
     return (0, 0 if quorums.n == replicas else 1)
 
 
 def _meeting(quorums: Quorums) -> int:
-    """How many answers a read needs that must not miss a write."""
+    """Return the size of a read quorum that cannot miss an acknowledged write."""
     return max(quorums.r, quorums.meeting_read)
 
 
 def _written_back(quorums: Quorums, replicas: int) -> RoundTrips:
-    """A read that answers only what a write quorum holds: where fewer than W were heard, or they disagree, it
-    stores what it found."""
+    """Return the round trips of a read that writes back unless W replicas reported the same copy."""
     need = _meeting(quorums)
     ask, store = _phase(need, quorums, replicas), _phase(quorums.w, quorums, replicas)
     return (ask[0] + (store[0] if need < quorums.w else 0), ask[1] + store[1])
 
 
 def _linearizable(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelGuarantees:
-    """ABD: a write asks for the highest tag first."""
+    """Describe the linearizable level (ABD), at which a write first queries for the highest tag."""
     ask = _phase(_meeting(quorums), quorums, replicas)
     store = _phase(quorums.w, quorums, replicas)
     return LevelGuarantees(
@@ -100,14 +102,15 @@ def _linearizable(options: QuorumOptions, quorums: Quorums, replicas: int) -> Le
 
 
 def _blind_write(options: QuorumOptions, quorums: Quorums, replicas: int, need: int) -> RoundTrips:
-    """One phase; a removal asks first, for its reply."""
+    """Return the round trips of a write below linearizable: one phase, or two for a delete."""
     ask, store = _phase(need, quorums, replicas), _phase(quorums.w, quorums, replicas)
     return (store[0], ask[1] + store[1])
 
 
 def _session(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelGuarantees:
-    """Reads meet every write; writes take a time of this replica's clock, and one that is slow may leave them
-    overwritten before anybody has seen them."""
+    """Describe the session level. Reads overlap every write quorum, but with last-writer-wins a write tagged
+    by a slow clock can lose to an older one.
+    """
     return LevelGuarantees(
         read_quorum=_meeting(quorums),
         write_quorum=quorums.w,
@@ -120,7 +123,7 @@ def _session(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelGu
 
 
 def _eventual(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelGuarantees:
-    """What R replicas tell, whether they were told or not."""
+    """Describe the eventual level, at which a read returns the newest of R copies without writing back."""
     place = STAND_INS if options.sloppy else QUORUM
     return LevelGuarantees(
         read_quorum=quorums.r,
@@ -133,7 +136,7 @@ def _eventual(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelG
     )
 
 
-# -- words
+# -- explanations for users
 
 
 def _refusals(options: QuorumOptions, quorums: Quorums, strongest: str) -> dict[str, str]:

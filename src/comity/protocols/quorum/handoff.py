@@ -1,8 +1,8 @@
-"""Who seems to be there, and what goes over to them (Dynamo 4.6).
+"""Failure detection and hinted handoff (Dynamo 4.6).
 
-A node that does not answer is suspected; a later answer, of any kind, clears it. Once it answers again, what
-is held for it goes over, and is forgotten when it has it on its disk. What belongs to others after a change
-of view (strays) goes the same way.
+A peer that misses a response is suspected until any message arrives from it. Its hints are then sent, and
+deleted once it has persisted them. Strays (keys that a view change assigned to other nodes) are handed off
+the same way.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from comity.replica import NEVER, NodeId
 
 
 class Handover(msgspec.Struct, frozen=True, gc=False):
-    """A copy on its way."""
+    """A hint or stray copy that was sent and is not acknowledged yet."""
 
     sent_ns: int
     target: NodeId
     key: bytes
     cell: bytes
     hint: bool
-    """Whether it is from the hints; else it is a stray."""
+    """True for a hint, False for a stray."""
 
 
 class Handoff:
-    """The nodes that are suspected, and the copies on their way to where they belong."""
+    """Tracks suspected peers, and delivers hints and stray keys to their replicas."""
 
     def __init__(self, copies: LocalStore, hints: Hints, mail: Mail) -> None:
         self.copies = copies
@@ -41,33 +41,33 @@ class Handoff:
         self.placement = copies.placement
         self.report = copies.report
         self.suspected: dict[NodeId, int] = {}
-        """Since when."""
+        """Suspected peers, each with the time when the suspicion began."""
         self.handovers: dict[int, Handover] = {}
         self.on_their_way: dict[tuple[NodeId, bytes], int] = {}
-        """(target, key) -> the number of its handover."""
+        """Request number of each entry in `handovers`, by (target, key). Both have the same size."""
         self.heartbeat_due_ns = NEVER
 
-    # -- who is there
+    # -- failure detection
 
     def suspect(self, now_ns: int, peer: NodeId) -> None:
-        """A peer did not answer in time."""
+        """Mark a peer as suspected, and start pinging it."""
         if peer != self.copies.node and peer not in self.suspected:
             self.suspected[peer] = now_ns
             self.report.count("suspicions")
             self.arm_heartbeat(now_ns)
 
     def heard(self, now_ns: int, peer: NodeId) -> None:
-        """A peer is there: what is held for it may go over."""
+        """Clear a peer's suspicion and, if it was suspected, start delivering its hints."""
         if self.suspected.pop(peer, None) is not None and peer in self.hints.to:
             self.hand_over(now_ns, peer)
 
     def arm_heartbeat(self, now_ns: int) -> None:
-        """Ask again in a while those that are suspected, or that something is held for."""
+        """Start the heartbeat timer if there are suspected peers, hints or strays."""
         if self.heartbeat_due_ns == NEVER and (self.suspected or self.hints.to or self.copies.strays):
             self.heartbeat_due_ns = now_ns + self.options.heartbeat_ns
 
     def heartbeat(self, now_ns: int) -> None:
-        """Ping the suspected, hand over to the others, drop what has expired."""
+        """Expire hints and unacknowledged handoffs, ping suspected peers, and hand off to the others."""
         self.heartbeat_due_ns = NEVER
         self.hints.expire()
         self.give_up(now_ns)
@@ -81,14 +81,14 @@ class Handoff:
         self.arm_heartbeat(now_ns)
 
     def forget_strangers(self) -> None:
-        """Only nodes of the view are suspected."""
+        """Stop suspecting nodes that have left the view."""
         everyone = self.placement.view.everyone()
         self.suspected = {peer: since for peer, since in self.suspected.items() if peer in everyone}
 
-    # -- handing over
+    # -- handoff
 
     def hand_over(self, now_ns: int, target: NodeId) -> None:
-        """Send some of what is held for a node; the acknowledgements ask for more."""
+        """Send `target` a window of its hints. Each acknowledgement refills the window."""
         room = self.options.handoff_batch
         room -= sum(1 for handover in self.handovers.values() if handover.target == target)
         room_bytes = self.room_bytes()
@@ -106,7 +106,9 @@ class Handoff:
                     room_bytes -= len(cell)
 
     def rehome(self, now_ns: int, target: NodeId, key: bytes) -> None:
-        """Lists have changed: a hint is for one of those that hold the key now."""
+        """Reassign a hint whose target no longer replicates `key`: merge it locally, or keep it for a new
+        replica.
+        """
         holders = self.placement.holders(key)
         if not holders:
             return
@@ -118,14 +120,14 @@ class Handoff:
             self.hints.hold(holders[0], key, copy)
 
     def hand_over_strays(self, now_ns: int) -> None:
-        """Send some of the keys that belong to others now to those that have not confirmed them."""
+        """Send a window of stray keys to the new replicas that have not acknowledged them."""
         strays = self.copies.strays
         room = self.options.handoff_batch - len(self.handovers)
         room_bytes = self.room_bytes()
         for key in list(islice(strays, 2 * self.options.handoff_batch)):
             if room <= 0 or room_bytes <= 0:
                 return
-            waiting = strays[key] = strays.pop(key)  # to the end: the others have their turn
+            waiting = strays[key] = strays.pop(key)  # Requeue, so that it does not starve the rest.
             cell = encode_copy(self.copies.of(key))
             for target in waiting:
                 if target not in self.suspected and self.give(Handover(now_ns, target, key, cell, False)):
@@ -133,11 +135,11 @@ class Handoff:
                     room_bytes -= len(cell)
 
     def room_bytes(self) -> int:
-        """How many bytes of copies may still be sent."""
+        """Return how many more bytes of copies may be in flight."""
         return self.options.sync_bytes - sum([len(handover.cell) for handover in self.handovers.values()])
 
     def give(self, handover: Handover) -> bool:
-        """Send a copy to where it belongs, unless it is on its way already."""
+        """Send a copy to its target. Return False if that key is already in flight to it."""
         place = (handover.target, handover.key)
         if place in self.on_their_way:
             return False
@@ -148,7 +150,7 @@ class Handoff:
         return True
 
     def given(self, now_ns: int, target: NodeId, number: int) -> None:
-        """A node has what was handed over on its disk. Unless it was changed since, it is forgotten here."""
+        """Handle the acknowledgement of a handoff, and delete the local copy once all its targets have it."""
         handover = self.handovers[number]
         if handover.target != target:
             return
@@ -157,6 +159,7 @@ class Handoff:
         self.report.count("handed_over")
         if handover.hint:
             held = self.hints.of(target, handover.key)
+            # A hint that changed in the meantime has to be sent again.
             if held.entries and encode_copy(held) == handover.cell:
                 self.hints.drop(target, handover.key)
             if target in self.hints.to:
@@ -165,13 +168,15 @@ class Handoff:
         waiting = self.copies.strays.get(handover.key)
         if waiting is not None and encode_copy(self.copies.of(handover.key)) == handover.cell:
             waiting.pop(target, None)
-            if not waiting:  # All nodes of the key's list have it.
+            if not waiting:  # Every new replica has the key.
                 del self.copies.strays[handover.key]
                 self.copies.remove(handover.key)
             self.hand_over_strays(now_ns)
 
     def give_up(self, now_ns: int) -> None:
-        """What was not acknowledged for two heartbeats is sent again once its target answers."""
+        """Time out handoffs unacknowledged for two heartbeats and suspect their targets. They are resent
+        later.
+        """
         for number, handover in list(self.handovers.items()):
             if handover.sent_ns + 2 * self.options.heartbeat_ns <= now_ns:
                 del self.handovers[number]
@@ -179,13 +184,13 @@ class Handoff:
                 self.suspect(now_ns, handover.target)
 
     def start_anew(self) -> None:
-        """Another view is in force: handovers of the old one mean nothing."""
+        """Forget the handoffs in flight: their acknowledgements carry the old epoch and will be rejected."""
         self.handovers.clear()
         self.on_their_way.clear()
         self.forget_strangers()
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant, or return "" if all hold."""
         if len(self.on_their_way) != len(self.handovers):
             return f"{len(self.handovers)} handovers, {len(self.on_their_way)} places"
         return ""

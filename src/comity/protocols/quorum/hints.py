@@ -1,5 +1,4 @@
-"""Writes held for nodes that are away (Dynamo 4.6): apart from the own copies, durable, and bounded in
-entries, bytes and age."""
+"""Hints: writes kept for unreachable replicas (Dynamo 4.6). Durable, and bounded in number, size and age."""
 
 from __future__ import annotations
 
@@ -16,10 +15,10 @@ EXPIRED_AT_A_TIME = 1000
 
 
 class Hint(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A held write, as stored."""
+    """The stored form of a hint."""
 
     expires_ms: int
-    """By the wall clock, for a hint outlives restarts."""
+    """Wall-clock time, because hints survive restarts."""
     cell: bytes
 
 
@@ -28,12 +27,12 @@ _decode = msgspec.msgpack.Decoder(Hint).decode
 
 
 def hint_key(target: NodeId, key: bytes) -> bytes:
-    """Where a hint is stored."""
+    """Return the storage key of the hint for `target` and `key`."""
     return HINT + target.to_bytes(8, "big") + key
 
 
 class Hints:
-    """The hints that this replica holds."""
+    """The hints stored on this node, with an in-memory index."""
 
     def __init__(self, copies: LocalStore) -> None:
         self.copies = copies
@@ -41,7 +40,9 @@ class Hints:
         self.disk = copies.disk
         self.report = copies.report
         self.to: dict[NodeId, dict[bytes, tuple[int, int]]] = {}
-        """For each node and key: (when it expires, bytes of the cell)."""
+        """Index of the stored hints: target -> key -> (expiry in ms, size in bytes). No inner dict
+        is empty.
+        """
         self.count = 0
         self.size_bytes = 0
         for _, cell_key, value in self.disk.cells.walk():
@@ -53,14 +54,14 @@ class Hints:
                 self.book(int.from_bytes(cell_key[1:9], "big"), cell_key[9:], hint)
 
     def book(self, target: NodeId, key: bytes, hint: Hint) -> None:
-        """Count a hint that is stored."""
+        """Add a stored hint to the index and the totals, replacing any earlier entry."""
         self.unbook(target, key)
         self.to.setdefault(target, {})[key] = (hint.expires_ms, len(hint.cell))
         self.count += 1
         self.size_bytes += len(hint.cell) + len(key)
 
     def unbook(self, target: NodeId, key: bytes) -> None:
-        """Count it no more."""
+        """Remove a hint from the index and the totals, if present."""
         held = self.to.get(target, {})
         booked = held.pop(key, None)
         if booked is not None:
@@ -70,21 +71,23 @@ class Hints:
                 del self.to[target]
 
     def of(self, target: NodeId, key: bytes) -> Copy:
-        """What is held of a key for a node."""
+        """Return the copy of `key` kept for `target`, or `NOTHING`."""
         if key not in self.to.get(target, ()):
             return NOTHING
         cell = self.disk.cells.get(hint_key(target, key))
         return decode_copy(_decode(cell).cell) if cell is not None else NOTHING
 
     def of_anybody(self, key: bytes) -> Copy:
-        """What is held of a key, for whomever."""
+        """Return the merge of the hints for `key` across all targets."""
         copy = NOTHING
         for target in self.to:
             copy = self.copies.merge(copy, self.of(target, key))
         return copy
 
     def hold(self, target: NodeId, key: bytes, copy: Copy) -> bool:
-        """Keep a write for a node that is away; False where there is no room."""
+        """Store a hint for `target`, merged with any existing one. Return False if the hint limits are
+        reached.
+        """
         held = self.of(target, key)
         merged = self.copies.merge(held, copy)
         if held.entries and merged.entries == held.entries:
@@ -102,28 +105,27 @@ class Hints:
         return True
 
     def drop(self, target: NodeId, key: bytes) -> None:
-        """Forget a hint."""
         self.disk.put(hint_key(target, key), None)
         self.unbook(target, key)
 
     def expire(self) -> None:
-        """Drop what is older than its time: anti-entropy has to do the rest."""
+        """Drop expired hints. Anti-entropy delivers their writes instead."""
         now_ms = self.copies.stamps.wall_ms()
         for target in list(self.to):
             for key, (expires_ms, _) in list(islice(self.to[target].items(), EXPIRED_AT_A_TIME)):
                 if expires_ms > now_ms:
-                    break  # the latest is last
+                    break  # Hints are indexed in order of arrival, so the rest are newer.
                 self.drop(target, key)
                 self.report.count("hints_expired")
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant, or return "" if all hold."""
         held = sum(map(len, self.to.values()))
         if held != self.count or self.size_bytes < 0 or bool(self.size_bytes) != bool(held):
             return f"{self.count} hints of {self.size_bytes} bytes are counted, {held} are held"
         return "" if held <= self.options.hint_entries else f"{held} hints are held"
 
     def flaw_within(self) -> str:
-        """Where the count is not that of what is stored; walks all cells."""
+        """Scan the store and describe any mismatch with the hint count, or return ""."""
         stored = sum(cell_key[:1] == HINT for _, cell_key, _ in self.disk.cells.walk())
         return "" if stored == self.count else f"{self.count} hints are counted, {stored} are stored"

@@ -1,4 +1,4 @@
-"""The copies that a replica holds, the hash trees over them, and what it takes from peers."""
+"""A replica's stored copies, the Merkle trees over them, and validation of copies from peers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BUILD_PAUSE_NS = 1_000_000
 
 
 class LocalStore:
-    """What this replica holds of each key, with an index of removals, and of keys that belong elsewhere."""
+    """This replica's versioned copy of each key, with indexes of tombstones and of stray keys."""
 
     def __init__(
         self,
@@ -42,26 +42,30 @@ class LocalStore:
         self.resolver = resolver_of(options.conflicts, options.max_siblings)
         self.forest = Forest(options.merkle_depth)
         self.built = 0
-        """Keys with a hash below it are in the trees; above `LAST_POSITION` all are."""
+        """Keys that hash below this value are in the Merkle trees. Above `LAST_POSITION` once the build is
+        done.
+        """
         self.build_due_ns = NEVER
         self.strays: dict[bytes, dict[NodeId, None]] = {}
-        """Keys held here that belong to others now, and which of these have not confirmed to have them."""
+        """Local keys that now belong to other nodes, each with the new replicas that have not acknowledged
+        it.
+        """
         self.tombstones: dict[bytes, int] = {}
-        """Removed keys, and since when this life of the replica holds the removal."""
+        """Deleted keys, each with the time when this process first had its tombstone."""
         self.collect_due_ns = NEVER
 
-    # -- one copy
+    # -- single keys
 
     def of(self, key: bytes) -> Copy:
-        """What this replica holds of a client's key."""
+        """Return the local copy of a client key, or `NOTHING`."""
         return decode_copy(self.cells.get(CLIENT + key))
 
     def merge(self, ours: Copy, theirs: Copy) -> Copy:
-        """A replica never goes back: what it knows and what it is told, together."""
+        """Merge two copies with the keyspace's conflict resolver. The result is never older than `ours`."""
         return self.resolver.merge(ours, theirs)
 
     def take_in(self, now_ns: int, key: bytes, copy: Copy) -> bool:
-        """Merge a copy into this replica's; whether that changed it."""
+        """Merge `copy` into the stored copy of `key`. Return True if that changed it."""
         held = self.of(key)
         merged = self.merge(held, copy)
         if merged.entries == held.entries:
@@ -86,25 +90,31 @@ class LocalStore:
             self.index(now_ns, key, trimmed)
 
     def remove(self, key: bytes) -> None:
-        """Forget a key, whatever was in it."""
+        """Erase a key from storage and the Merkle trees, leaving no tombstone."""
         held = self.of(key)
         self.disk.put(CLIENT + key, None)
         self.update_trees(key, held, NOTHING)
         self.tombstones.pop(key, None)
 
     def index(self, now_ns: int, key: bytes, copy: Copy) -> None:
-        """Remember a removal, so that it is forgotten one day."""
+        """Update the tombstone index for a new copy of `key`, and schedule collection if it is a
+        tombstone.
+        """
         self.tombstones.pop(key, None)
         if copy.removed:
             self.tombstones[key] = now_ns
             if self.collect_due_ns == NEVER:
                 self.collect_due_ns = now_ns + self.options.collect_ns
 
-    # -- from peers
+    # -- copies from peers
 
     def read(self, sender: NodeId, message: Any, cell: bytes | None) -> Copy | None:
-        """The copy in bytes of a peer; None for what no replica can hold. A copy of a time that no clock has
-        shown would win for ever, and move the times of all that see it to where none is left."""
+        """Decode a copy from `sender`. Return None, and count the drop, if it is malformed or far in the
+        future.
+
+        An implausibly high timestamp would win every conflict, and push the hybrid clock of every node that
+        sees it toward overflow.
+        """
         try:
             copy = decode_copy(cell)
         except msgspec.DecodeError:
@@ -121,7 +131,9 @@ class LocalStore:
         return copy
 
     def legal(self, sender: NodeId, message: Any, cell: bytes) -> Copy | None:
-        """The same of a copy that is to be stored, so it has to be of the keyspace's kind."""
+        """Decode a copy to be stored, like `decode_peer_copy`, and also check that it fits the conflict
+        policy.
+        """
         copy = self.read(sender, message, cell)
         if copy is not None and not self.resolver.legal(copy):
             self.report.drop(sender, message, "a copy of another kind")
@@ -129,30 +141,32 @@ class LocalStore:
         return copy
 
     def accept(self, now_ns: int, sender: NodeId, message: Any, key: bytes, copy: Copy) -> bool | None:
-        """Merge a peer's copy into this replica's. Whether that changed it; None where the key is not its to
-        hold. A tombstone beyond its grace hides nothing where there is no copy: it was collected."""
+        """Merge a peer's copy. Return whether the local copy changed, or None if we are not a replica of
+        `key`.
+        """
         if self.node not in self.placement.holders(key):
             self.report.drop(sender, message, "not a key of this replica")
             return None
+        # We may have collected this tombstone already. Storing it again would bounce it between replicas.
         if copy.removed and not self.within_grace(copy) and self.cells.get(CLIENT + key) is None:
             return False
         return self.take_in(now_ns, key, copy)
 
     def within_grace(self, copy: Copy) -> bool:
-        """Whether the last write was less than the grace time ago, by the wall clock."""
+        """Return True if the newest write in `copy` is younger than the tombstone grace period."""
         return copy.tag[0] + self.options.tombstone_grace_ns > self.stamps.wall_ms() * MILLISECOND_NS
 
-    # -- hash trees
+    # -- Merkle trees
 
     def position_of(self, key: bytes) -> int:
-        """Where the cell of a key lies in `Cells.walk`."""
+        """Return the hash of a client key, which is its position in `Cells.walk`."""
         return xxh3_64_intdigest(CLIENT + key)
 
     def update_trees(self, key: bytes, held: Copy, copy: Copy) -> None:
-        """Take the old digest out, and the new one in."""
+        """Replace the digest of the old copy `held` by that of `copy` in the key's Merkle tree."""
         position = self.position_of(key)
         if position >= self.built:
-            return  # the walk that builds the trees has yet to come there
+            return  # The build in progress will add this key when it gets there.
         group = self.placement.holders(key)
         if self.node not in group:
             return
@@ -162,18 +176,18 @@ class LocalStore:
 
     @property
     def trees_built(self) -> bool:
-        """Whether all that is held is in the trees."""
+        """Whether the Merkle trees cover all stored keys."""
         return self.built > LAST_POSITION
 
     def begin_building(self, now_ns: int) -> None:
-        """Walk all cells, a slice at a time, and put them into new trees: keys have other holders now."""
+        """Start rebuilding the Merkle trees and the stray index, after a restart or a view change."""
         self.forest = Forest(self.options.merkle_depth)
         self.built = 0
         self.strays = {}
         self.build(now_ns)
 
     def build(self, now_ns: int) -> None:
-        """Walk one slice. It ends between two hashes, so that none is taken twice or left out."""
+        """Add the next slice of stored keys to the trees. Keys with equal hashes stay in one slice."""
         self.build_due_ns = NEVER
         before = -1
         for count, (position, cell_key, cell) in enumerate(self.cells.walk(self.built)):
@@ -197,16 +211,16 @@ class LocalStore:
                     self.strays[key] = dict.fromkeys(holders)
         self.built = LAST_POSITION + 1
 
-    # -- looking inside
+    # -- introspection
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant, or return "" if all hold."""
         if self.tombstones and self.collect_due_ns == NEVER:
             return "nobody looks at the tombstones"
         return ""
 
     def flaw_within(self) -> str:
-        """Where trees or books are not those of what is stored; walks all cells."""
+        """Scan the store and describe any mismatch with the Merkle trees or indexes, or return ""."""
         forest = Forest(self.options.merkle_depth)
         for position, cell_key, cell in self.cells.walk():
             if cell_key[:1] != CLIENT or position >= self.built:

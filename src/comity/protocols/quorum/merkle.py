@@ -1,11 +1,11 @@
-"""Hash trees: do two replicas hold the same, and if not, where (Merkle 1987; Dynamo 4.7).
+"""Merkle trees, which locate the keys on which two replicas differ (Merkle 1987; Dynamo 4.7).
 
-The leaves are equal ranges of the 64-bit hashes of keys, in the order of `Cells.walk`. A leaf is the
-exclusive or of the digests of its keys, and a node of its children: so one put changes one node a level, and
-nothing is ever rebuilt for a round. Nodes are numbered as in a heap: 1 is the root, i has 2i and 2i+1.
+The leaves are equal ranges of the 64-bit key hashes, in the order of `Cells.walk`. A leaf is the XOR of its
+keys' digests and an inner node the XOR of its children, so a write changes one node per level and a round
+never rebuilds anything. Nodes are numbered as in a heap: 1 is the root, and i has children 2i and 2i+1.
 
-A tree is kept for each group, the nodes that hold a key together; two nodes compare the groups they are
-both in (Dynamo: "the key ranges that they host in common").
+There is one tree per replica set (`Group`). Two nodes compare the trees of the sets that contain both
+(Dynamo: "the key ranges that they host in common").
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ Group = tuple[NodeId, ...]
 
 
 class MerkleTree:
-    """Sparse: a node that is not there is 0, as is one over no keys.
+    """A sparse XOR Merkle tree. An absent node has hash 0, as does an empty range.
 
-    Puts are many and looks few: what a put changes is kept at its leaf, and goes up when somebody looks.
+    Writes far outnumber comparisons, so changes accumulate at the leaves and propagate when `nodes` is read.
     """
 
     __slots__ = ("_changes", "_nodes", "depth")
@@ -31,14 +31,14 @@ class MerkleTree:
         self._changes: dict[int, int] = {}
 
     def change(self, position: int, digest: int) -> None:
-        """Take the digest of a key with that 64-bit hash in, or, the second time, out."""
+        """XOR a digest into the leaf for key hash `position`. Toggling it again removes it."""
         leaf = (1 << self.depth) | (position >> (64 - self.depth))
         changes = self._changes
         changes[leaf] = changes.get(leaf, 0) ^ digest
 
     @property
     def nodes(self) -> dict[int, int]:
-        """The hash of each node that has one."""
+        """The nonzero hashes by node number, with all pending changes applied."""
         changes, self._changes = self._changes, {}
         nodes = self._nodes
         while changes:
@@ -56,25 +56,25 @@ class MerkleTree:
 
 
 class Forest:
-    """The trees of all groups a node is in."""
+    """One Merkle tree for each replica set that this node belongs to."""
 
     def __init__(self, depth: int) -> None:
         self.depth = depth
         self.trees: dict[Group, MerkleTree] = {}
 
     def change(self, group: Group, position: int, digest: int) -> None:
-        """See `MerkleTree.change`."""
+        """XOR a key's digest into the tree of the replica set `group`."""
         tree = self.trees.get(group)
         if tree is None:
             tree = self.trees[group] = MerkleTree(self.depth)
         tree.change(position, digest)
 
     def shared(self, peer: NodeId) -> list[MerkleTree]:
-        """The trees of the groups that `peer` is in."""
+        """Return the trees of the replica sets that include `peer`."""
         return [tree for group, tree in self.trees.items() if peer in group]
 
     def hashes(self, peer: NodeId, nodes: Iterable[int]) -> list[int]:
-        """Of these nodes, over all keys shared with a peer."""
+        """Return the hashes of the given tree nodes, combined over all trees shared with `peer`."""
         trees = [tree.nodes for tree in self.shared(peer)]
         found = []
         for node in nodes:
@@ -85,20 +85,19 @@ class Forest:
         return found
 
     def leaf(self, node: int) -> bool:
-        """Whether a node is at the bottom."""
         return node >> self.depth == 1
 
     def below(self, node: int, levels: int) -> list[int]:
-        """The descendants of a node that many levels down, or at the bottom."""
+        """Return the descendants of `node` that are `levels` below it, or its leaves if those come first."""
         levels = min(levels, self.depth + 1 - node.bit_length())
         return list(range(node << levels, (node + 1) << levels))
 
     def bounds(self, leaf: int) -> tuple[int, int]:
-        """(first, last) hash of a leaf's range."""
+        """Return the first and last key hash that a leaf covers."""
         width = 64 - self.depth
         first = (leaf - (1 << self.depth)) << width
         return first, first + (1 << width) - 1
 
     def content(self) -> dict[Group, dict[int, int]]:
-        """The hashes of all trees that are not empty."""
+        """Return the node hashes of every non-empty tree."""
         return {group: nodes for group, tree in self.trees.items() if (nodes := tree.nodes)}

@@ -1,7 +1,7 @@
-"""What quorum replicas say to each other, and its bytes.
+"""Wire messages of quorum replication.
 
-Everything of one turn for one peer travels in one `Turn` (two where some of it waits for the disk and some
-does not). Copies travel as the bytes they are stored as. Every message carries the epoch of its sender.
+A turn's requests and responses for one peer are batched into one `Turn`, or two if only some of them must
+wait for fsync. Copies are sent in their stored encoding. Every message carries the sender's view epoch.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from comity.replica import Codec
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 Word = Annotated[int, msgspec.Meta(ge=0)]
-"""64 bits of a hash: msgpack has no larger integers."""
+"""A 64-bit hash. It needs no upper bound, because msgpack has no larger integers."""
 MAX_ITEMS = 1 << 17
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What do you hold of the key? number: of the phase, to be answered with. values: or only its tags."""
+    """A query for the receiver's copy of `key`, in phase `number`. Unless `values` is set, the tags
+    suffice.
+    """
 
     number: Natural
     key: bytes
@@ -27,9 +29,9 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Store(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Merge this copy into yours. number: to be acknowledged with once durable, 0 for no answer.
+    """A request to merge a copy. Acknowledged with `number` after fsync, unless `number` is 0.
 
-    hint: 0, or the node of the key's list that the receiver, which is not in it, holds this for.
+    A nonzero `hint` makes the receiver a fallback node, which keeps the copy for the replica with that ID.
     """
 
     number: Natural
@@ -39,14 +41,14 @@ class Store(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The copy asked for, None for nothing."""
+    """The response to an `Ask`: the encoded copy, or None if the key is absent."""
 
     number: Natural
     cell: bytes | None
 
 
 class Turn(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Everything of a turn for one peer."""
+    """A batch of one turn's queries, stores, query responses and store acknowledgements for one peer."""
 
     epoch: Natural
     asks: list[Ask] = []
@@ -56,25 +58,27 @@ class Turn(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Stale(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Your message was of an older view than `epoch`; it was not looked at."""
+    """Rejection of a message from an older view. `epoch` is the rejecting node's current epoch."""
 
     epoch: Natural
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """Are you there?"""
+    """A liveness probe for a suspected peer."""
 
     epoch: Natural
 
 
 class Pong(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """I am."""
+    """The response to a `Ping`."""
 
     epoch: Natural
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Anti-entropy: hashes of nodes, numbered as in a heap, of the tree over the keys that we both hold."""
+    """Anti-entropy request: the sender's Merkle hashes of the given tree nodes, over the keys shared with the
+    receiver.
+    """
 
     epoch: Natural
     round: Natural
@@ -84,7 +88,9 @@ class Compare(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class Differ(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Of these my hashes are others. proof: what I call this round."""
+    """The response to `Compare`: the tree nodes whose hashes differ. `proof` is the responder's nonce for the
+    round.
+    """
 
     epoch: Natural
     round: Natural
@@ -94,7 +100,7 @@ class Differ(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class Listing(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """All that I hold with a hash in [low, last] of the keys that we both hold, and its digests."""
+    """Anti-entropy request: the sender's shared keys with hashes in [low, last], and their digests."""
 
     epoch: Natural
     round: Natural
@@ -106,8 +112,12 @@ class Listing(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class Missing(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """In [low, last], which may end sooner than asked: copies that you lack or hold otherwise, and keys
-    whose copies I want of you."""
+    """The response to `Listing`: copies that the initiator lacks or holds differently, and keys `wanted` from
+    it.
+
+    It covers the listed range up to the hash `last`, which is earlier than requested if the message filled
+    up.
+    """
 
     epoch: Natural
     round: Natural
@@ -119,7 +129,7 @@ class Missing(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class Push(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """The copies that were wanted."""
+    """Anti-entropy request: the copies that `Missing.wanted` asked for."""
 
     epoch: Natural
     round: Natural
@@ -129,7 +139,7 @@ class Push(msgspec.Struct, frozen=True, array_like=True, tag=9):
 
 
 class Pushed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """They are durable here."""
+    """Acknowledgement that the copies of a `Push` are durable."""
 
     epoch: Natural
     round: Natural
@@ -137,9 +147,9 @@ class Pushed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
 
 
 class Agreed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """The round is complete: what either of us held when it began, both hold.
+    """The end of an anti-entropy round: both nodes now hold what either held when it began.
 
-    proof: what you called it, so that a late copy of this message cannot vouch for another round.
+    `proof` echoes the responder's nonce, so that a delayed duplicate cannot complete another round.
     """
 
     epoch: Natural
@@ -150,4 +160,4 @@ class Agreed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
 Message = Turn | Stale | Ping | Pong | Compare | Differ | Listing | Missing | Push | Pushed | Agreed
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Message).decode)
-"""bytes <-> messages; decode raises `msgspec.DecodeError` (or its `ValidationError`)."""
+"""The message codec. Decoding raises `msgspec.DecodeError` for malformed input."""

@@ -1,4 +1,4 @@
-"""What a keyspace may choose about its quorums."""
+"""Options of a quorum keyspace."""
 
 from __future__ import annotations
 
@@ -14,65 +14,65 @@ MIB = 1024 * KIB
 
 
 class QuorumOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Options of one quorum keyspace; the same on every node. Durations are nanoseconds.
+    """Options of one quorum keyspace, identical on every node. Durations are in nanoseconds.
 
-    Raises `ValueError` with the option's name where a value or a combination makes no sense.
+    Raises `ValueError`, naming the option, for an invalid value or combination.
     """
 
     n: int = 0
-    """How many nodes hold a key, 0 for all of the view."""
+    """Replicas per key; 0 for all nodes of the view."""
     r: int = 0
-    """How many of them answer a read, 0 for a majority. Where a view has fewer nodes than `n` they count for
-    what there is."""
+    """Read quorum; 0 for a majority. Capped at the number of replicas if the view has fewer than
+    `n` nodes.
+    """
     w: int = 0
-    """How many of them acknowledge a write, 0 for a majority."""
+    """Write quorum; 0 for a majority."""
     sloppy: bool = False
-    """While a node of a key's list does not answer, the next one beyond it stands in (Dynamo 4.6)."""
+    """Whether the next node in the preference list substitutes for an unresponsive replica (Dynamo 4.6)."""
     conflicts: str = LAST_WRITER_WINS
-    """"last-writer-wins", or "siblings": concurrent writes are kept beside each other."""
+    """Conflict policy: "last-writer-wins", or "siblings" to keep concurrent writes as multiple values."""
     max_siblings: int = 16
-    """Beyond it the oldest are dropped."""
+    """Maximum siblings per key. Beyond it the oldest are dropped."""
     max_pending: int = 10_000
-    """Operations this node coordinates at a time; more are refused as overloaded."""
+    """Maximum operations that a node coordinates at once. More are rejected as overloaded."""
     retry_ns: int = 200 * MILLISECOND_NS
-    """What was not answered is sent again after this."""
+    """Retransmission timeout for unanswered requests."""
     read_repair: bool = True
-    """Whether stale replicas are sent the newest after a read."""
+    """Whether a read sends the newest copy to the stale replicas that it finds."""
     max_repairs: int = 1024
-    """Reads whose late answers are still looked at."""
+    """Maximum finished reads that are remembered so that late responses can trigger read repair."""
     heartbeat_ns: int = 500 * MILLISECOND_NS
-    """Between questions to a peer that is suspected or that hints are held for."""
+    """Interval between pings to suspected peers, and between handoff attempts."""
     hint_entries: int = 100_000
-    """How many writes a node holds for others at most."""
+    """Maximum number of hints stored on a node."""
     hint_bytes: int = 64 * MIB
-    """How many bytes they have at most."""
+    """Maximum total size of the hints stored on a node."""
     hint_expiry_ns: int = 30 * MINUTE_NS
-    """An older hint is dropped."""
+    """Age at which an undelivered hint is dropped."""
     handoff_batch: int = 128
-    """Hints, or keys that belong elsewhere, on their way to one peer."""
+    """Maximum hints or stray keys in flight to one peer."""
     anti_entropy_ns: int = 10 * SECOND_NS
-    """Between rounds with one peer after the other."""
+    """Interval between anti-entropy rounds. Each round is with one peer."""
     settle_ns: int = 20 * MILLISECOND_NS
-    """The same while a view moves."""
+    """Interval between anti-entropy rounds while rebalancing after a view change."""
     round_attempts: int = 5
-    """Unanswered messages before a round is given up."""
+    """Transmissions of an unanswered anti-entropy request before its round is aborted."""
     merkle_depth: int = 10
-    """A hash tree has 2**merkle_depth leaves."""
+    """Depth of the Merkle trees, which have 2**merkle_depth leaves."""
     compare_nodes: int = 256
-    """Hashes in one message."""
+    """Maximum Merkle hashes per message."""
     sync_keys: int = 256
-    """Keys in one message of a round."""
+    """Maximum keys per anti-entropy message."""
     sync_bytes: int = 1 * MIB
-    """Bytes of values in one message."""
+    """Size limit for the copies in one message, and for handoffs in flight."""
     build_keys: int = 1000
-    """Keys hashed at a time after a start or a change of view."""
+    """Keys hashed per step while rebuilding the Merkle trees after a restart or view change."""
     tombstone_grace_ns: int = 60 * MINUTE_NS
-    """A removal is remembered at least so long. It bounds how late a message may come, how far clocks may be
-    apart, and how long a hint may be held."""
+    """Minimum lifetime of a tombstone. It must exceed message delay, clock skew and the lifetime of hints."""
     collect_ns: int = 10 * SECOND_NS
-    """Between looks at what may be collected."""
+    """Interval between tombstone collection passes."""
     collect_keys: int = 1000
-    """Tombstones looked at each time."""
+    """Tombstones examined per collection pass."""
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:

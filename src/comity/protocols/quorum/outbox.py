@@ -1,4 +1,4 @@
-"""What a turn has for the peers, in as few messages as can be."""
+"""Batching of a turn's outgoing requests and responses into as few messages as possible."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from comity.replica import Effects, NodeId, Send
 
 
 class Outbox:
-    """What a turn has for one peer."""
+    """The requests and responses queued for one peer in the current turn."""
 
     __slots__ = ("answers", "asks", "stored", "stores")
 
@@ -22,7 +22,9 @@ class Outbox:
         self.stored: list[int] = []
 
     def parts(self, most_bytes: int) -> list[Outbox]:
-        """All of it in parts with no more bytes of copies each, but for a single copy that has more."""
+        """Split the batch into parts with at most `max_bytes` of copies. A larger copy gets a part
+        to itself.
+        """
         size = sum([len(store.cell) for store in self.stores])
         size += sum([len(answer.cell) for answer in self.answers if answer.cell is not None])
         if size <= most_bytes:
@@ -48,7 +50,7 @@ class Outbox:
 
 
 class Mail:
-    """The messages of a turn."""
+    """The outgoing messages of the current turn."""
 
     def __init__(
         self, effects: Effects, placement: Placement, stamps: TimestampAllocator, most_bytes: int
@@ -60,28 +62,30 @@ class Mail:
         self.boxes: dict[NodeId, Outbox] = {}
 
     def to(self, peer: NodeId) -> Outbox:
-        """What the turn has for a peer so far."""
+        """Return the current turn's batch for `peer`, creating it if needed."""
         box = self.boxes.get(peer)
         if box is None:
             box = self.boxes[peer] = Outbox()
         return box
 
     def send(self, peer: NodeId, message: Any) -> None:
-        """Say something that may leave at once."""
+        """Send a message without waiting for fsync."""
         self.effects.send.append(Send(peer, message))
 
     def acknowledge(self, peer: NodeId, message: Any) -> None:
-        """Tell what this replica holds. Others rely on it after a crash, so it leaves when all that was put
-        so far is durable."""
+        """Send a message after all writes so far are durable, so that what it reports survives a crash."""
         self.effects.send_durable.append(Send(peer, message))
 
     def flush(self) -> None:
-        """Send each peer one message of what may leave at once, and one of what tells of something durable;
-        more of either where it would be too large."""
+        """Encode each peer's batch as `Turn` messages. Responses wait for fsync; requests usually
+        need not.
+        """
         epoch, times_durable = self.placement.view.epoch, self.stamps.durable()
         for peer, whole in self.boxes.items():
             for box in whole.parts(self.most_bytes):
                 asks, stores = box.asks, box.stores
+                # Requests carry timestamps and phase numbers. Until the clock ceiling is durable, a restart
+                # could reuse those, so the requests wait for fsync too.
                 if times_durable and (asks or stores):
                     self.send(peer, Turn(epoch, asks, stores))
                     asks, stores = [], []

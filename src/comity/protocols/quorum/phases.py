@@ -1,4 +1,4 @@
-"""The phases of operations: ask, or store, and wait for a quorum of each membership."""
+"""The query and store phases of coordinated operations, and their retransmission timers."""
 
 from __future__ import annotations
 
@@ -13,50 +13,52 @@ from comity.replica import NEVER, KeyOperation, NodeId, RequestId
 from comity.replica.registers import Report
 
 PATIENT_BYTES = 4 << 20
-"""A copy is given `retry_ns` more for each so many bytes."""
+"""A store phase waits one more `retry_ns` before retransmitting for each multiple of this size."""
 
 
 class Part(msgspec.Struct):
-    """One membership's part in a phase."""
+    """The quorum that a phase needs from one membership."""
 
     nodes: tuple[NodeId, ...]
-    """The nodes that hold the key."""
+    """The key's replicas in this membership."""
     need: int
-    """How many of them have to answer."""
+    """Number of responses required."""
 
 
 class Phase(msgspec.Struct):
-    """One phase of an operation."""
+    """One round trip of an operation: a query or a store, sent to all replicas of the key."""
 
     number: int
-    """Names it in messages."""
+    """ID that matches responses to this phase."""
     parts: list[Part]
     store: bytes | None = None
-    """The copy it stores, None where it asks."""
+    """The encoded copy to store, or None in a query phase."""
     values: bool = False
-    """Whether it asks for values, and not only for their tags."""
+    """Whether a query needs the values as well as the tags."""
     answers: dict[NodeId, Copy | None] = {}
-    """What each node of the key's lists told, by node, so that a repeated message counts once."""
+    """Responses by replica, so that duplicates count once: a copy for a query, None for a store."""
     stands_for: dict[NodeId, NodeId] = {}
-    """Whose part a node beyond the list takes."""
+    """Sloppy quorums: fallback node -> the replica that it substitutes for."""
     waits: int = 0
-    """How often it was looked at since it was sent."""
+    """Number of retry intervals that have passed since the last transmission."""
 
     def members(self) -> list[NodeId]:
-        """Every node of the key's lists, each once, in order."""
+        """Return the key's replicas in all memberships, without duplicates."""
         if len(self.parts) == 1:
             return [*self.parts[0].nodes]
         return list(dict.fromkeys(node for part in self.parts for node in part.nodes))
 
     def place_of(self, node: NodeId) -> NodeId:
-        """Whose part a node's answer is, 0 for nobody's."""
+        """Return the replica that a response from `node` counts for: itself, the one it substitutes for, or
+        0.
+        """
         for part in self.parts:
             if node in part.nodes:
                 return node
         return self.stands_for.get(node, 0)
 
     def complete(self) -> bool:
-        """Whether a quorum of each membership has answered."""
+        """Return True if a quorum of each membership has responded."""
         answers = self.answers
         for part in self.parts:
             count = 0
@@ -68,13 +70,13 @@ class Phase(msgspec.Struct):
         return True
 
     def holding(self, copy: Copy) -> list[NodeId]:
-        """The nodes that told of exactly this copy."""
+        """Return the replicas that responded with exactly `copy`."""
         return [
             node for node, held in self.answers.items() if held is not None and held.entries == copy.entries
         ]
 
     def progress(self) -> str:
-        """How far it came, for people."""
+        """Describe how many responses have arrived, for timeout messages."""
         what = "answers" if self.store is None else "acknowledgements"
         return ", ".join(
             f"{sum(node in self.answers for node in part.nodes)} of {part.need} {what} from replicas "
@@ -87,58 +89,59 @@ NOT_BEGUN = Phase(0, [])
 
 
 class Pending(msgspec.Struct):
-    """An operation that this node coordinates."""
+    """A client operation that this node is coordinating."""
 
     request: RequestId
     operation: KeyOperation
     token: int
-    """The highest hybrid time that its session has seen."""
+    """The highest hybrid timestamp that the client's session has seen."""
     begun_ns: int
     phase: Phase
     removes: bool = False
-    """It is a write whose outcome depends on the value, let through because it can only remove."""
+    """Whether this is a write that depends on the old value, allowed only because it deletes."""
     value: bytes | None = None
-    """What a write writes."""
+    """The value to write, or None for a tombstone."""
     answer: bytes = b""
-    """To be given when the last phase is complete."""
+    """The reply to send when the last phase completes."""
     writing: bool = False
-    """Its write was sent, so it may happen."""
+    """Whether the write has been sent to replicas, and so may take effect even after a timeout."""
 
 
 class Phases:
-    """The operations under way, each in its phase."""
+    """The operations being coordinated, indexed by request and by current phase."""
 
     def __init__(self, options: QuorumOptions, report: Report) -> None:
         self.options = options
         self.report = report
         self.pending: dict[RequestId, Pending] = {}
         self.of: dict[int, Pending] = {}
-        """By the number of the phase."""
+        """The operations in `pending`, by the number of their current phase."""
         self.resends: deque[tuple[int, int]] = deque()
-        """(when, phase), in the order of time."""
+        """Retransmission timers as (deadline, phase number), earliest first. Stale entries are skipped
+        lazily.
+        """
 
     def begin(self, now_ns: int, pending: Pending, phase: Phase) -> None:
-        """An operation goes into its next phase."""
+        """Move an operation to a new phase and start its retransmission timer."""
         self.of.pop(pending.phase.number, None)
         pending.phase = phase
         self.of[phase.number] = self.pending[pending.request] = pending
         self.resends.append((now_ns + self.options.retry_ns, phase.number))
 
     def end(self, pending: Pending) -> None:
-        """Forget an operation."""
         self.of.pop(pending.phase.number, None)
         self.pending.pop(pending.request, None)
 
     def overdue(self, now_ns: int) -> Iterator[Pending]:
-        """Operations whose answers are missing for longer than what was sent takes: a long copy is given more
-        time."""
+        """Yield the operations whose phase needs retransmitting. Large copies get a longer timeout."""
         while self.resends and self.resends[0][0] <= now_ns:
             _, number = self.resends.popleft()
             pending = self.of.get(number)
             if pending is None:
                 continue
             if now_ns - pending.begun_ns > self.options.tombstone_grace_ns // 2:
-                self.report.count("too_old")  # It might store what a tombstone hid that is collected by now.
+                # A store this late could resurrect a key whose tombstone has been collected.
+                self.report.count("too_old")
                 continue
             self.resends.append((now_ns + self.options.retry_ns, number))
             phase = pending.phase
@@ -149,14 +152,14 @@ class Phases:
 
     @property
     def due_ns(self) -> int:
-        """When the first phase may have to be sent again."""
+        """The earliest retransmission deadline, or `NEVER`."""
         resends = self.resends
         while resends and resends[0][1] not in self.of:
             resends.popleft()
         return resends[0][0] if resends else NEVER
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant, or return "" if all hold."""
         if len(self.of) != len(self.pending):
             return f"{len(self.of)} phases of {len(self.pending)} operations"
         for number, pending in self.of.items():
@@ -167,5 +170,5 @@ class Phases:
                 return f"phase {number} is complete and not ended"
             if not phase.parts or any(not 0 < part.need <= len(part.nodes) for part in phase.parts):
                 return f"phase {number} waits for what cannot come"
-            break  # they are all made alike: the oldest will do
+            break  # All phases are built the same way, so checking the oldest keeps this cheap.
         return ""

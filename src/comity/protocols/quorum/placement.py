@@ -1,8 +1,8 @@
-"""Which nodes hold a key: its preference list (Dynamo 4.3), by rendezvous hashing.
+"""Replica placement: a key's preference list (Dynamo 4.3), by rendezvous hashing.
 
-Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates", 1998: every node has a weight for
-every key, and the heaviest ones hold it. A node that comes or goes changes only the lists it enters or
-leaves. The walk goes on beyond the first n for sloppy quorums.
+Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates", 1998: each node has a weight for
+each key, and the n heaviest nodes replicate it. Adding or removing a node changes only the lists that contain
+it. Sloppy quorums use the nodes after the first n as fallbacks.
 """
 
 from __future__ import annotations
@@ -18,16 +18,17 @@ CACHED_KEYS = 50_000
 
 
 def preference(key: bytes, nodes: Sequence[NodeId]) -> tuple[NodeId, ...]:
-    """All nodes in the order in which they are preferred for a key; pure, whatever the order of `nodes`."""
+    """Return `nodes` in order of preference for `key`. The order of the input does not matter."""
     weighed = [(xxh3_64_intdigest(key, seed=node), node) for node in nodes]
     weighed.sort(reverse=True)
     return tuple(node for _, node in weighed)
 
 
 class Placement:
-    """The lists of all keys under the view in force.
+    """Maps keys to their replicas under the current view.
 
-    While a view has outgoing nodes a key has two lists, one of each membership, and counts in both.
+    While the view has outgoing nodes, a key has a preference list in each membership and needs a quorum of
+    both.
     """
 
     def __init__(self, view: View, n: int, r: int, w: int) -> None:
@@ -35,7 +36,7 @@ class Placement:
         self.adopt(view)
 
     def adopt(self, view: View) -> None:
-        """Another view is in force."""
+        """Switch to `view` and clear the caches."""
         self.view = view
         self.sizes: list[tuple[tuple[NodeId, ...], Quorums]] = [
             (nodes, quorums_of(len(nodes), *self.wanted)) for nodes in (view.nodes, view.outgoing) if nodes
@@ -45,16 +46,18 @@ class Placement:
         self.all_lists = [(tuple(sorted(nodes)), quorums) for nodes, quorums in self.sizes]
         self.cache: dict[bytes, tuple[NodeId, ...]] = {}
         self.refusals: dict[tuple[str, int, int], Refused | None] = {}
-        """Where every node holds every key: what is said to a level and its quorums."""
+        """Validation results by (level, read quorum, write quorum). Used only when `fully_replicated`."""
 
     def lists(self, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
-        """(nodes that hold the key, what counts among them), of each membership, the new one first."""
+        """Return the replicas of `key` and their quorum sizes for each membership, the new
+        membership first.
+        """
         if self.everywhere:
             return self.all_lists
         return [(preference(key, nodes)[: quorums.n], quorums) for nodes, quorums in self.sizes]
 
     def holders(self, key: bytes) -> tuple[NodeId, ...]:
-        """Every node that is to hold the key, sorted."""
+        """Return the sorted replicas of `key` in both memberships."""
         if self.everywhere:
             return self.nodes
         found = self.cache.get(key)
@@ -65,6 +68,6 @@ class Placement:
         return found
 
     def beyond(self, key: bytes) -> tuple[NodeId, ...]:
-        """The walk beyond the key's list: who may stand in, in order."""
+        """Return the nodes that may substitute for a replica of `key`, in order of preference."""
         holders = self.holders(key)
         return tuple(node for node in preference(key, self.view.nodes) if node not in holders)

@@ -1,4 +1,4 @@
-"""Read repair (Dynamo 5): replicas that answered a read with less than the newest are sent it, afterwards."""
+"""Read repair (Dynamo 5): after a read, send the newest copy to the replicas that returned an older one."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from comity.protocols.quorum.versions import Copy
 from comity.replica import NodeId
 
 LATE_BYTES = 16 << 10
-"""What late answers tell of a longer copy is left to anti-entropy: until then it would have to be kept."""
+"""A larger copy is not kept in memory for late responses. Anti-entropy repairs those replicas instead."""
 
 Repair = tuple[NodeId, bytes, Copy]
-"""(node, key, copy): what is to be sent."""
+"""A copy to send to a stale replica: (node, key, copy)."""
 
 
 class Finished(msgspec.Struct):
-    """A read that was answered, and whose late answers may show a stale replica, or a newer copy."""
+    """A completed read whose late responses may still reveal a stale replica or a newer copy."""
 
     key: bytes
     copy: Copy
-    """The newest so far."""
+    """The merge of all responses so far."""
     waiting: list[NodeId]
-    """Nodes that have not answered yet."""
+    """Replicas that have not responded yet."""
     level: list[NodeId]
-    """Nodes that have that copy, or were sent it."""
+    """Replicas that have `copy` or have been sent it."""
 
 
 class Repairs:
-    """Reads that were answered and are still looked at."""
+    """Computes read repairs, and remembers recent reads for their late responses."""
 
     def __init__(self, copies: LocalStore) -> None:
         self.copies = copies
@@ -40,8 +40,9 @@ class Repairs:
         self.finished: OrderedDict[int, Finished] = OrderedDict()
 
     def after(self, key: bytes, phase: Phase, copy: Copy) -> Iterator[Repair]:
-        """A read was answered: those that answered with less are sent the newest. The others are looked at
-        when they answer."""
+        """Yield repairs for the replicas that returned a stale copy, and remember the read for late
+        responses.
+        """
         if not self.options.read_repair or not phase.values:
             return
         members = phase.members()
@@ -57,7 +58,9 @@ class Repairs:
             self.finished[phase.number] = Finished(key, copy, waiting, level)
 
     def late(self, node: NodeId, number: int, cell: bytes | None) -> Iterator[Repair]:
-        """An answer to a read that was answered: a stale replica is repaired, a newer one is learned from."""
+        """Yield repairs after a late response: for its sender if it is stale, and for the others if it is
+        newer.
+        """
         finished = self.finished.get(number)
         if finished is None or node not in finished.waiting:
             return
@@ -77,6 +80,6 @@ class Repairs:
         finished.level.append(node)
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant, or return "" if all hold."""
         count = len(self.finished)
         return "" if count <= self.options.max_repairs else f"{count} reads wait for late answers"

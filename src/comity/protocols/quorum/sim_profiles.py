@@ -1,4 +1,4 @@
-"""How simulations try and draw registers of quorums."""
+"""Simulation profiles and diagram styles for quorum replication."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from comity.replica.sim_profiles import DiagramStyle, SimProfile
 REMOVALS = (("set", 30), ("get", 35), ("delete", 35))
 
 ONCE = SimProfile(level="eventual", levels=("linearizable",), registers=(("set", 100),), keys=1_000_000_000)
-"""Every key is written once, and read in the end: an eventual keyspace loses nothing either."""
+"""A profile that writes each key once and reads it at the end, so that even eventual keyspaces must lose
+nothing.
+"""
 
 TRIALS = (
     SimProfile(kin=("quorum", "paxos", "raft", "chain", "primary-backup")),
@@ -16,7 +18,7 @@ TRIALS = (
     SimProfile().but("many-keys", keys=20),
     SimProfile().but("removals", registers=REMOVALS, keys=2),
     SimProfile().but("churned", registers=REMOVALS, keys=30),
-    # Where a key is on some nodes of the view only, no two replicas hold the same.
+    # With partial replication the nodes hold different keys, so their stores cannot be compared.
     SimProfile().but("moved", keys=20, converges=False),
     SimProfile().but("sessions", level="session", moves=0.3),
     ONCE.but("kept"),

@@ -1,8 +1,8 @@
-"""Hybrid times that this node never gives out twice, over restarts too.
+"""Hybrid timestamps that are unique on this node, even across restarts.
 
-Kulkarni and others, "Logical Physical Clocks", OPODIS 2014 (`clocks.HybridTime`). A clock that goes back
-while the node is down would repeat times, and two writes would share a tag. So times are taken below a
-ceiling that is durable before any of them leaves the node, and the next life starts above it.
+Kulkarni and others, "Logical Physical Clocks", OPODIS 2014 (`clocks.HybridTime`). If the wall clock went back
+during a restart, two writes could get the same tag. So timestamps stay below a ceiling that is persisted
+before any of them leaves the node, and allocation resumes above it after a restart.
 """
 
 from __future__ import annotations
@@ -16,33 +16,36 @@ from comity.replica.registers import DurabilityTracker
 RESERVE_NS = 1_000_000_000
 MILLISECOND_NS = 1_000_000
 CLOCKS_APART_NS = 7 * 86_400 * 1_000_000_000
-"""A week: clocks set to another time zone, or day, are closer, and keep nobody from writing."""
+"""One week, so that a clock set to the wrong time zone or day does not get its writes rejected."""
 CLOCK_CELL = b"q-clock"
 
 
 class TimestampAllocator:
-    """A hybrid clock with a durable ceiling."""
+    """A hybrid logical clock with a persisted upper bound."""
 
     def __init__(self, wall_ms: Callable[[], int], disk: DurabilityTracker) -> None:
         self.wall_ms = wall_ms
         self.disk = disk
         self.ceiling = self.recovered()
         self.ceiling_turn = 0
-        """The turn that makes the ceiling durable."""
+        """The turn that wrote the current ceiling."""
         self.last = self.ceiling
         self.shown = self.ceiling
-        """The latest time that this node's own clock has shown, nearly; others' times do not move it."""
+        """The highest local wall-clock reading, or the recovered ceiling. Peers' timestamps do not
+        raise it.
+        """
         self.number = 0
-        """The number of the latest phase, round or handover. No two of this node share one, in any of its
-        lives."""
+        """The last ID given to a phase, round or handoff. IDs are unique on this node, even across
+        restarts.
+        """
 
     def recovered(self) -> int:
-        """Below it an earlier life of this node gave out times."""
+        """Read the persisted ceiling, which bounds every timestamp allocated before the restart."""
         return int.from_bytes(self.disk.cells.get(CLOCK_CELL) or b"", "big")
 
     def next(self, after: int = 0) -> int:
-        """A time higher than `after`, than all given out before and, unless the clock is behind, of now."""
-        # As `HybridTime.tick`, of packed times: a counter that is full carries into the wall part.
+        """Allocate a timestamp above `after` and all earlier ones, and no lower than the wall clock."""
+        # `HybridTime.tick` on packed values: a full logical counter carries into the wall-clock part.
         stamp = max(self.last, after) + 1
         wall_ns = max(0, self.wall_ms()) * MILLISECOND_NS & -TICK_NS
         self.shown = max(self.shown, wall_ns)
@@ -55,25 +58,28 @@ class TimestampAllocator:
         return stamp
 
     def begin_numbering(self) -> None:
-        """Numbers begin with a time that no other life gave out, or will: a life has fewer of them than
-        nanoseconds."""
+        """Start the ID sequence at a fresh timestamp.
+
+        IDs are used more slowly than one per nanosecond, so the sequences of different incarnations cannot
+        overlap.
+        """
         self.number = self.next()
 
     def next_number(self) -> int:
-        """A number for a phase, a round or a handover."""
+        """Allocate an ID for a phase, anti-entropy round or handoff."""
         self.number += 1
         return self.number
 
     def durable(self) -> bool:
-        """Whether times given out may leave this node."""
+        """Return True if the ceiling is durable, so that allocated timestamps may be sent to peers."""
         return self.ceiling_turn <= self.disk.synced
 
     def plausible(self, stamp: int) -> bool:
-        """Whether a clock that is wrong, but not broken, could have shown that time."""
+        """Return True if `stamp` is no further ahead of the local clock than skew can explain."""
         return within_reach(stamp - CLOCKS_APART_NS, self.shown, self.wall_ms(), MILLISECOND_NS)
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant, or return "" if all hold."""
         if self.last > self.ceiling:
             return f"time {self.last} was given out above the ceiling {self.ceiling}"
         if self.ceiling_turn > self.disk.turn:

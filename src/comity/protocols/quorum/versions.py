@@ -1,12 +1,12 @@
-"""What a replica holds of a key: one tagged value, or siblings with their causal context.
+"""Versioned values (copies) and conflict resolution: last-writer-wins, or siblings with a causal context.
 
-A tag is (hybrid time, node); no two writes have the same one. Both kinds have one form, that of
-`clocks.VersionSet`: (node, time, values) by rising node, where `time` is that of the last write that
-`node` coordinated, and `values` holds its value unless another write has superseded it. A removal is a value
-too: None, a tombstone.
+A tag is (hybrid timestamp, node) and is unique to one write. Both policies use the layout of
+`clocks.VersionSet`: entries (node, timestamp, values) sorted by node. The timestamp is that of the last write
+that the node coordinated, and `values` holds its value unless a later write superseded it. A value of None is
+a tombstone.
 
-The counters of these dots are hybrid times, so they rise but have gaps. That is sound because a coordinator's
-write supersedes all it has coordinated before: whoever knows its last dot needs none of the earlier ones.
+The dots' counters are timestamps, so they have gaps. That is sound because a coordinator's write supersedes
+all its earlier writes to the key, so only its last dot matters.
 """
 
 from __future__ import annotations
@@ -22,27 +22,27 @@ from comity.clocks import VectorClock, VersionSet
 from comity.protocols.quorum.arithmetic import LAST_WRITER_WINS
 
 Tag = tuple[int, int]
-"""(hybrid time packed, node): tags are totally ordered."""
+"""A write's version, (packed hybrid timestamp, node). Tags are totally ordered."""
 Entry = tuple[int, int, tuple[bytes | None, ...]]
 
 ZERO: Tag = (0, 0)
 MAX_STAMP = 1 << 62
-"""No honest clock gets there before 2116."""
+"""Upper bound on timestamps, which a correct clock reaches in 2116."""
 MAX_ENTRIES = 1024
 SIBLING_BYTES = 32 << 20
-"""Of all siblings of a key together, unless a single one has more: a copy travels as a whole."""
+"""Limit on a key's total sibling size, because a copy is sent whole. The newest sibling is always kept."""
 
 _DIGEST = struct.Struct(">QQB")
 
 
 class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """All a replica knows of one key."""
+    """One replica's versioned state of a key: its values or tombstones, with their tags."""
 
     entries: tuple[Entry, ...] = ()
 
     @property
     def tag(self) -> Tag:
-        """The highest tag; its value is always among the values, for what supersedes is higher."""
+        """The highest tag. Its write is never superseded, since a superseding write has a higher tag."""
         if len(self.entries) == 1:
             node, stamp, _ = self.entries[0]
             return stamp, node
@@ -50,7 +50,7 @@ class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def value(self) -> bytes | None:
-        """The value with the highest tag; None where it is a removal, or there is none."""
+        """The value with the highest tag, or None for a tombstone or an empty copy."""
         if len(self.entries) == 1:
             values = self.entries[0][2]
             return values[0] if values else None
@@ -62,13 +62,13 @@ class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def values(self) -> tuple[bytes | None, ...]:
-        """All siblings, the latest first."""
+        """All siblings, newest first, with None for a tombstone."""
         live = [(stamp, node, values[0]) for node, stamp, values in self.entries if values]
         return tuple(value for _, _, value in sorted(live, key=lambda version: version[:2], reverse=True))
 
     @property
     def removed(self) -> bool:
-        """Whether only tombstones are left."""
+        """Whether the copy holds nothing but tombstones."""
         if len(self.entries) == 1:
             values = self.entries[0][2]
             return not values or values[0] is None
@@ -76,15 +76,15 @@ class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def size_bytes(self) -> int:
-        """Of all siblings."""
+        """The total size of all sibling values."""
         return sum([len(value) for _, _, values in self.entries for value in values if value is not None])
 
     def without_values(self) -> Copy:
-        """What a writer has to know."""
+        """Return the copy with only its tags, which is all that a writer needs."""
         return Copy(tuple((node, stamp, ()) for node, stamp, _ in self.entries))
 
     def digest(self, key: bytes) -> int:
-        """64 bits for the hash tree: tags stand for the values they were given to."""
+        """Return a 64-bit digest for the Merkle tree. Tags are unique, so the values need not be hashed."""
         if len(self.entries) == 1:
             node, stamp, values = self.entries[0]
             return xxh3_64_intdigest(key + _DIGEST.pack(node, stamp, len(values)))
@@ -93,7 +93,7 @@ class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
     def context(self) -> VectorClock:
-        """What a reader of this copy has seen."""
+        """Return the causal context of this copy as a vector clock."""
         return VectorClock(tuple((node, stamp) for node, stamp, _ in self.entries))
 
 
@@ -101,11 +101,13 @@ NOTHING = Copy()
 
 _decode = msgspec.msgpack.Decoder(Copy).decode
 encode_copy: Callable[[Copy], bytes] = msgspec.msgpack.Encoder().encode
-"""The bytes of a cell, and on the wire; equal copies have equal bytes."""
+"""Encodes a copy for storage and for the wire. Equal copies have equal encodings."""
 
 
 def decode_copy(cell: bytes | None) -> Copy:
-    """The inverse; raises `msgspec.DecodeError` for other bytes, also for what no replica can hold."""
+    """Decode a copy; None gives `NOTHING`. Raises `msgspec.DecodeError` for malformed or
+    out-of-range input.
+    """
     if cell is None:
         return NOTHING
     copy = _decode(cell)
@@ -120,37 +122,40 @@ def decode_copy(cell: bytes | None) -> Copy:
 
 
 class Resolver(abc.ABC):
-    """How copies become one. `merge` is commutative, associative and idempotent; where siblings are dropped
-    it is not associative, but a copy still only ever rises, so that replicas converge."""
+    """A conflict resolution policy.
+
+    `merge` is commutative, associative and idempotent. Dropping excess siblings breaks associativity, but
+    copies still only grow, so replicas converge.
+    """
 
     @abc.abstractmethod
     def merge(self, ours: Copy, theirs: Copy) -> Copy:
-        """The least copy that knows what both know."""
+        """Return the least upper bound of two copies."""
 
     @abc.abstractmethod
     def write(self, seen: Copy, node: int, stamp: int, value: bytes | None) -> Copy:
-        """A new write by one who had seen that copy. stamp: higher than all times in it."""
+        """Return the copy for a write that supersedes `seen`. `stamp` must exceed every timestamp
+        in `seen`.
+        """
 
     def legal(self, copy: Copy) -> bool:
-        """Whether a peer may store this here."""
+        """Return True if a copy from a peer has a shape that this policy may store."""
         return bool(copy.entries) and any(values for _, _, values in copy.entries)
 
 
 class LastWriterWins(Resolver):
-    """The value with the higher tag stays, the other is forgotten."""
+    """The policy that keeps only the value with the highest tag."""
 
     def merge(self, ours: Copy, theirs: Copy) -> Copy:
-        """The one with the higher tag."""
         if not ours.entries:
             return theirs if theirs.entries else ours
         return theirs if theirs.tag > ours.tag else ours
 
     def write(self, seen: Copy, node: int, stamp: int, value: bytes | None) -> Copy:
-        """One tagged value."""
         return Copy(((node, stamp, (value,)),))
 
     def legal(self, copy: Copy) -> bool:
-        """One value and no more."""
+        """Return True if `copy` has exactly one entry, with one value."""
         return len(copy.entries) == 1 and len(copy.entries[0][2]) == 1
 
 
@@ -162,7 +167,7 @@ class Siblings(Resolver):
         self.trimmed = 0
 
     def merge(self, ours: Copy, theirs: Copy) -> Copy:
-        """What neither has seen superseded; of more than the limit the oldest are given up."""
+        """Keep the values that neither copy supersedes, dropping the oldest beyond the limits."""
         if not ours.entries or ours.entries == theirs.entries:
             return theirs
         if not theirs.entries:
@@ -171,8 +176,10 @@ class Siblings(Resolver):
         return self.bounded(Copy(mine.sync(VersionSet(theirs.entries)).entries))
 
     def bounded(self, copy: Copy) -> Copy:
-        """At most `limit` values and `SIBLING_BYTES`; what is dropped counts as seen, so that it is dropped
-        everywhere."""
+        """Drop the oldest siblings beyond `limit` values or `MAX_SIBLING_BYTES`.
+
+        Their tags stay in the causal context, so other replicas drop them too.
+        """
         tags = sorted((stamp, node, len(values[0] or b"")) for node, stamp, values in copy.entries if values)
         size = sum(length for _, _, length in tags)
         dropped: set[Tag] = set()
@@ -192,12 +199,12 @@ class Siblings(Resolver):
         )
 
     def write(self, seen: Copy, node: int, stamp: int, value: bytes | None) -> Copy:
-        """Supersedes every value seen, keeps their dots as its past."""
+        """Return a copy with the new value only, and the dots of `seen` as its causal context."""
         entries: dict[int, Entry] = {other: (other, count, ()) for other, count, _ in seen.entries}
         entries[node] = (node, stamp, (value,))
         return Copy(tuple(entries[other] for other in sorted(entries)))
 
 
 def resolver_of(conflicts: str, max_siblings: int) -> Resolver:
-    """The way of a keyspace."""
+    """Return the resolver for a keyspace's `conflicts` option."""
     return LastWriterWins() if conflicts == LAST_WRITER_WINS else Siblings(max_siblings)
