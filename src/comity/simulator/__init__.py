@@ -1,15 +1,16 @@
-"""The simulator: whole clusters of real hosts in virtual time, under faults, judged.
+"""Deterministic simulation: clusters of real nodes run in virtual time, under faults, with their results
+checked.
 
-A `settings.Case` determines everything; `generate` makes one from a seed, `simulation.Simulation` runs it,
-and the same case gives the same run. An `environment` holds what the nodes share (time, network, disks'
-luck), `cluster` the nodes, `clients` those who ask, `faults` what goes wrong, `oracle` what must hold in
-between. `campaign` runs many seeds, in a world of one's `choice`, and tells their `coverage`. `shrink` makes
-a failing case small, with its luck in writing (`timing`); `story`, `diagram` and `page` tell it.
-`measure` and `detection` measure promises and failure detectors in the same virtual time.
+A `settings.Case` determines a run completely. `generate` derives a case from a seed, and
+`simulation.Simulation` runs it. `runtime` has the simulated clocks, network, disks and processes, `workloads`
+the clients, `faults` the fault injector, and `oracle` the safety checks made during a run. `campaign` runs
+many seeds, optionally restricted to a `scenario`, and reports their `coverage`. `shrinking` minimizes a
+failing case; `schedule_text` and `diagrams` present it.
 
-Nothing here reads a clock, a global random number or the disk, but for `campaign*`. A new
-kind of fault is a method of `faults.Nemesis` and its name in `faults.KINDS` and `choice.FAMILIES`;
-a new operation of clients an
-entry in `clients` and a weight in `workload`; how a protocol is tried is said in the protocol's folder, and
-a deliberate bug goes to `mutants`.
+Apart from `campaign`, a run uses no real clock, global random generator or real disk.
+
+To add a fault, write a method of `faults.injector.Nemesis` and list its name in `faults.injector.KINDS` and
+`scenario.FAMILIES`. To add a client operation, handle it in `workloads.clients` and give it a weight in
+`workloads.plan`. A protocol's simulation profiles are in its own package, and deliberate bugs are in
+`mutants`.
 """

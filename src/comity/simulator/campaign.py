@@ -1,4 +1,4 @@
-"""Many seeds over many processes: what is run, where, and what it adds up to."""
+"""Running many seeds in parallel worker processes, and summarizing their results."""
 
 from __future__ import annotations
 
@@ -23,38 +23,38 @@ from comity.simulator.simulation import Result
 from comity.workers import Tell, silent, spread
 
 COLLECT_EVERY = 50_000
-"""Objects made between two collections of garbage."""
+"""Number of allocations between two garbage collections in a worker."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """Which case a seed becomes."""
+    """The parameters of a test run, which map each seed to a case."""
 
     protocol: str = "raft"
     source: str = ""
-    """See `Case.source`."""
+    """Location of an external protocol; see `Case.source`."""
     nodes: int = 5
     duration_ms: int = 8_000
     per_second: int = 50
     mutant: str = ""
-    """The name of a deliberate bug, whose own mixture of faults is used then."""
+    """The name of a deliberate bug to insert. The mutant also sets the faults, nodes, duration and rate."""
     bug: bool = True
-    """False runs that mixture without the bug. A mutant has nodes, duration and rate of its own."""
+    """If False, run the mutant's scenario without inserting its bug."""
     liars: int = 0
     lies: tuple[str, ...] = ()
-    """See `with_liars`."""
+    """The misbehaviors of the `liars` Byzantine nodes; see `with_liars`."""
     mixed: bool = False
-    """Whether every case has nodes of two versions, see `versions`."""
+    """Whether every case includes a rolling upgrade; see `faults.mixed_versions`."""
     choice: Choice = Choice()
 
     @property
     def trial(self) -> Trial:
-        """The keyspace that is tried."""
+        """The simulation profile of the keyspace under test."""
         include(self.source)
         mutant = mutant_named(self.mutant) if self.mutant else None
         return trial_of((mutant.trial or mutant.protocol) if mutant else self.protocol)
 
     def case(self, seed: int) -> Case:
-        """The case of a seed; the same for ever. Raises `KeyError` for an unknown mutant."""
+        """Generate the case for `seed`, deterministically. Raises `KeyError` for an unknown mutant."""
         include(self.source)
         if not self.mutant:
             case = case_of(
@@ -71,22 +71,22 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Summary(msgspec.Struct, kw_only=True):
-    """What many simulations came to."""
+    """Aggregated results of many simulations."""
 
     cores: int = 1
     seeds: int = 0
-    """How many have a result."""
+    """Number of seeds that produced a result."""
     failures: dict[int, Violation] = {}
-    """The violation of each seed that had one."""
+    """The violation found by each failing seed."""
     lost: dict[int, str] = {}
-    """Why each of the others has no result."""
+    """Seeds that produced no result, each with the reason."""
     account: dict[str, list[list[int]]] = {}
-    """Every seed that was asked for, in ranges [first, last]: passed, failed, lost or not_run."""
+    """The requested seeds as [first, last] ranges, grouped into passed, failed, lost and not_run."""
     simulated_ms: int = 0
     wall_ns: int = 0
-    """From the first seed to the last; of plans that ran side by side, the share of this one."""
+    """Elapsed real time. For plans that ran together, this plan's share of it."""
     cpu_ns: int = 0
-    """The processor time of the simulations, over all cores."""
+    """Total CPU time of the simulations on all cores."""
     events: int = 0
     elections: int = 0
     entries: int = 0
@@ -94,15 +94,15 @@ class Summary(msgspec.Struct, kw_only=True):
     restarts: int = 0
     refused_logs: int = 0
     unknown_keys: int = 0
-    """How many keys the checker gave up on."""
+    """Number of keys for which the linearizability checker hit its search limit."""
     operations: dict[str, int] = {}
     faults: dict[str, int] = {}
     covered: Covered = msgspec.field(default_factory=Covered)
     protocol: str = ""
-    """Whose mutants are the yardstick."""
+    """The protocol whose mutants serve as the benchmark in `confidence`."""
 
     def add(self, result: Result, cpu_ns: int) -> None:
-        """One more seed. The order in which seeds arrive makes no difference."""
+        """Add one seed's result. The summary does not depend on the order of the calls."""
         self.seeds += 1
         if result.violation is not None:
             self.failures = dict(sorted({**self.failures, result.seed: result.violation}.items()))
@@ -116,7 +116,7 @@ class Summary(msgspec.Struct, kw_only=True):
         self.covered.add(result)
 
     def settle(self, asked: range, done: set[int]) -> None:
-        """Draw up the account. done: the seeds that results named."""
+        """Fill in `account` for the requested seeds `asked`, of which those in `done` produced a result."""
         self.account = {"passed": [], "failed": [], "lost": [], "not_run": []}
         for seed in asked:
             if seed in done:
@@ -130,22 +130,22 @@ class Summary(msgspec.Struct, kw_only=True):
 
     @property
     def passed(self) -> int:
-        """Seeds without a violation."""
+        """Number of seeds without a violation."""
         return self.seeds - len(self.failures)
 
     @property
     def speed(self) -> float:
-        """Simulated seconds per wall second and core."""
+        """Simulated seconds per wall-clock second and core."""
         return self.simulated_ms * 1e6 / (self.wall_ns * self.cores) if self.wall_ns else 0.0
 
     @property
     def confidence(self) -> Confidence:
-        """How sure these seeds make one. A seed that has no verdict may have failed."""
+        """Statistical confidence of the run. Any seed without a verdict counts as a possible failure."""
         doubtful = self.failures or self.lost or self.unknown_keys or not self.operations.get("ok")
         return self.covered.confidence(self.protocol, bool(doubtful))
 
     def to_json(self) -> dict[str, Any]:
-        """For programs."""
+        """Return the summary as JSON-compatible data."""
         words: dict[str, Any] = msgspec.to_builtins(self)
         words["failures"] = [
             {"seed": seed, **msgspec.to_builtins(violation)} for seed, violation in self.failures.items()
@@ -163,19 +163,19 @@ def _sum(total: dict[str, int], more: dict[str, int]) -> dict[str, int]:
 
 
 def cores() -> int:
-    """How many processes can run at once here."""
+    """Return the number of CPUs available to this process."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 @cache
 def _collect_seldom() -> None:
-    """Once in every process: a simulation makes many objects and leaves few cycles."""
+    """Make garbage collection rarer, once per process: simulations allocate a lot but create few cycles."""
     gc.freeze()
     gc.set_threshold(COLLECT_EVERY, 20, 50)
 
 
 def run_seed(plan: Plan, seed: int) -> tuple[Result, int]:
-    """One task: (result, CPU nanoseconds)."""
+    """Simulate one seed with coverage tracking, and return (result, CPU nanoseconds)."""
     _collect_seldom()
     before = time.process_time_ns()
     coverage = Coverage()
@@ -186,15 +186,17 @@ def run_seed(plan: Plan, seed: int) -> tuple[Result, int]:
 def campaign(
     plan: Plan, seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Tell = silent
 ) -> Iterator[tuple[Result, int]]:
-    """(result, CPU nanoseconds) of every seed, as they come, in no particular order: see `spread`."""
+    """Simulate `seeds` in parallel, and yield (result, CPU nanoseconds) in order of completion."""
     return spread(partial(run_seed, plan), seeds, jobs=jobs, backend=backend, tell=tell)
 
 
 def campaigns(
     plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Tell = silent
 ) -> Iterator[tuple[int, Result, int]]:
-    """`campaign` for several plans, with the place of its plan before each result. They take turns, so that
-    the pace so far tells the end, and all have got equally far when it is interrupted."""
+    """Simulate `seeds` under each plan, and yield (plan index, result, CPU nanoseconds).
+
+    The plans are interleaved, so that progress estimates hold and an interrupted run covers them equally.
+    """
     tasks = [(place, seed) for seed in seeds for place in range(len(plans))]
     return spread(partial(_run_among, plans), tasks, jobs=jobs, backend=backend, tell=tell)
 
@@ -204,23 +206,25 @@ def _run_among(plans: Sequence[Plan], task: tuple[int, int]) -> tuple[int, Resul
 
 
 class MutantSearch(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of one mutant."""
+    """The outcome of searching for a seed that exposes one mutant."""
 
     mutant: str
     seed: int | None
-    """The first that caught it, None where it survived."""
+    """The first seed that caught the mutant, or None if it survived."""
     violation: Violation | None
     seeds: int
-    """How many were run."""
+    """Number of seeds run with the bug."""
     healthy: dict[int, Violation] = {}
-    """The seeds on which its mixture of faults failed although the bug was not there; must be empty."""
+    """Seeds on which the mutant's scenario failed without the bug. Must be empty."""
     simulated_ms: int = 0
 
 
 def hunt(
     mutant: str, *, first: int = 0, seeds: int = 300, healthy: int = 3, source: str = ""
 ) -> MutantSearch:
-    """Run a mutant seed by seed until it is caught, and its world without the bug for a few seeds."""
+    """Run a mutant on successive seeds until one catches it. Also run `healthy` control seeds without the
+    bug.
+    """
     simulated_ms = 0
     wrong: dict[int, Violation] = {}
     sound = Plan(mutant=mutant, bug=False, source=source)
@@ -257,7 +261,7 @@ def hunts(
     source: str = "",
     tell: Tell = silent,
 ) -> Iterator[MutantSearch]:
-    """`hunt` for each of several mutants, in parallel, as they end: see `spread`."""
+    """Run `hunt` for several mutants in parallel, and yield the outcomes in order of completion."""
     task = partial(hunt, first=first, seeds=seeds, source=source)
     return spread(task, mutants, jobs=jobs, backend=backend, tell=tell)
 

@@ -1,8 +1,9 @@
-"""How much of a protocol a campaign has seen, and how sure that makes one. Looking changes nothing of a run.
+"""Protocol coverage of a test run, and the confidence that it gives. Measuring it does not affect a
+simulation.
 
-A *state* is how the replicas of a group stand to one another, whichever node is which: the role of each by
-its `status`, in what it is behind the others, and whether it is paused or has links cut. A *behaviour* is
-what one replica did: after which message it sent which, or from which role it came to which.
+A *state* is an abstraction of one replication group that ignores node IDs: each replica's role, the counters
+in which it lags, and whether it is paused or partitioned. A *behaviour* is one replica's action: a pair of
+received and sent message types, or a role transition.
 """
 
 from __future__ import annotations
@@ -21,17 +22,17 @@ from comity.simulator.simulation import Result, Simulation
 
 LOOK_EVERY_NS = 200_000_000
 COMPARED = ("term", "ballot", "commit", "last")
-"""Numbers of a status in which a replica can be behind."""
+"""Status counters in which a replica can lag behind the others."""
 MOST_SEEN = 1_000_000
 DOUBT = 0.05
 
 
 class Several:
-    """Stands for messages of several types in one turn."""
+    """Placeholder type for a turn that received messages of more than one type."""
 
 
 class Coverage:
-    """Of one simulation."""
+    """Collects the states and behaviours that one simulation reaches."""
 
     def __init__(self) -> None:
         self._states: set[int] = set()
@@ -41,12 +42,12 @@ class Coverage:
         self._look_ns = 0
 
     def attach(self, simulation: Simulation) -> None:
-        """Before it starts."""
+        """Hook into a simulation that has not started yet."""
         self._cluster = simulation.cluster
         self._cluster.watchers.append(self._watch)
 
     def added_to(self, result: Result) -> Result:
-        """The result, with what was seen."""
+        """Return `result` with the collected states and behaviours filled in."""
         sent = {
             f"{sent.__name__} {f'after {heard.__name__}' if heard else 'unasked'}"
             for heard, sent in self._sent
@@ -101,33 +102,35 @@ class Coverage:
 
 
 class Novelty(msgspec.Struct, frozen=True):
-    """Of states, or of behaviours."""
+    """Statistics on how recently a test run still discovered new states, or new behaviours."""
 
     seen: int
     last_new_seed: int | None
     seeds_since: int
     unique_seeds: int
-    """Those that showed one that no other did: about as large a share of the next ones will (Good 1953)."""
+    """Seeds that found something no other seed did. Their share estimates the chance that the next seed finds
+    something new (Good 1953).
+    """
 
 
 class Yardstick(msgspec.Struct, frozen=True):
-    """How many seeds the known mutants took, each in the world that was made for it."""
+    """How many seeds it took to catch the known mutants, each in its own tailored scenario."""
 
     of: str
-    """Their protocol; comity, for all of them, where none of this protocol is on record."""
+    """The mutants' protocol, or "comity" for all protocols if this one has none on record."""
     mutants: int
     caught: int
-    """By as many seeds as were tried."""
+    """Number of mutants that were caught within as many seeds as this run tried."""
     median_seeds: int
     most_seeds: int
     hardest: str
 
 
 class Confidence(msgspec.Struct, frozen=True):
-    """How sure a campaign makes one."""
+    """The statistical strength of a test run."""
 
     failing_share_below: float | None
-    """Of all seeds of this world, with 95 % confidence; None where one has failed, or none was tried."""
+    """95 % upper confidence bound on the fraction of failing seeds. None if any seed failed or none ran."""
     states: Novelty
     behaviours: Novelty
     newest_behaviour: str
@@ -135,14 +138,14 @@ class Confidence(msgspec.Struct, frozen=True):
 
 
 class Covered(msgspec.Struct):
-    """Of many simulations, in whatever order: what was seen -> its lowest seed, and how many showed it."""
+    """Coverage of many simulations: each state or behaviour maps to (lowest seed, number of seeds)."""
 
     seeds: set[int] = set()
     states: dict[int, tuple[int, int]] = {}
     behaviours: dict[str, tuple[int, int]] = {}
 
     def add(self, result: Result) -> None:
-        """One more seed."""
+        """Add the coverage of one seed."""
         self.seeds.add(result.seed)
         both: list[tuple[Any, Any]] = [(self.states, result.states), (self.behaviours, result.behaviours)]
         for seen, found in both:
@@ -152,7 +155,7 @@ class Covered(msgspec.Struct):
                     seen[each] = min(first, result.seed), count + 1
 
     def confidence(self, protocol: str, failed: bool) -> Confidence:
-        """What it comes to."""
+        """Compute the confidence statistics for the seeds added so far."""
         tried = len(self.seeds)
         return Confidence(
             failing_share_below=1 - DOUBT ** (1 / tried) if tried and not failed else None,
@@ -170,7 +173,7 @@ class Covered(msgspec.Struct):
 
 @cache
 def seeds_of_mutants() -> dict[str, dict[str, int]]:
-    """Protocol -> mutant -> how many seeds it took, as tools/docs/evidence.py has kept it."""
+    """Return protocol -> mutant -> seeds needed to catch it, as recorded by tools/docs/evidence.py."""
     kept = files("comity.simulator.mutants").joinpath("seeds.json").read_bytes()
     return msgspec.json.decode(kept, type=dict[str, dict[str, int]])
 

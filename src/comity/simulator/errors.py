@@ -1,4 +1,4 @@
-"""What a simulation finds."""
+"""Violations found by a simulation."""
 
 from __future__ import annotations
 
@@ -6,39 +6,46 @@ import msgspec
 
 
 class Witness(msgspec.Struct, frozen=True, kw_only=True):
-    """Which operations show a violation, in virtual time."""
+    """The client operations that demonstrate a violation, located in virtual time."""
 
     key: str
     asked_ns: tuple[int, ...]
-    """When those were asked whose answers cannot be."""
+    """Invocation times of the operations whose results are impossible."""
     from_ns: int
     to_ns: int
-    """They lie between these, with the few that they contradict."""
+    """`from_ns` to `to_ns` spans those operations and the few that they contradict."""
 
 
 class Violation(msgspec.Struct, frozen=True, kw_only=True):
-    """A promise that was broken."""
+    """A violated guarantee or invariant."""
 
     kind: str
-    """What was broken; the shrinker keeps it. state-machine-safety: two nodes applied different entries at
-    one index, or one was changed. election-safety: two leaders of one term. invariant: a replica or host
-    found itself in a forbidden state. linearizability, level, session, order, total, elements: what clients
-    saw. reply: an error that no sound node gives. digest: replicas differ at one index. corruption: damaged
-    bytes were accepted, or sound ones refused. liveness: faults ended and it did not recover. exception: a
-    crash of the program itself. format: a frame did not survive coding. double-vote: an honest replica
-    has signed two votes in one step. time: a log is far ahead of all clocks."""
+    """The category, which shrinking preserves. The main ones:
+    - state-machine-safety: different entries were applied at one index.
+    - election-safety: two nodes led the same term.
+    - invariant: a replica or node failed an internal check.
+    - linearizability, level, session, order, total, elements: clients saw impossible results.
+    - reply: a client got an error that a correct node never returns.
+    - digest: replicas have different data at the same index.
+    - corruption: recovery accepted a damaged log, or rejected an intact one.
+    - liveness: the cluster did not recover after the faults ended.
+    - exception: the program raised an unexpected exception.
+    - format: a frame did not survive encoding, or stored state was too new for its node.
+    - double-vote: an honest replica signed two votes in one step.
+    - time: a log's time is far ahead of all clocks.
+    """
     detail: str
-    """The same in words."""
+    """A human-readable explanation."""
     time_ms: int = 0
-    """In virtual time."""
+    """Virtual time of the detection."""
     node: int = 0
-    """The node where it showed, 0 for none in particular."""
+    """The node on which it was detected, or 0 for none in particular."""
     guilt: Witness | None = None
-    """Where a checker of histories has found it."""
+    """The offending operations, if a history checker found the violation."""
 
 
 class ViolationFound(Exception):
-    """Stops a simulation at once."""
+    """Raised to end a simulation as soon as a violation is detected."""
 
     def __init__(self, kind: str, detail: str, node: int = 0, guilt: Witness | None = None) -> None:
         super().__init__(f"{kind}: {detail}")

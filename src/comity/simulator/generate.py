@@ -1,4 +1,4 @@
-"""A seed -> a case: who asks what, and what goes wrong."""
+"""Generation of a case (workload, settings and faults) from a seed, and running it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from comity.simulator.workloads.plan import clients_of, operations_of
 
 QUICK_TURNS_US = (20, 400)
 MEMBERSHIP = frozenset({"transfer", "remove", "replace"})
-"""Faults of the control group, which mean nothing to a keyspace beside it."""
+"""Faults that reconfigure the metadata group. They are left out when another keyspace is under test."""
 
 
 def case_of(
@@ -38,7 +38,10 @@ def case_of(
     protocol: str = "raft",
     mixed: bool = False,
 ) -> Case:
-    """The case of a seed; the same for ever. mixed: with an upgrade, as a fifth have anyway."""
+    """Generate the case for `seed`, deterministically.
+
+    A fifth of the cases include a rolling upgrade; `mixed` forces one.
+    """
     trial = trial_of(protocol)
     settings, faults = plan(SeededRng(seed, "faults"), nodes, duration_ms)
     faults = (*faults, *_reshapes(SeededRng(seed, "reshapes"), nodes, duration_ms)) if trial.kin else faults
@@ -77,8 +80,11 @@ def case_of(
 
 
 def with_liars(case: Case, count: int, lies: tuple[str, ...] = ()) -> Case:
-    """The same case, in which so many nodes tell these lies; some of all there are where none is named. Of a
-    chartered keyspace one leads the control group in every second seed."""
+    """Return `case` with `count` Byzantine nodes that misbehave as named in `lies`, or randomly if it is
+    empty.
+
+    For a Byzantine keyspace, on odd seeds one of them also takes over the metadata group.
+    """
     stream, chartered = SeededRng(case.seed, "liars"), trial_of(case.protocol).chartered
     if count:
         known = list(TREASONS if chartered else LIES)
@@ -89,14 +95,14 @@ def with_liars(case: Case, count: int, lies: tuple[str, ...] = ()) -> Case:
 
 
 def _reshapes(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...]:
-    """In some worlds the keyspace gets other shards, or another protocol, again and again."""
+    """Generate faults that reshard the keyspace or change its replication mode. Some seeds get none."""
     count = stream.pick((0, 0, 1, 3, 6)) if duration_ms > 1000 else 0
     times = sorted(500 + stream.below(duration_ms - 1000) for _ in range(count))
     return tuple(fault_of(stream, "reshape", nodes, at_ms) for at_ms in times)
 
 
 def mutant_case(mutant: Mutant, seed: int) -> Case:
-    """The case of a seed for a mutant: in its own mixture of faults, where it has one."""
+    """Generate the case for a mutant and seed, using the mutant's own fault plan if it has one."""
     case = case_of(
         seed,
         nodes=mutant.nodes,
@@ -108,14 +114,16 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
         settings, faults = mutant.plan(
             SeededRng(seed, f"mutant {mutant.name}"), mutant.nodes, mutant.duration_ms
         )
-        # Quick turns: what goes wrong between two of them is what these worlds are made for.
+        # These scenarios target races between consecutive turns, so keep the turns short.
         settings = msgspec.structs.replace(settings, loop_us=QUICK_TURNS_US)
         case = msgspec.structs.replace(case, settings=settings, faults=faults)
     return msgspec.structs.replace(with_liars(case, bool(mutant.lies), mutant.lies), mutant=mutant.name)
 
 
 def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> Result:
-    """Run a case, with its mutant if it names one. attach: given the simulation before it starts."""
+    """Run a case, inserting its mutant if it names one. `attach` is called with the simulation before it
+    starts.
+    """
     include(case.source)
     with inserted(mutant_named(case.mutant) if case.mutant else None), replaced(IDEAL):
         simulation = ByzantineSimulation(case) if trial_of(case.protocol).chartered else Simulation(case)

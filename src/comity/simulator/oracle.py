@@ -1,4 +1,4 @@
-"""What must hold inside a cluster, watched from outside: every applied entry of every replica is seen."""
+"""Safety checks that observe every log replica's applied entries and leadership during a run."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from comity.simulator.errors import ViolationFound
 
 
 class Oracle:
-    """State machine safety (Raft, figure 3), election safety, and durability of what was applied.
+    """Checks state machine safety and election safety (Raft, figure 3), including across restarts.
 
-    committed: per group and index, (term, digest of the payload) as first applied anywhere.
+    `committed` maps group and index to the (term, payload digest) first applied there by any node.
     """
 
     def __init__(self) -> None:
@@ -23,7 +23,7 @@ class Oracle:
         self.entries = 0
 
     def watch(self, node: int, group: LogReplica) -> None:
-        """See every turn's effects of one replica."""
+        """Wrap a replica's `take` so that the effects of each turn are checked."""
         core: Any = group.core
         take = core.take
         name = group.name if not group.number else f"{group.name} ({group.number})"

@@ -1,6 +1,6 @@
-"""A protocol from outside the tree, made known to the simulations of this process.
+"""Registration of external protocols with the simulator.
 
-Plans and cases carry their source, so each worker and each replay includes it for itself.
+Plans and cases carry the protocol's source, so each worker process and each replay loads it independently.
 """
 
 from __future__ import annotations
@@ -18,21 +18,25 @@ from comity.simulator.mutants.mutation import replacements_of
 
 
 class Included(NamedTuple):
-    """The names that a source brings."""
+    """The names of the simulation profiles and mutants that an external protocol declares."""
 
     trials: tuple[str, ...] = ()
-    """The first is that of the protocol."""
+    """Profile names. The first is the protocol's default profile."""
     mutants: tuple[str, ...] = ()
 
 
 def include(source: str) -> Included:
-    """Have `trial_of` and `mutant_named` know what a source declares; "" has nothing. Of two sources with the
-    same names the later one counts. Raises `UnusableProtocol`."""
+    """Register the profiles and mutants of an external protocol with `trial_of` and `mutant_named`.
+
+    An empty `source` registers nothing. If two sources use the same names, the later wins. Raises
+    `UnusableProtocol`.
+    """
     if not source:
         return Included()
     outside = read(source)
     name = outside.protocol.name
-    outside.declared("DRAWN", DiagramStyle, "sim_profiles")  # A mistake shows now, and not after a campaign.
+    # Validate the diagram styles now, not after a long run.
+    outside.declared("DRAWN", DiagramStyle, "sim_profiles")
     declared = outside.declared("TRIALS", SimProfile, "sim_profiles")
     bugs = outside.declared("MUTANTS", Mutant, "mutants")
     with blamed(source):
@@ -60,7 +64,7 @@ def include(source: str) -> Included:
 
 
 def _default_trial(protocol: Protocol | KeyedProtocol) -> SimProfile:
-    """Return the trial of a protocol that declares none.
+    """Return the simulation profile of a protocol that declares none.
 
     Linearizable registers need only a majority of current replicas, so their replicas need not converge.
     """

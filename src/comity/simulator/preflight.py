@@ -23,7 +23,7 @@ from comity.simulator.simulation import create_keyspace
 
 
 class _BuildError(Exception):
-    """The protocol's `build` gave no usable core. The message has the cause."""
+    """The protocol's `build` did not return a usable core. The message gives the cause."""
 
 
 def startup_failure(case: Case) -> str | None:

@@ -1,4 +1,4 @@
-"""A world that somebody has chosen: only some kinds of fault, a topology, a fixed schedule."""
+"""User-chosen restrictions on generated cases: a subset of faults, a topology, or a fixed schedule."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ FAMILIES = {
     "reshape": ("reshape", "found", "alter"),
     "upgrade": STEPS,
 }
-"""A word for several kinds of fault, with those that only the worlds of mutants have."""
+"""Fault kinds by family name, including kinds that only mutant scenarios use."""
 THROUGHOUT: dict[str, tuple[str, Any, tuple[Any, ...]]] = {
     "loss": ("loss", 0.0, (0.01, 0.05, 0.15)),
     "duplicate": ("duplicate", 0.0, (0.01, 0.05)),
@@ -50,15 +50,17 @@ THROUGHOUT: dict[str, tuple[str, Any, tuple[Any, ...]]] = {
     "drift": ("drift_ppm", 0, (50, 200)),
     "upgrade": ("earlier", (), ()),
 }
-"""Kinds that are settings: which one, its value without them, and those with them."""
+"""Faults that are settings for the whole run: kind -> (setting, value when off, possible values when on)."""
 NAMED = (*KINDS, *(kind for kind in THROUGHOUT if kind not in KINDS), "reshape", EMPTY_DISK, *CLOCK_KINDS)
-"""Kinds that can be asked for."""
+"""The fault kinds that a user can select by name."""
 AFTER_STORY_MS = 1_000
-"""For the last answers, and for a flap to end."""
+"""Extra time after a schedule's last event, for outstanding replies and flapping links."""
 
 
 def kinds_of(words: str) -> frozenset[str]:
-    """Those that a list like "crash,rot" means. Raises `ValueError`."""
+    """Parse a list of fault kinds and families, such as "crash,rot". Raises `ValueError` for an
+    unknown name.
+    """
     kinds: set[str] = set()
     for word in map(str.strip, words.split(",")) if words not in ("", "none") else ():
         if word not in FAMILIES and word not in NAMED:
@@ -73,7 +75,7 @@ def kinds_of(words: str) -> frozenset[str]:
 
 
 def possible(trial: Trial, nodes: int) -> list[str]:
-    """The kinds that can strike such a keyspace."""
+    """Return the fault kinds that apply to this simulation profile and cluster size."""
     never = {
         *(MEMBERSHIP if trial.prefix else ()),
         *((EMPTY_DISK,) if nodes < 3 else ()),
@@ -85,7 +87,7 @@ def possible(trial: Trial, nodes: int) -> list[str]:
 
 
 def commands_of(trial: Trial) -> dict[str, str]:
-    """What a story may ask of such a keyspace -> the kind of operation as which it is judged."""
+    """Map each command that a schedule may use on this keyspace to the operation kind that checks it."""
     if trial.levels[0] != "linearizable":
         return {"set": "put", "get": "look", "put": "put", "look": "look"}
     kinds = [kind for kind, _ in trial.registers] or ["set", "get", "setnx", "getset", "del"]
@@ -93,20 +95,20 @@ def commands_of(trial: Trial) -> dict[str, str]:
 
 
 class Choice(msgspec.Struct, frozen=True, kw_only=True):
-    """What is not left to the seed."""
+    """The parts of a case that the user fixes instead of leaving them to the seed."""
 
     only: frozenset[str] | None = None
-    """Faults are drawn anew, from these kinds."""
+    """If set, the faults are regenerated from these kinds only."""
     without: frozenset[str] = frozenset()
-    """These are left out; all else stays as the seed has it."""
+    """Fault kinds to remove. Everything else stays as the seed generated it."""
     topology: Topology | None = None
     story: Schedule | None = None
-    """Its faults are the only ones; so are its operations, if it has any."""
+    """A fixed schedule. It replaces the faults, and also the operations if it has any."""
     words: tuple[str, ...] = ()
-    """How it was asked for on the command line."""
+    """The command-line arguments that reproduce this choice."""
 
     def applied(self, case: Case) -> Case:
-        """The case of a seed, in this world."""
+        """Return a generated case with these restrictions applied."""
         if self.story is not None:
             case = _scheduled(case, self.story)
         if self.only is not None:
@@ -119,7 +121,9 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _drawn(case: Case, allowed: frozenset[str]) -> Case:
-    """A swarm as `faults.plan` draws it, but never an empty one. An upgrade stays as it is, or goes."""
+    """Regenerate the faults from a random non-empty subset of `allowed`. An upgrade is kept whole
+    or dropped.
+    """
     stream = SeededRng(case.seed, "chosen faults")
     kinds = [kind for kind in possible(trial_of(case.protocol), case.nodes) if kind in allowed]
     upgrades = "upgrade" in kinds and case.settings.earlier

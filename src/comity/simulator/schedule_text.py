@@ -1,4 +1,4 @@
-"""What happens in a case, a sentence a line: told of a shrunk one, or read as a fixed schedule."""
+"""The text form of a case, one event per line: printed for shrunk cases, and parsed as a fixed schedule."""
 
 from __future__ import annotations
 
@@ -66,37 +66,37 @@ _GAPS = {
 }
 ANY_MESSAGE = "message"
 WRITES = ("set", "cas", "setnx", "getset", "append", "pair", "put")
-"""Operations whose value is worth saying."""
+"""Operation kinds that take a value."""
 LONGEST_MS = 600_000
 MOST_NODES = 15
 LINES = 12
-"""A case with more is not told."""
+"""A case with more events than this is not described."""
 
 
 class StoryError(ValueError):
-    """Says which line cannot be, and what would do."""
+    """An invalid schedule. The message names the line and suggests a fix."""
 
 
 class Schedule(msgspec.Struct, kw_only=True):
-    """A fixed schedule."""
+    """A fixed list of faults, delays and client operations, parsed from text."""
 
     nodes: int
     steady: bool = False
     end_ms: int = 0
-    """When the last of it is over."""
+    """The time at which the last event ends."""
     faults: list[Fault] = []
     delays: list[Delay] = []
     operations: list[Operation] = []
 
 
 def command_of(operation: Operation) -> str:
-    """An operation in a few words."""
+    """Format an operation as a short command, such as "set x 1"."""
     value = f" {shortened(operation.value.rstrip('.'), 20)}" if operation.kind in WRITES else ""
     return f"{operation.kind} {operation.key}{value}"
 
 
 def told(case: Case) -> list[str]:
-    """Its faults, delays and operations in the order of time; nothing where they are many."""
+    """Return one line per fault, delay and operation, in time order. Return [] if there are too many."""
     if len(case.faults) + len(case.delays) + len(case.operations) > LINES:
         return []
     lines: list[tuple[float, str]] = []
@@ -126,7 +126,10 @@ def _time(time_ms: float) -> str:
 
 
 def read(text: str, nodes: int, commands: dict[str, str]) -> Schedule:
-    """Raises `StoryError`. nodes: unless it says how many. commands: what may be asked -> its kind."""
+    """Parse a schedule. Raises `ScheduleError`.
+
+    `nodes` is the default cluster size, and `commands` maps the allowed commands to operation kinds.
+    """
     story = Schedule(nodes=nodes)
     for number, written in enumerate(text.splitlines(), 1):
         if line := " ".join(written.partition("#")[0].split()):

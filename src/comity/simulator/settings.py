@@ -1,4 +1,4 @@
-"""A case: everything that determines a simulation, as one value that can be saved and replayed."""
+"""The `Case`: all inputs of a simulation, as one value that can be saved and replayed."""
 
 from __future__ import annotations
 
@@ -7,59 +7,62 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 FORMAT = 1
-"""Of the saved file."""
+"""Format version of saved cases."""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """How the world of one case behaves throughout; what happens in it are its faults."""
+    """Properties of the simulated environment that hold for a whole run, as opposed to timed faults."""
 
     latency_us: int = 300
-    """Least one-way delay of a link."""
+    """Minimum one-way latency of a link."""
     jitter_us: int = 200
-    """Mean of the exponential part above it."""
+    """Mean of the exponentially distributed delay added to the latency."""
     loss: float = 0.0
     duplicate: float = 0.0
     reorder: float = 0.0
-    """Probability per peer frame."""
+    """`loss`, `duplicate` and `reorder` are probabilities per peer frame."""
     loop_us: tuple[int, int] = (20, 1500)
-    """Least and most time between a stimulus and the turn that handles it."""
+    """Minimum and maximum delay between an input event and the turn that handles it."""
     fsync_us: tuple[int, int] = (150, 1_500)
-    """Least and most time of a log sync."""
+    """Minimum and maximum duration of a WAL fsync."""
     job_us: tuple[int, int] = (500, 20_000)
-    """Least and most time of a state engine job."""
+    """Minimum and maximum duration of a storage engine job."""
     job_late: float = 0.5
-    """Probability that a job's work is done at the end of that time and not at its start."""
+    """Probability that a storage job takes effect at the end of its duration instead of the start."""
     drift_ppm: int = 50
-    """Bound of every clock's drift."""
+    """Maximum drift of each node's clock."""
     torn: bool = True
     """Whether a crash may tear writes."""
     misdirect: float = 0.0
-    """Probability per crash with a write under way."""
+    """Probability that a crash misdirects the write in progress."""
     lease: bool = False
-    """Whether the protocol may read on a lease; drift_ppm then is the declared bound."""
+    """Whether lease reads are enabled. Their drift bound is then derived from `drift_ppm`."""
     bounds: dict[str, int] = {}
-    """Of the hosts, where they differ from this simulator's small ones."""
+    """Overrides of the simulator's small node limits."""
     options: dict[str, Any] = {}
-    """Of the protocol, likewise."""
+    """Overrides of the protocol's options."""
     groups: int = 1
-    """How many keyspaces."""
+    """Number of keyspaces."""
     replicas: int = 0
-    """Of the keyspace under trial, 0 for every node."""
+    """Replicas of the keyspace under test; 0 for all nodes."""
     remembered: int = 0
-    """How many clients of CLIENT ONCE are, 0 for as many as ever."""
+    """Number of clients whose CLIENT ONCE requests are remembered; 0 for the default."""
     earlier: tuple[int, ...] = ()
-    """Nodes that begin with the version before, until an "upgrade"."""
+    """Nodes that run the previous release until an "upgrade" fault."""
     latencies_us: tuple[tuple[int, ...], ...] = ()
-    """Where not empty, that delay for every link, by number of source and target."""
+    """If not empty, the one-way latency of each link, indexed by source and target."""
     zones: tuple[str, ...] = ()
-    """Where not empty, in which zone each node says that it is."""
+    """If not empty, the zone label of each node."""
     speeds: tuple[float, ...] = ()
-    """Where not empty, how fast the processor of each node is, see `processor`; else all take no time."""
+    """If not empty, the relative CPU speed of each node (see `runtime.cpu`). Otherwise computing takes no
+    time.
+    """
     listeners: bool = True
-    """Whether there are `listeners`, whose commands are no operations of the case."""
+    """Whether to run the background clients that check client-side caching and Pub/Sub."""
     steady: bool = False
-    """Whether, once clients ask, everything takes its least time and no frame is lost, repeated or overtaken,
-    but for the faults and the delays of the case."""
+    """Whether random timing is off once the workload starts: everything takes its minimum time, and only the
+    case's faults and delays lose, duplicate or reorder frames.
+    """
 
 
 Milliseconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
@@ -67,22 +70,27 @@ DelayKind = Literal["delay", "reorder", "loss", "duplicate", "turn", "sync", "jo
 
 
 class Delay(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Luck in writing, see `timing`: what a node begins from one time to another takes until a third."""
+    """An explicit timing choice: an action that `node` starts between `from_ms` and `to_ms` ends at
+    `until_ms`.
+
+    See `runtime.recorded_choices`.
+    """
 
     kind: DelayKind
-    """Of frames: delay (later ones wait behind them), reorder (they do not), loss, duplicate. Of a node: its
-    turn, the sync of its log, a job of its engine. Of a link: to dial, and its time-out."""
+    """The affected action. For frames: delay (later frames queue behind), reorder (they overtake), loss or
+    duplicate. For a node: turn, sync (WAL fsync) or job (storage job). For a link: dial or time-out.
+    """
     node: int
     peers: tuple[int, ...] = ()
     message: str = ""
-    """Where given, only frames are meant that carry a message of this name."""
+    """If set, only frames that carry a message of this type are affected."""
     from_ms: Milliseconds
     to_ms: Milliseconds
     until_ms: Milliseconds = 0
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One planned fault: when, which kind (see `faults.KINDS`), where, how long, how much."""
+    """A planned fault. `kind` names a `Nemesis` method, which defines the meaning of `nodes` and `amount`."""
 
     at_ms: int | float
     kind: str
@@ -97,22 +105,23 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     at_ms: float
     client: int
     kind: str
-    """See `workload` and `clients`."""
+    """The operation type; see `workloads.plan` and `workloads.clients`."""
     key: str
-    """What it touches (a list for the kinds that touch several)."""
+    """The key, or the common prefix of the keys of a multi-key operation."""
     value: str = ""
-    """What it writes, if its kind writes anything; no other operation writes the same."""
+    """The value to write, unique to this operation, or the encoded arguments of a compound operation."""
     amount: int = 0
-    """Milliseconds to live, for the kinds with expiry."""
+    """The TTL in milliseconds, for operations that set one."""
     pipelined: bool = False
     """Whether it is sent together with the client's previous operation."""
     node: int = 0
-    """Where not 0, the client goes to this node for it, unless it still waits for an answer."""
+    """If not 0, the client first connects to this node, unless it is waiting for a reply."""
 
 
 class Client(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One client: its first node, its read level, its protocol version, and whether it retries with CLIENT
-    ONCE."""
+    """A simulated client: its initial node, consistency level, RESP version, and whether it uses
+    CLIENT ONCE.
+    """
 
     number: int
     node: int
@@ -120,18 +129,18 @@ class Client(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     protocol: int = 2
     once: bool = False
     moves: float = 0.0
-    """The probability that after an answer it goes on at another node, with the token of its session."""
+    """Probability of moving to another node, with the session token, after each reply."""
     doubts: bool = False
-    """Whether it trusts no node, see `doubters`."""
+    """Whether this is a BFT client, which trusts no single node; see `byzantine.clients`."""
 
 
 class Case(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that determines a run."""
+    """All inputs of a simulation. The same case always produces the same run."""
 
     seed: int
     protocol: str = "raft"
     source: str = ""
-    """The file, folder or entry point of a protocol that is no part of comity."""
+    """The file, directory or entry point of an external protocol; empty for a built-in one."""
     nodes: int = 5
     duration_ms: int = 20_000
     recovery_ms: int = 45_000
@@ -141,10 +150,10 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     operations: tuple[Operation, ...] = ()
     delays: tuple[Delay, ...] = ()
     mutant: str = ""
-    """The name of a deliberate bug, for the tests."""
+    """The name of a deliberate bug to insert, if any."""
     liars: tuple[int, ...] = ()
     lies: tuple[str, ...] = ()
-    """Which nodes lie, and how: see `liars` and `traitors`."""
+    """The misbehaviors of the Byzantine nodes listed in `liars`; see the `byzantine` package."""
     format: int = FORMAT
 
     @property
@@ -155,12 +164,12 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def encode_case(case: Case) -> bytes:
-    """JSON for people and programs."""
+    """Encode a case as indented JSON."""
     return msgspec.json.format(msgspec.json.encode(case), indent=1)
 
 
 def decode_case(data: bytes) -> Case:
-    """The inverse; raises `msgspec.ValidationError` or `msgspec.DecodeError`."""
+    """Decode a saved case. Raises `msgspec.DecodeError` if it is malformed or has another format version."""
     case = msgspec.json.decode(data, type=Case)
     if case.format != FORMAT:
         raise msgspec.ValidationError(

@@ -1,7 +1,7 @@
-"""Every kind of keyspace that simulations try: what the folders of protocols declare, with all defaults.
+"""The registry of simulation profiles that protocols declare, with their defaults filled in.
 
-Raft is tried as the `default` keyspace, with everything that can be asked. Any other kind is tried in a
-keyspace of its own beside it, created before anything goes wrong; its keys have that keyspace's prefix.
+Raft is tested as the `default` keyspace, with the full workload. Every other profile is tested in a separate
+keyspace, which is created before the faults start.
 """
 
 from __future__ import annotations
@@ -18,38 +18,40 @@ from comity.replica.sim_profiles import OVERWRITES, UPDATES, DiagramStyle
 from comity.replica.sim_profiles import SimProfile as Declared
 
 NAME = "t"
-"""Of the keyspace under trial."""
+"""Name of the keyspace under test."""
 
 RAFT = "raft"
 LEVELS_OF_LOGS = ("linearizable", "linearizable", "linearizable", "session", "sequential", "eventual")
 
 
 class Trial(Declared, frozen=True, kw_only=True):
-    """A declared trial with its defaults filled in. Its name is the whole one, such as quorum-eventual."""
+    """A simulation profile with its defaults filled in and its full name, such as quorum-eventual."""
 
     replication: str
-    """The name of its protocol."""
+    """The name of the protocol."""
     prefix: str = f"{NAME}:"
-    """Of the keys under trial."""
+    """Key prefix of the keyspace under test; empty for the default keyspace."""
     chartered: bool = False
-    """Whether a charter defines its keyspace, see `siege`."""
+    """Whether this is a Byzantine keyspace, which a charter defines."""
     source: str = ""
-    """Where its protocol comes from, if that is no part of comity."""
+    """The location of the protocol, if it is external."""
 
     @property
     def log(self) -> bool:
-        """Whether everything is asked that a log can do."""
+        """Whether the profile runs the full workload of log-replicated keyspaces, not a per-key one."""
         return not self.registers
 
     @property
     def drawn(self) -> tuple[DiagramStyle, ...]:
-        """How its protocol wants its messages drawn."""
+        """The protocol's styles for its messages in diagrams."""
         if self.source:
             return read(self.source).declared("DRAWN", DiagramStyle, "sim_profiles")
         return getattr(beside("sim_profiles").get(self.replication), "DRAWN", ())
 
     def create(self, name: str = NAME, options: dict[str, Any] | None = None, replicas: int = 0) -> list[str]:
-        """The command that creates the keyspace, with more options, on so many nodes (0: on all)."""
+        """Return the KEYSPACE CREATE command for this profile, with extra `options`. 0 replicas means all
+        nodes.
+        """
         words = ["KEYSPACE", "CREATE", name, "REPLICATION", self.replication, "CONSISTENCY", self.level]
         if replicas:
             words += ["REPLICAS", str(replicas)]
@@ -59,7 +61,7 @@ class Trial(Declared, frozen=True, kw_only=True):
 
 
 def filled(protocol: Protocol | KeyedProtocol, declared: Declared) -> Trial:
-    """A trial that the folder of a protocol declares, with its defaults."""
+    """Complete a protocol's declared simulation profile with default values."""
     fields = msgspec.structs.asdict(declared)
     is_log = isinstance(protocol, Protocol)
     blind = isinstance(protocol, KeyedProtocol) and protocol.semantics == "register" and not protocol.atomic
@@ -101,13 +103,15 @@ TRIALS = {
     for name, trial in _ALL.items()
     if not trial.special and _PROTOCOLS[trial.replication].promise is not None
 }
-"""Every kind of keyspace that promises something, by name."""
+"""The main profiles of the protocols that declare guarantees, by name."""
 VARIANTS = {name: trial for name, trial in _ALL.items() if trial.special}
-"""The same kinds asked in other ways, each to press one weak spot."""
+"""Additional profiles, whose workloads each target one weak spot."""
 INCLUDED: dict[str, Trial] = {}
-"""Those of protocols from outside, see `outside.include`."""
+"""Profiles of external protocols, registered by `plugins.include`."""
 
 
 def trial_of(name: str, protocols: dict[str, Protocol | KeyedProtocol] | None = None) -> Trial:
-    """The trial of that name; of a protocol that has no folder, the usual one. Raises `KeyError`."""
+    """Return the profile called `name`, or the default one of that protocol in `protocols`. Raises
+    `KeyError`.
+    """
     return _ALL.get(name) or INCLUDED.get(name) or filled((protocols or {})[name], Declared())

@@ -1,4 +1,4 @@
-"""One simulation, from its case to its result: faults, then recovery, then the judgement."""
+"""One simulation run: the workload under faults, then recovery, then the consistency checks."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ STEP_NS = 200 * MILLISECOND_NS
 CHECK_STATES = 400_000
 RESTORE_EVERY_STEPS = 15
 LAST_READER = 10_000
-"""The client that reads every key once the cluster has recovered."""
+"""ID of the client that reads every key after the cluster has recovered."""
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """What one simulation came to."""
+    """The outcome and statistics of one simulation."""
 
     seed: int
     violation: Violation | None
-    """None for a pass."""
+    """The first violation found, or None if the run passed."""
     trace_hash: str
     simulated_ms: int
     events: int
@@ -52,14 +52,16 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     refused_logs: int
     unknown_keys: int = 0
     began_ms: int = 0
-    """When the keyspace was there: the times of a case count from here."""
+    """Virtual time at which the workload started. The times in a case are relative to it."""
     states: tuple[int, ...] = ()
     behaviours: tuple[str, ...] = ()
-    """What it has covered, where a campaign has looked: see `coverage`."""
+    """`states` and `behaviours` are filled in only if coverage was collected; see `coverage`."""
 
 
 def create_keyspace(cluster: Cluster) -> None:
-    """Have the keyspace under trial at every node. Raises `ViolationFound` where it does not come."""
+    """Create the keyspace under test and wait until every node serves it. Raises `ViolationFound`
+    on timeout.
+    """
     world = cluster.world
     deadline = world.now_ns + cluster.case.recovery_ms * MILLISECOND_NS
     creator = SimulatedClient(cluster, Client(number=20_000, node=1))
@@ -94,7 +96,7 @@ def _created(cluster: Cluster) -> bool:
 
 
 def _create_before(cluster: Cluster) -> None:
-    """Have the keyspace in the catalogue as an earlier version has left it."""
+    """Add the keyspace to the catalogue directly, as the previous release did."""
     trial, settings = cluster.trial, cluster.case.settings
     options = {**trial.options, **trial.bounds, **settings.options}
     wish = KeyspaceSpec(
@@ -119,7 +121,7 @@ def _create_before(cluster: Cluster) -> None:
 
 
 class Simulation:
-    """A cluster with the clients and the faults of its case."""
+    """Runs one case: a cluster with its clients and faults."""
 
     def __init__(self, case: Case, protocols: Protocols | None = None) -> None:
         self.case = case
@@ -130,16 +132,16 @@ class Simulation:
         self.listeners: list[Listener] = []
         self.began_ns = 0
         self.notes_luck = False
-        """Whether it is written down, see `timing`."""
+        """Whether to record the run's random timing choices; see `runtime.recorded_choices`."""
         self.recovers = True
-        """False judges what clients have seen by the end of the faults, and is much quicker."""
+        """If False, skip recovery and check only what clients saw during the faults, which is much faster."""
 
     def client(self, plan: Client) -> SimulatedClient:
-        """One that is not connected yet."""
+        """Create a client, without connecting it."""
         return SimulatedClient(self.cluster, plan)
 
     def run(self) -> Result:
-        """Safety phase, recovery, judgement."""
+        """Run the workload and faults, let the cluster recover, and check the histories."""
         violation: Violation | None = None
         unknown = 0
         try:
@@ -177,7 +179,7 @@ class Simulation:
         self.world.run_until(began_ns + self.case.duration_ms * MILLISECOND_NS)
 
     def _prepare(self) -> None:
-        """The nodes run, and nothing has gone wrong yet."""
+        """Set up the keyspace and background clients, after boot and before the first fault."""
         if self.cluster.trial.prefix:
             create_keyspace(self.cluster)
         honest = self.cluster.honest
@@ -185,7 +187,7 @@ class Simulation:
             self.listeners = [Listener(self.cluster, node) for node in sorted({honest[0], honest[-1]})]
 
     def _recover(self) -> None:
-        """Faults are over: everything that can must agree, and serve, in bounded time."""
+        """Heal all faults, and check that the cluster converges and serves requests within `recovery_ms`."""
         self.nemesis.heal()
         deadline = self.world.now_ns + self.case.recovery_ms * MILLISECOND_NS
         while True:
@@ -202,7 +204,7 @@ class Simulation:
             check_expiry(self.cluster)
 
     def _restore(self) -> bool:
-        """Bring removed members back; True while that is under way."""
+        """Add removed members back as voters. Return True while that is still in progress."""
         leader = self.cluster.leader()
         if leader is None or leader.host is None:
             return True
@@ -219,7 +221,7 @@ class Simulation:
         return True
 
     def _unsettled(self) -> str | None:
-        """Why the cluster has not converged; None when it has."""
+        """Return why the cluster has not converged yet, or None if it has."""
         live = [process for process in self.cluster.processes.values() if not process.dead_for_good]
         for process in live:
             if process.host is None:
@@ -248,7 +250,7 @@ class Simulation:
                 holders = [process.number for process in live if process.number in found.nodes]
                 if not set(holders) <= set(found.view.nodes):
                     return f"the view of {name} has nodes {found.view.nodes}, expected {holders}"
-            # A node removed while it was away may not know it: the leader's view counts.
+            # A node that was removed while down may not know it, so use the leader's membership.
             everyone = leading.core.members.everyone()
             hosts = [each.host for each in live if each.number in everyone and each.host is not None]
             if any(name not in host.directory.replicas for host in hosts):
@@ -270,7 +272,7 @@ class Simulation:
         return None
 
     def _waits_for_the_dead(self, catalogue: Catalogue) -> bool:
-        """Whether a replica is gone for good without which nobody knows all that a keyspace has."""
+        """Return True if a permanently failed replica holds data that a migration cannot finish without."""
         dead = {process.number for process in self.cluster.processes.values() if process.dead_for_good}
         protocols = self.cluster.protocols
         return any(
@@ -282,8 +284,11 @@ class Simulation:
         )
 
     def _unsettled_format(self, live: list[Process]) -> str | None:
-        """Why the nodes do not write the newest format that all can read. One that is gone for good
-        may hold them up. An upgrade that faults have kept from being finalized is finalized now."""
+        """Return why the nodes do not yet write the newest common format, or None. Finalize a pending
+        upgrade.
+
+        A permanently failed node may legitimately block the upgrade.
+        """
         hosts = [process.host for process in live if process.host is not None]
         newest = min(host.config.formats.newest for host in hosts)
         written = {host.context.format for host in hosts}
@@ -294,7 +299,7 @@ class Simulation:
         return None
 
     def _unsettled_registers(self, live: list[Process]) -> str | None:
-        """Why the replicas of a keyspace of registers do not agree yet."""
+        """Return why the groups of the keyspace under test have not converged yet, or None."""
         if not self.cluster.trial.prefix:
             return None
         leader = self.cluster.leader()
@@ -310,7 +315,7 @@ class Simulation:
                 return f"node {process.number} still has undelivered hints"
         if not self.cluster.trial.converges or found.replication != self.cluster.trial.replication:
             return None
-        # Who left keeps what it had, and is not asked.
+        # Former replicas keep their old data, so compare only the current ones.
         groups = [
             process.host.directory.replicas.get(found.number)
             for process in live
@@ -322,7 +327,7 @@ class Simulation:
         return None
 
     def _final_reads(self, deadline: int) -> None:
-        """Every key is read once more, so that a lost write is seen."""
+        """Read every key once more to expose lost writes, then check caches, queues and counters."""
         keys = sorted({operation.key for operation in self.case.operations if operation.kind in FINAL})
         reader = self.client(Client(number=LAST_READER, node=1 + self.case.seed % self.case.nodes))
         self.clients[LAST_READER] = reader
@@ -368,8 +373,10 @@ class Simulation:
                 )
 
     def _may_be_lost(self) -> int:
-        """How many acknowledged INCRs a keyspace that states a bound may have lost: an entry holds one of
-        each client at most, and with each view another may lead."""
+        """Return how many acknowledged INCRs a keyspace with a declared loss bound may have lost.
+
+        Each view change may lose `loss_entries` entries, each with at most one INCR per client.
+        """
         leader = self.cluster.leader()
         if not self.cluster.trial.loses or leader is None or leader.host is None:
             return 0
@@ -378,7 +385,7 @@ class Simulation:
         return entries * len(self.case.clients) * (found.view.epoch - 1)
 
     def _judge(self) -> int:
-        """Linearizability of everything the linearizable clients saw; how many keys were left open."""
+        """Check each recorded history against its consistency model. Return the number of undecided keys."""
         limits = Limits(time_ns=None, states=CHECK_STATES, clock_ns=_stopped_clock)
         report = check_history(self.cluster.history(), KeyValue(), limits)
         if report.status is Status.VIOLATION:
@@ -394,7 +401,7 @@ class Simulation:
         return sum(1 for verdict in report.verdicts if verdict.status is Status.UNKNOWN)
 
     def _judge_transactions(self, limits: Limits) -> None:
-        """Whoever looks sees all of a transaction or nothing, in one order that time agrees with."""
+        """Check that the cross-shard transactions are strictly serializable."""
         model = "strict-serializable"
         history = self.cluster.transactions.history()
         analysis = analyse(history, "list-append", models=(model,), limits=limits)

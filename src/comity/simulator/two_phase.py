@@ -1,9 +1,8 @@
-"""One transaction whose coordinator crashes, by either protocol of two-phase commit, in virtual time.
+"""Simulation of one transaction whose coordinator crashes, comparing two variants of two-phase commit.
 
-Node 1 coordinates; each of the others stands for a participant that does not crash, as a replicated group
-does not. Other clients want the same keys soon afterwards. In the classical protocol (`two_phase.classic`)
-they may have to wait until the coordinator is back; in ours (`CommitProtocol`) the participants find out by
-themselves.
+Node 1 coordinates. Each other node models a participant that never crashes, like a replicated group. Other
+clients read the same keys soon afterwards. With the classic protocol (`two_phase.classic`) they may block
+until the coordinator restarts; with `CommitProtocol` the participants resolve the transaction themselves.
 """
 
 from __future__ import annotations
@@ -30,16 +29,16 @@ CLASSIC, OURS = "two-phase-classic", "two-phase"
 NODES = 4
 BEGINS_MS = 20
 LINK_MS = (15, 25)
-"""How long a message is on its way: long enough to see it in a picture."""
+"""Range of message latencies, long enough to be visible in a diagram."""
 WRITE_MS = (5, 15)
 CRASHES_WITHIN_MS = 80
-"""The coordinator crashes at some time in the first milliseconds of the transaction,"""
+"""The coordinator crashes at a random time within this period after the transaction starts."""
 AWAY_MS = 1000
-"""and is away so long."""
+"""How long the coordinator stays down."""
 ASKED_MS = 120
-"""When others want the keys."""
+"""When the other clients try to read the keys."""
 SILENCE_MS = 300
-"""A participant that has heard nothing for so long asks."""
+"""How long a prepared participant waits for the decision before querying for it."""
 ENDS_MS = 1400
 
 TITLES = {
@@ -51,22 +50,22 @@ COLOURS = {"prepare": "#1c7ed6", "vote": "#2f9e44", "outcome": "#e8590c", "quest
 
 
 class Told(msgspec.Struct, frozen=True):
-    """What one such transaction came to."""
+    """The outcome of one simulated transaction."""
 
     seed: int
     committed: bool | None
-    """None where participants differ, which must never be."""
+    """Whether the transaction committed. None if the participants disagree, which is a bug."""
     waited_ms: float
-    """The longest that another client waited for a key."""
+    """The longest time that another client waited for a locked key."""
 
     @property
     def blocked(self) -> bool:
-        """Whether nobody could go on before the coordinator was back."""
+        """Whether clients had to wait for the coordinator to restart."""
         return self.waited_ms > AWAY_MS / 2
 
 
 class _Play:
-    """What both protocols are played on: clocks, links, a coordinator that crashes, and clients."""
+    """The environment shared by both protocols: network, a crashing coordinator, locks and clients."""
 
     def __init__(self, protocol: str, seed: int) -> None:
         self.protocol, self.seed = protocol, seed
@@ -80,11 +79,11 @@ class _Play:
             Asked(node, node, f"read key {node}", ASKED_MS * MILLISECOND_NS) for node in range(2, NODES + 1)
         ]
         self.life = 0
-        """Of the coordinator: what it had begun before a crash is not gone on with."""
+        """The coordinator's crash count. Writes begun before a crash never complete."""
         self.up = True
 
     def run(self) -> None:
-        """From the beginning to the end."""
+        """Schedule the transaction, the crash and the reads, and run to the end."""
         world = self.world
         world.at(BEGINS_MS * MILLISECOND_NS, self.begin)
         crashes_ms = BEGINS_MS + 1 + self.stream.unit() * CRASHES_WITHIN_MS
@@ -106,7 +105,7 @@ class _Play:
         self.back()
 
     def _serve(self, asked: Asked) -> None:
-        """A client wants a key: it is answered once that is not locked."""
+        """Answer a client's read, polling until its key is unlocked."""
         if self.is_locked(asked.node):
             self.world.after(MILLISECOND_NS, self._serve, asked)
             return
@@ -114,7 +113,7 @@ class _Play:
         asked.outcome = "ok"
 
     def send(self, source: int, target: int, kind: str, words: str, hear: Callable[[], None]) -> None:
-        """A message: `hear` is called where it arrives."""
+        """Send a message, and call `on_arrival` when it arrives, unless its target is down."""
         now_ns = self.world.now_ns
         arrival_ns = now_ns + self._drawn_ns(*LINK_MS)
         self.frames.append(Frame(source, target, now_ns, arrival_ns, kind, words))
@@ -126,7 +125,7 @@ class _Play:
         self.world.at(arrival_ns, arrive)
 
     def write(self, then: Callable[[], None]) -> None:
-        """The coordinator writes something down, unless it crashes before."""
+        """Simulate a durable write by the coordinator, and call `then` unless it crashes first."""
         life = self.life
 
         def written() -> None:
@@ -139,35 +138,33 @@ class _Play:
         return int((least_ms + (most_ms - least_ms) * self.stream.unit()) * MILLISECOND_NS)
 
     def answer(self, committed: bool) -> None:
-        """The client is told, if the coordinator still lives."""
+        """Reply to the transaction's client, if it is still waiting and the coordinator is up."""
         if self.client.end_ns < 0 and self.up:
             self.client.end_ns = self.world.now_ns
             self.client.outcome, self.client.answer = "ok", "committed" if committed else "aborted"
 
     def lock(self, node: int) -> None:
-        """From now on a participant's key is locked."""
+        """Lock the key of participant `node`."""
         self.locks.append(Reign(node, LOCK_COLOUR, self.world.now_ns, -1, "key locked"))
 
     def unlock(self, node: int) -> None:
-        """It is not any more."""
         for lock in self.locks:
             if lock.node == node and lock.end_ns < 0:
                 lock.end_ns = self.world.now_ns
 
     def is_locked(self, node: int) -> bool:
-        """Whether it is."""
         return any(lock.node == node and lock.end_ns < 0 for lock in self.locks)
 
-    # -- the protocol
+    # -- hooks for each protocol
 
     def begin(self) -> None:
-        """The client has asked."""
+        """Start the transaction."""
 
     def back(self) -> None:
-        """The coordinator has started again."""
+        """Recover the coordinator after its restart."""
 
     def outcomes(self) -> Iterable[bool | None]:
-        """What each participant has done."""
+        """Return each participant's decision: True for commit, False for abort, None for undecided."""
         return ()
 
 
@@ -245,7 +242,7 @@ class _Ours(_Play):
     def __init__(self, protocol: str, seed: int) -> None:
         super().__init__(protocol, seed)
         self.cores = {node: CommitProtocol(node, 1) for node in range(1, NODES + 1)}
-        """Each node sees to its own transactions, and to those that others have left."""
+        """Each node coordinates its own transactions, and resolves abandoned ones."""
         self.ledgers = {node: TxnTable() for node in range(2, NODES + 1)}
         self.done: dict[int, bool] = {}
 
@@ -254,7 +251,7 @@ class _Ours(_Play):
         self._go_on(1)
 
     def back(self) -> None:
-        self.cores[1] = CommitProtocol(1, 2)  # It remembers nothing, and nobody needs it to.
+        self.cores[1] = CommitProtocol(1, 2)  # The coordinator keeps no durable state.
 
     def outcomes(self) -> Iterable[bool | None]:
         return [self.done.get(node) for node in self.ledgers]
@@ -294,7 +291,7 @@ class _Ours(_Play):
             self.send(source, node, kind, words, asked)
 
     def _do(self, node: int, request: Request) -> bool:
-        """What a group does when the entry is applied; its vote."""
+        """Apply a protocol step at a participant, and return its vote."""
         ledger, name, now_ms = self.ledgers[node], request.name, self.world.now_ns // MILLISECOND_NS
         participants = list(self.ledgers)
         if request.step is Step.PREPARE and name not in ledger.votes and not ledger.refuses(name):
@@ -332,7 +329,7 @@ def _told(play: _Play) -> Told:
 
 
 def run(protocol: str, seeds: Iterable[int]) -> list[Told]:
-    """One transaction for each seed: the coordinator crashes at another moment."""
+    """Simulate one transaction per seed. The seed determines when the coordinator crashes."""
     found = []
     for seed in seeds:
         play = KINDS[protocol](protocol, seed)
@@ -342,7 +339,7 @@ def run(protocol: str, seeds: Iterable[int]) -> list[Told]:
 
 
 def record(protocol: str, seed: int) -> Recording:
-    """The same for a picture."""
+    """Simulate one transaction, and return a recording for a diagram."""
     play = KINDS[protocol](protocol, seed)
     play.run()
     told, end_ns = _told(play), play.world.now_ns
@@ -379,7 +376,7 @@ def record(protocol: str, seed: int) -> Recording:
 
 
 def summary(protocol: str, found: list[Told]) -> dict[str, Any]:
-    """What many of them came to."""
+    """Aggregate the outcomes of many transactions as JSON-compatible data."""
     blocked = [each for each in found if each.blocked]
     return {
         "protocol": protocol,

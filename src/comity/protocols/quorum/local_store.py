@@ -21,7 +21,7 @@ BUILD_PAUSE_NS = 1_000_000
 
 
 class LocalStore:
-    """This replica's versioned copy of each key, with indexes of tombstones and of stray keys."""
+    """The local versioned copy of each key, with indexes of tombstones and of stray keys."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Replicas of a Byzantine keyspace that know its protocol, and one another's keys."""
+"""Colluding Byzantine replicas that understand the BFT protocol and share their signing keys."""
 
 from __future__ import annotations
 
@@ -41,8 +41,11 @@ YEAR_MS = 365 * 86_400_000
 
 
 class ProtocolAttacker(FaultyNode):
-    """That of one host. secrets: of all who collude. elsewhere: gets the signatures of honest replicas for a
-    vote in another keyspace of theirs, where any block may have been decided."""
+    """A Byzantine node that attacks the BFT protocol with validly signed messages.
+
+    `secrets` has the keys of all colluding nodes. `elsewhere` returns honest replicas' signatures for a vote
+    in a different keyspace, for cross-keyspace replay attacks.
+    """
 
     def __init__(
         self,
@@ -72,17 +75,17 @@ class ProtocolAttacker(FaultyNode):
         return replace(vote, signature=signatures.sign(secret, vote.digest(self.core.identity)))
 
     def _votes(self, like: Vote) -> list[Vote]:
-        """The same from all who collude."""
+        """Return the vote `like`, signed by each colluding node."""
         return [self._signed(replace(like, node=node)) for node in self.secrets]
 
     def _proposal(self, like: Vote, block: Block) -> Proposal:
         data = encode(block)
         return Proposal(self._signed(replace(like, step=PREVOTE, block=digest_of(data))), data)
 
-    # -- what its host says
+    # -- outgoing messages
 
     def instead(self, peer: NodeId, body: bytes) -> list[bytes]:
-        """What a peer is told for one message."""
+        """Return the messages to send to `peer` in place of `body`."""
         if self.deserted:
             return []
         said: list[Any]
@@ -124,7 +127,7 @@ class ProtocolAttacker(FaultyNode):
         return [told, *self._votes(told.vote), *self._votes(replace(told.vote, step=PRECOMMIT))]
 
     def _unasked(self, height: int) -> list[Request]:
-        """All keys are to go: in a client's name, in its own; and a charter that it has signed itself."""
+        """Forge a FLUSHALL in a client's name and in this node's, and a self-signed charter amendment."""
         core, secret, wipe = self.core, self.core.context.secret, [[b"FLUSHALL"]]
         batch = encode_proposal(0, [encode_batch(core.node, height, 1, 0, 2, wipe)])
         seized = replace(core.charter, version=core.charter.version + 1, clients={}).signed(secret)
@@ -139,7 +142,7 @@ class ProtocolAttacker(FaultyNode):
         ]
 
     def _forgeries(self, vote: Vote) -> list[Any]:
-        """Decisions that nobody has made, with whatever signatures can be had."""
+        """Return a forged certificate, built from duplicated, mislabelled or replayed signatures."""
         block, ledger = encode(Block(self.stream.below(1000), [])), self.core.ledger
         like = replace(vote, step=PRECOMMIT, block=digest_of(block))
         own = [(each.node, each.signature) for each in self._votes(like)]
@@ -154,12 +157,12 @@ class ProtocolAttacker(FaultyNode):
         return [self.stream.pick(forged)]
 
     def mutated(self, body: bytes) -> bytes:
-        """A vote is signed anew."""
+        """Alter one field of a message and, if it is a vote, sign it again."""
         changed = super().mutated(body)
         vote = messages.read(_VOTE, changed)
         return changed if vote is None else encode(self._signed(vote))
 
-    # -- what it hears
+    # -- incoming messages
 
     def _hear(self, now_ns: int, sender: NodeId, message: Any) -> None:
         match message:
@@ -188,7 +191,7 @@ class ProtocolAttacker(FaultyNode):
         self.invented += [(peer, self.log.number, encode(each)) for each in said]
         self.host.context.stirred[self.log.key] = None
 
-    # -- state and answers
+    # -- snapshots and client replies
 
     def _made_up(self, *asked: Any) -> Any:
         chunk = self._chunk(*asked)

@@ -1,7 +1,7 @@
-"""The charter of a simulation, and its signatures.
+"""The charter and signing keys of a simulated Byzantine keyspace.
 
-These are ideal ones, as in the papers: a hash that no simulated liar computes for a key that is not its own.
-Ed25519 would take most of the time, and show nothing more; tests and chaos have it.
+Signatures are idealized, as in the papers: a hash that simulated attackers compute only for their own keys.
+Ed25519 would dominate the run time, and the unit and chaos tests cover it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import NAME
 
 SMALL = ByzantineOptions(keep_log_bytes=2 << 10, max_log_bytes=256 << 10, chunk_bytes=2 << 10)
-"""So that replicas often need the state of others."""
+"""Small log limits, so that lagging replicas often need a snapshot."""
 
 _key_of = cache(signatures.key_of)
 IDEAL = (
@@ -30,12 +30,12 @@ IDEAL = (
 
 
 def secret_of(who: int | str) -> bytes:
-    """Of a node, the client or the operator."""
+    """Return the deterministic signing key of a node, the "client" or the "operator"."""
     return sha256(f"secret of {who}".encode()).digest()
 
 
 def liar_of(case: Case, host: Host, control: bool) -> FaultyNode:
-    """Who stands between that host and the world."""
+    """Create the Byzantine wrapper that tampers with the messages of `host`."""
     stream = SeededRng(case.seed, f"liar {host.config.node} {host.incarnation}")
     if not host.chartered:
         return FaultyNode(host, stream, case.lies, control)
@@ -50,8 +50,11 @@ def liar_of(case: Case, host: Host, control: bool) -> FaultyNode:
 
 
 def charter_of(case: Case) -> Charter:
-    """All nodes are replicas. Where there are stock clients the honest ones are open: an open liar might
-    write as any client does, which no history would show."""
+    """Return the signed charter for a case, with every node as a replica.
+
+    If there are ordinary clients, only honest replicas accept them. A Byzantine replica that did could issue
+    valid writes of its own, which no history would contain.
+    """
     stock = not all(client.doubts for client in case.clients)
     replicas = {
         node: Replica(

@@ -1,4 +1,4 @@
-"""Simulated clients that trust no node: they give each operation to all, liars too, as a signed order."""
+"""Simulated BFT clients, which send each signed request to all replicas and wait for matching replies."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ UNKNOWN = b"-INDETERMINATE too few replicas agree\r\n"
 
 
 class Line:
-    """A connection to one node, with one order on it at a time."""
+    """A BFT client's connection to one replica, with at most one request in flight."""
 
     def __init__(self, cluster: Cluster, node: int, hear: Callable[[Line, bytes], None]) -> None:
         self.cluster, self.node, self.hear = cluster, node, hear
@@ -27,7 +27,7 @@ class Line:
         self.busy = False
 
     def give(self, order: bytes) -> None:
-        """Unless it has that, or has not answered the one before."""
+        """Send a signed request, unless it was sent already or the previous one is still unanswered."""
         process = self.cluster.processes[self.node]
         if self.busy or order in (b"", self.given) or process.host is None:
             return
@@ -38,7 +38,7 @@ class Line:
         self.cluster.send_bytes(process, self.life, self.connection, order)
 
     def received(self, connection: int, data: bytes) -> None:
-        """After an error it is asked again, later."""
+        """Pass signed replies to `on_reply`. After an error reply, allow the request to be resent."""
         self.busy = False
         reader = hiredis.Reader()
         reader.feed(data)
@@ -49,12 +49,12 @@ class Line:
                 self.given = b""
 
     def disconnected(self) -> None:
-        """The node is gone."""
+        """Reset the connection, so that the next request reconnects."""
         self.connection, self.given, self.busy = 0, b"", False
 
 
 class SimulatedBftClient(SimulatedClient):
-    """One client, with one operation at a time."""
+    """A BFT client with one operation in flight at a time."""
 
     def __init__(self, cluster: Cluster, plan: Client) -> None:
         super().__init__(cluster, plan)
@@ -63,11 +63,11 @@ class SimulatedBftClient(SimulatedClient):
         self.order = b""
 
     def connect(self) -> None:
-        """Its lines do that."""
+        """Mark the client as connected. The per-replica connections are opened on demand."""
         self.connection = -1
 
     def send(self, request: Request) -> None:
-        """To all, until enough agree or time is up."""
+        """Sign a request and send it to all replicas, retrying until enough replies match or it times out."""
         self.sent.append(request)
         words = self.asking.order(resp.RequestParser().feed(request.data))
         self.order = resp.array([resp.bulk(word) for word in words])

@@ -1,8 +1,7 @@
-"""Nodes that lie: an honest host, and between it and the world somebody who has its keys.
+"""Byzantine nodes, modelled as a correct node whose outgoing messages an attacker rewrites.
 
-`FaultyNode` knows no protocol: it treats messages as bytes and fields, and so can be set on any.
-`Traitor` knows
-the Byzantine one. Neither knows a shell, so chaos has the same in real processes.
+`FaultyNode` treats messages as bytes and fields, so it works with any protocol. `ProtocolAttacker`
+understands the BFT protocol. Neither does I/O, so chaos runs use them in real processes too.
 """
 
 from __future__ import annotations
@@ -26,40 +25,42 @@ LIES = {
     "equivocate": "send conflicting messages to different nodes",
     "forge": "send requests that no client issued or signed",
 }
-"""What any replica can do."""
+"""The protocol-independent misbehaviors, with their descriptions."""
 SPELL_NS = 400_000_000
-"""For so long it favours the same peers."""
+"""How long a Byzantine node keeps treating the same peers correctly."""
 REMEMBERED = 256
 _VALUE = re.compile(rb"(?<![a-z])[sgap](?=\d\d)")
-"""How values of simulated clients begin."""
+"""Matches the first letter of a value written by a simulated client."""
 
 Said = tuple[NodeId, int, bytes]
-"""(to whom, in which group, the message)."""
+"""An outgoing message: (peer, group number, encoded message)."""
 
 
 def falsified(data: bytes) -> bytes:
-    """With values that nobody has written, of the same length."""
+    """Return `data` with client values replaced by same-length values that no client wrote."""
     return _VALUE.sub(b"X", data)
 
 
 class FaultyNode:
-    """That of one host. control: whether it lies in the control group, or in all others."""
+    """Tampers with one node's replication messages: the metadata group's if `control`, else all other
+    groups'.
+    """
 
     def __init__(self, host: Host, stream: SeededRng, lies: Collection[str], control: bool = False) -> None:
         self.host, self.stream, self.lies, self.control = host, stream, lies, control
         self.invented: list[Said] = []
-        """What leaves with the next turn, beside what the host says."""
+        """Extra messages to send with the next turn."""
         self._old: deque[Said] = deque(maxlen=REMEMBERED)
         self._late: deque[tuple[int, Said]] = deque(maxlen=REMEMBERED)
         self._spell = -1
         self._favoured: dict[NodeId, bool] = {}
 
     def does(self, lie: str, probability: float = 1.0) -> bool:
-        """Whether it tells that lie now."""
+        """Return True, with the given probability, if the misbehavior `lie` is enabled."""
         return lie in self.lies and self.stream.chance(probability)
 
     def favours(self, peer: NodeId) -> bool:
-        """Whether a peer is told the truth these days."""
+        """Return True if `peer` gets correct messages in the current period."""
         if self._spell != (spell := self.host.context.now_ns // SPELL_NS):
             self._spell, self._favoured = spell, {}
         if peer not in self._favoured:
@@ -67,7 +68,7 @@ class FaultyNode:
         return self._favoured[peer]
 
     def twist(self, turn: Turn) -> Turn:
-        """What leaves the node instead."""
+        """Rewrite the outgoing frames of `turn` in place, and return it."""
         frames: dict[NodeId, list[Any]] = {}
         said: list[Said] = []
         for peer, envelopes in turn.frames:
@@ -83,7 +84,7 @@ class FaultyNode:
         return turn
 
     def instead(self, peer: NodeId, body: bytes) -> list[bytes]:
-        """What a peer is told for one message."""
+        """Return the messages to send to `peer` in place of `body`."""
         lied_to = self.does("forge") or (self.does("equivocate") and not self.favours(peer))
         return [falsified(body) if lied_to else body]
 
@@ -106,8 +107,9 @@ class FaultyNode:
         return leaving
 
     def mutated(self, body: bytes) -> bytes:
-        """With one field changed a little (Winter et al., "Randomized testing of Byzantine fault tolerant
-        algorithms", 2023)."""
+        """Alter one field of a message slightly (Winter et al., "Randomized testing of Byzantine fault
+        tolerant algorithms", 2023).
+        """
         return msgspec.msgpack.encode(self._changed(msgspec.msgpack.decode(body)))
 
     def _changed(self, value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""A simulation of a Byzantine keyspace. Its liars never stop, and only what the others do is judged."""
+"""Simulation of a Byzantine keyspace. The attackers never stop, and only honest replicas are checked."""
 
 from __future__ import annotations
 
@@ -24,15 +24,18 @@ from comity.simulator.simulation import STEP_NS, Simulation
 from comity.simulator.workloads.clients import PLAIN, SimulatedClient
 
 ORDERED = frozenset({*PLAIN, "pair", "both", "ttl"})
-"""What doubters ask for."""
+"""The operation kinds that BFT clients support."""
 OF_SIEGES = ("amend", "usurp")
-"""What operators and liars do, whatever else goes wrong."""
+"""Fault kinds of Byzantine runs (charter amendment, metadata takeover), kept under any fault selection."""
 DAY_MS = 86_400_000
 
 
 def besieged(case: Case, usurped: bool) -> Case:
-    """A case made fit. No disk is lost, for that would be one liar more. usurped: whether a liar comes to
-    lead the control group; stock clients can be locked out then, so all clients doubt."""
+    """Adapt a case to a Byzantine keyspace. Disk corruption is removed, as it would add a faulty replica.
+
+    If `usurped`, a Byzantine node takes over the metadata group. It can then lock out ordinary clients, so
+    all clients become BFT clients.
+    """
     stream = SeededRng(case.seed, "siege")
     clients = tuple(
         Client(number=each.number, node=each.node, doubts=True) if usurped or each.number % 4 == 1 else each
@@ -58,13 +61,13 @@ def besieged(case: Case, usurped: bool) -> Case:
 
 
 class ByzantineSimulation(Simulation):
-    """A cluster in which every node has the charter."""
+    """A simulation in which every node is a replica of one Byzantine keyspace."""
 
     usurping = False
-    """Whether a liar is still to get its way with the control group."""
+    """Whether an attack on the metadata group has yet to take effect."""
 
     def client(self, plan: Client) -> SimulatedClient:
-        """Those that come in the end doubt too."""
+        """Create a client. Unplanned clients, such as the final reader, are BFT clients."""
         stock = plan in self.case.clients and not plan.doubts
         return super().client(plan) if stock else SimulatedBftClient(self.cluster, plan)
 
@@ -72,12 +75,12 @@ class ByzantineSimulation(Simulation):
         vars(self.nemesis).update(_amend=self._amend, _usurp=self._usurp)
 
     def _logs(self) -> dict[int, ByzantineReplica]:
-        """Those of honest nodes that run."""
+        """Return the replicas of the honest nodes that are running."""
         hosts = {node: self.cluster.processes[node].host for node in self.cluster.honest}
         return {node: host.chartered[0] for node, host in hosts.items() if host is not None}
 
     def _amend(self, fault: Fault) -> None:
-        """The operator lets one more client in."""
+        """Amend the charter to authorize one more client, as the operator would."""
         for node, log in list(self._logs().items())[:1]:
             charter, process = log.core.charter, self.cluster.processes[node]
             following = replace(
@@ -87,7 +90,9 @@ class ByzantineSimulation(Simulation):
             process.stimulus(process.life, log.core.ask, AMENDMENT, data)
 
     def _usurp(self, fault: Fault) -> None:
-        """The liar gets to lead the control group, and abuses that until an honest node has obeyed."""
+        """Make a Byzantine node lead the metadata group, and repeat its attack until an honest node is
+        affected.
+        """
         honest = [self.cluster.processes[node] for node in self.cluster.honest]
         self.usurping = not any(map(_obeys, honest))
         if not self.usurping:
@@ -164,7 +169,7 @@ def _expel(host: Host) -> None:
 
 
 def _ignore(outcome: object) -> None:
-    """It is tried again until it shows."""
+    """Discard the outcome of an attack, which is retried until it takes effect."""
 
 
 ABUSES = (
@@ -176,5 +181,6 @@ ABUSES = (
     lambda host: _put(host, format=99),
     _expel,
 )
-"""It makes itself the only user, and has keys evicted; or puts a keyspace of its own under that name; or says
-that the group is its own; and drops it. Or it has all nodes fail. Or it removes a member."""
+"""Attacks by a Byzantine metadata leader: lock out all users and enable eviction; create and drop a keyspace
+with the Byzantine keyspace's name, or also its group number; set an unsupported format; or remove a member.
+"""

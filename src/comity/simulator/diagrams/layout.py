@@ -1,4 +1,4 @@
-"""What a diagram shows, and where: its stretch of time, its messages, its axis, and room for its words."""
+"""Layout of space-time diagrams: time window, message thinning, time axis and label placement."""
 
 from __future__ import annotations
 
@@ -14,15 +14,16 @@ from comity.simulator.simulation import LAST_READER
 
 MILLISECOND_NS = 1_000_000
 FEW = 24
-"""Up to so many client operations are written out."""
+"""Client operations are labelled only if there are at most this many."""
 INSTANT_NS = 30_000
 LONG_NS = 10 * MILLISECOND_NS
-"""Where time is not to scale, what is shorter than the first takes hardly any room, and nothing takes more
-than the second."""
+"""On a non-linear axis, gaps below `INSTANT_NS` get almost no width, and none gets more than one of
+`LONG_NS`.
+"""
 
 
 class Window(msgspec.Struct, frozen=True):
-    """The part of a simulation that is drawn, in milliseconds as its case counts them."""
+    """The time range that a diagram shows, in milliseconds since the workload started."""
 
     start_ms: float
     end_ms: float
@@ -33,8 +34,11 @@ class Window(msgspec.Struct, frozen=True):
 
 
 def window_of(recording: Recording, length_ms: int = 1_000) -> Window:
-    """The part worth seeing: all of a small failure, the guilty operations of a large one or the time before
-    it; without a failure a short story, or the second leader's election."""
+    """Choose the most interesting time range of a run.
+
+    For a failure, that is all of a small case, or else the offending operations or the time before the
+    detection. Otherwise it is all of a short schedule, or the time around the first leader change.
+    """
     case, violation = recording.case, recording.result.violation
 
     def between(start_ns: float, end_ns: float) -> Window:
@@ -57,7 +61,7 @@ def window_of(recording: Recording, length_ms: int = 1_000) -> Window:
 
 
 def thin(frames: Sequence[Frame], most: int, kinds: Sequence[str]) -> list[Frame]:
-    """At most so many frames, evenly fewer of the least telling kinds, which are last."""
+    """Reduce `frames` to `limit` by evenly dropping frames of the last, least informative, `kinds` first."""
     kept = list(frames)
     for kind in reversed(kinds):
         excess = len(kept) - most
@@ -78,7 +82,7 @@ def thin(frames: Sequence[Frame], most: int, kinds: Sequence[str]) -> list[Frame
 
 
 def without_repeats(frames: Iterable[Frame], moments: Sequence[int]) -> list[Frame]:
-    """Of the frames that are alike between two of these moments the first, and what is sent back to it."""
+    """Keep only the first of identical frames between consecutive `moments`, and the response to it."""
     kept, seen = [], set()
     unanswered: dict[tuple[int, int], int] = {}
     for frame in frames:
@@ -94,7 +98,9 @@ def without_repeats(frames: Iterable[Frame], moments: Sequence[int]) -> list[Fra
 
 
 class Axis:
-    """Times -> places. Each of the moments gets room; with only a first and a last, time is to scale."""
+    """Maps times to x coordinates, with space between all given `moments`. With only two, the scale is
+    linear.
+    """
 
     def __init__(self, moments: Iterable[int], left: float, right: float) -> None:
         self.moments = sorted(set(moments))
@@ -103,21 +109,21 @@ class Axis:
         self._places = [left + scale * each for each in accumulate(room, initial=0.0)]
 
     def x(self, time_ns: int) -> float:
-        """Where a time is, also beyond the ends."""
+        """Return the x coordinate of a time, extrapolating beyond the ends."""
         at = min(max(bisect_right(self.moments, time_ns) - 1, 0), len(self.moments) - 2)
         (start, end), (left, right) = self.moments[at : at + 2], self._places[at : at + 2]
         return left + (right - left) * (time_ns - start) / (end - start)
 
 
 def width_of(words: str) -> float:
-    """Of a label, with some to spare: the font is the reader's."""
+    """Estimate a label's width in pixels, generously, because the viewer chooses the font."""
     narrow = sum(each in "fijlrtI .,:'()" for each in words)
     wide = sum(each in "mwMW" or not each.isascii() for each in words)
     return 7.7 * len(words) + 1.1 * sum(map(str.isupper, words)) + 3.9 * wide - 3.1 * narrow
 
 
 class Room:
-    """The places of a picture that words have taken."""
+    """Places labels in a diagram so that they do not overlap."""
 
     LINE = 14
 
@@ -126,7 +132,7 @@ class Room:
         self._taken: list[tuple[float, float, float]] = []
 
     def take(self, width: float, places: Iterable[tuple[float, float]]) -> tuple[float, float] | None:
-        """The first of these middles, moved in from the edge, at which such a line touches no other."""
+        """Reserve and return the first free centre among `places`, clamped to the margins, or None."""
         half = width / 2 + 1
         for wanted, y in places:
             x = min(max(wanted, self._left + half), self._right - half)

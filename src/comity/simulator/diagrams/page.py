@@ -1,4 +1,4 @@
-"""A simulation as one page that needs nothing else: its diagram, to step through, filter and point at."""
+"""A self-contained HTML page with an interactive diagram of a simulation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from comity.simulator.runtime.message_names import plain
 
 
 def page(recording: Recording, window: Window | None = None, title: str = "") -> str:
-    """The HTML. Data goes in as JSON in which no tag can begin."""
+    """Render a recording as HTML. "<" is escaped in the embedded JSON, so that data cannot inject tags."""
     drawing = Drawing(recording, window, title, wide=True)
     violation = recording.result.violation
     steps = _steps(drawing)
@@ -42,7 +42,9 @@ def page(recording: Recording, window: Window | None = None, title: str = "") ->
 
 
 def _steps(drawing: Drawing) -> list[dict[str, Any]]:
-    """All that is drawn, in the order of time; each with the statuses that have changed meanwhile."""
+    """Return the diagram's events in time order, each with the replica statuses that changed since
+    the last.
+    """
     recording = drawing.recording
     found: list[tuple[int, int, str, str]] = []
     for time_ns, node, what in recording.events:

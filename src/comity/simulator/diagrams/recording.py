@@ -1,4 +1,4 @@
-"""What happened in one simulation, written down for a picture. Watching changes nothing of the run."""
+"""Recording of a simulation's messages, leaders and operations for diagrams. It does not affect the run."""
 
 from __future__ import annotations
 
@@ -29,35 +29,36 @@ DRAWN = (
     DiagramStyle("read", "#0ca678", ("read",)),
     DiagramStyle("heartbeat", "#adb5bd", ("heartbeat",)),
 )
-"""Messages that no protocol says how to draw, by words in their names, the most telling first. A frame with
-several messages counts as the first of these that it carries."""
+"""Default message styles, matched by substrings of message names, most informative first. A frame with
+several messages gets the first style that matches any.
+"""
 
 COLOURS = ("#1098ad", "#ae3ec9", "#74b816", "#f59f00", "#4263eb", "#d6336c", "#868e96")
-"""For all other messages, each of which is a kind of its own."""
+"""Colours for messages that match no style."""
 
 FRAMES = 500_000
-"""Most frames that are kept, and most statuses."""
+"""Maximum number of frames recorded, and of status changes."""
 ERAS = ("term", "view", "ballot", "epoch")
-"""What a status may call the time of one leader."""
+"""The names that protocols use in their status for a leader's term."""
 
 
 class Frame(msgspec.Struct, frozen=True):
-    """One frame between nodes, with messages of the keyspace under trial."""
+    """A frame between two nodes that carries messages of the keyspace under test."""
 
     source: int
     target: int
     sent_ns: int
     arrival_ns: int
-    """-1 where it never arrived."""
+    """The arrival time, or -1 if the frame was lost."""
     kind: str
     """A key of `Recording.colours`."""
     words: str
     messages: tuple[tuple[str, Any], ...] = ()
-    """The name and the fields of each."""
+    """The name and fields of each message in the frame."""
 
 
 class Reign(msgspec.Struct):
-    """A replica under trial said in its status that it leads; end_ns -1 where it still does."""
+    """A period in which a replica reported itself as leader. `end_ns` is -1 if it had not ended."""
 
     node: int
     term: int
@@ -67,7 +68,7 @@ class Reign(msgspec.Struct):
 
 
 class Absence(msgspec.Struct):
-    """No frame got from or to a node; end_ns -1 where that never ended."""
+    """A period in which all links of a node were cut. `end_ns` is -1 if it had not ended."""
 
     node: int
     start_ns: int
@@ -75,7 +76,7 @@ class Absence(msgspec.Struct):
 
 
 class Asked(msgspec.Struct):
-    """One client operation."""
+    """A client operation as shown in a diagram."""
 
     client: int
     node: int
@@ -83,15 +84,15 @@ class Asked(msgspec.Struct):
     start_ns: int
     end_ns: int = -1
     outcome: str = ""
-    """One of ok, fail and info; "" where it never ended."""
+    """"ok", "fail" or "info" (indeterminate), or "" if the operation never completed."""
     answer: str = ""
     key: str = ""
     guilty: bool = False
-    """Whether the checker says that its answer cannot be."""
+    """Whether the checker found this operation's result impossible."""
 
 
 class Recording(msgspec.Struct, kw_only=True):
-    """One simulation."""
+    """Everything recorded about one simulation for drawing it."""
 
     case: Case
     result: Result
@@ -103,20 +104,19 @@ class Recording(msgspec.Struct, kw_only=True):
     """(time_ns, node, what), as `Cluster.events`."""
     end_ns: int
     history: History
-    """Of the linearizable clients."""
+    """The history of the linearizable clients."""
     levels: dict[str, History]
-    """Of the others, by their level (and keyspace, where it is not the default), those that asked
-    anything."""
+    """The non-empty histories of weaker levels, named by level and any non-default keyspace."""
     colours: dict[str, str]
-    """Kind of message -> colour, the most telling first."""
+    """Message kind -> colour, most informative kind first."""
     began_ns: int = 0
-    """From when the times of the case count."""
+    """Virtual time at which the workload started. The times in the case are relative to it."""
     statuses: list[tuple[int, int, dict[str, Any]]] = []
-    """(time_ns, node, the words and numbers of its replica's status), whenever they have changed."""
+    """(time_ns, node, scalar status fields) for each change of a replica's status."""
 
 
 def record(case: Case) -> Recording:
-    """Run a case and watch it."""
+    """Run a case and return its recording."""
     watch = _Watch()
     result = run_case(case, watch.attach)
     if result.violation is not None and (guilt := result.violation.guilt) is not None:
@@ -206,7 +206,7 @@ class _Watch:
         for node, number in list(self._reigning):
             host = self.cluster.processes[node].host
             if host is None or number not in host.directory.replicas:
-                self._end_reign(node, number)  # Its keys have moved.
+                self._end_reign(node, number)  # The replica is gone, as after a migration.
         if len(self.frames) >= FRAMES or not (messages := opened(self.cluster.codecs, envelopes)):
             return
         names = [names_of(message) for message in messages]
@@ -229,7 +229,9 @@ class _Watch:
                 open_one.end_ns = self.cluster.world.now_ns
 
     def _kind_of(self, name: str) -> str:
-        """The kind with the longest word that is in the name of a message; else one of its own."""
+        """Return the style kind with the longest match in a message name, adding a new kind if none
+        matches.
+        """
         if name not in self._kinds:
             words = {word.lower(): drawn.kind for drawn in reversed(self.drawn) for word in drawn.messages}
             fitting = [word for word in words if word in name.lower()]

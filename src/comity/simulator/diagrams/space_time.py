@@ -36,11 +36,11 @@ MAX_FRAMES = 700
 MAX_ASKED = 500
 WORDS = 60
 NAMED = 60
-"""Up to so many messages have room for their names on one screen."""
+"""Maximum number of messages whose labels fit on one screen."""
 MOMENT = 22
-"""The room of one in a wide diagram."""
+"""Horizontal pixels per event in a wide diagram."""
 ALONG = (0.5, 0.65, 0.35, 0.75, 0.25, 0.58, 0.42, 0.82, 0.18, 0.1)
-"""Where on its arrow a name may stand."""
+"""Candidate positions for a message's label, as fractions of its arrow."""
 RED = "#e03131"
 DEATHS = ("crash", "crash in turn", "crash at a delicate moment", "stopped", "retreat")
 DEATH_LABELS = {
@@ -62,22 +62,28 @@ STYLE = (
     ".paused{fill:#fd7e14;fill-opacity:.25;stroke:#fd7e14;stroke-width:.8}"
 )
 FRAMES = re.compile(r"Traceback .*\n(?: .*\n)*")
-"""What a traceback has before it says what has happened."""
+"""Matches the stack frames of a traceback, leaving the exception message."""
 
 
 def draw(recording: Recording, window: Window | None = None, title: str = "") -> str:
-    """The SVG, well under 200 KB. Messages beyond some hundreds are thinned out, heartbeats first."""
+    """Render a recording as SVG, well under 200 KB. Beyond `MAX_FRAMES`, messages are thinned, heartbeats
+    first.
+    """
     return Drawing(recording, window, title).svg()
 
 
 def client_name(client: int) -> str:
-    """As pictures call it."""
+    """Return the label of a client in diagrams."""
     return "final reader" if client == LAST_READER else f"client {client}"
 
 
 class Drawing:
-    """One diagram. A window that is given is drawn to scale. Without one, and where little happens, it is a
-    close-up: every event gets room. wide: a close-up as wide as all messages need, for a page."""
+    """The layout and rendering of one space-time diagram.
+
+    An explicit `window` is drawn to scale. Without one, a run with few operations is drawn as a close-up,
+    with space for every event. `wide` makes a close-up as wide as its messages need, for the interactive
+    page.
+    """
 
     def __init__(self, recording: Recording, window: Window | None, title: str, wide: bool = False) -> None:
         case = recording.case
@@ -110,9 +116,9 @@ class Drawing:
         self.room = Room(LEFT - 4, self.width - 6)
         self.labels: list[Markup] = []
         self._named: set[tuple[int, int, str]] = set()
-        """What is sent to several at once is named once."""
+        """Broadcasts already labelled, so that each gets only one label."""
 
-    # -- what is shown
+    # -- selection
 
     def _turning_points(self) -> list[int]:
         recording = self.recording
@@ -142,22 +148,22 @@ class Drawing:
         }
 
     def lost(self, frame: Frame) -> bool:
-        """Whether the network lost it, or the process that it was for is gone."""
+        """Return True if the network dropped `frame`, or its target was down while it was in flight."""
         down = self.down[frame.target]
         return frame.arrival_ns < 0 or any(
             start < frame.arrival_ns and frame.sent_ns < end for start, end in down
         )
 
     def told(self, frame: Frame) -> str:
-        """A frame in one line."""
+        """Describe a frame in one line."""
         took = "lost" if self.lost(frame) else f"takes {(frame.arrival_ns - frame.sent_ns) / 1e6:.1f} ms"
         words = shortened(frame.words, WORDS)
         return f"{words} {frame.source} to {frame.target}, {self.ms(frame.sent_ns):.1f} ms, {took}"
 
-    # -- where things are
+    # -- coordinates
 
     def ms(self, time_ns: int) -> float:
-        """As the case counts."""
+        """Convert virtual time to milliseconds since the workload started."""
         return (time_ns - self.recording.began_ns) / MILLISECOND_NS
 
     def x(self, time_ns: int) -> float:
@@ -169,7 +175,7 @@ class Drawing:
     def _label(
         self, words: str, places: Iterable[tuple[float, float]], colour: str = "", part: str = ""
     ) -> bool:
-        """Put words at the first of these places that is free; False where none is."""
+        """Add a label at the first free position among `places`. Return False if none is free."""
         if place := self.room.take(width_of(words), places):
             self.labels.append(
                 text(*place, words, "mark", "middle", style=colour and f"fill:{colour}", data_part=part)
@@ -180,7 +186,7 @@ class Drawing:
         self._label(words, [(x, y + 23), (x, y - 15), (x, y + 37)], colour)
 
     def _part(self, letter: str, number: int) -> str:
-        """By which a page knows it."""
+        """Return the ID by which the interactive page refers to an element, or "" in a plain diagram."""
         return f"{letter}{number}" if self.wide else ""
 
     def _seen(self, start_ns: int, end_ns: int) -> bool:
@@ -195,7 +201,7 @@ class Drawing:
     # -- parts
 
     def svg(self) -> str:
-        """Words that matter most get their room first."""
+        """Render the diagram. Its most important labels are placed first."""
         above = [*self._reigns(), *self._clients(), *self._marks()]
         below = [*self._header(), *self._axis(), *self._lines(), *self._messages()]
         legend, height = self._legend()
@@ -279,7 +285,7 @@ class Drawing:
                     yield rect(x, y - 8, width, 16, "paused", rx=3, stroke_width=0.8, **colours)
 
     def _span(self, start_ns: int, end_ns: int) -> tuple[float, float]:
-        """Where a stretch of time begins, and how wide it is drawn."""
+        """Return the x coordinate and width of a time interval."""
         return self.x(start_ns), max(2.0, self.x(end_ns) - self.x(start_ns))
 
     def _messages(self) -> Iterable[Markup]:
@@ -398,7 +404,7 @@ class Drawing:
         self._label(words, [*places, (x - half - 4, y + 5)], RED if each.guilty else "", part)
 
     def _legend(self) -> tuple[list[Markup], float]:
-        """Its parts, and where the picture ends."""
+        """Return the legend's elements and the total height of the diagram."""
         signs = [
             (kind, path("M0 0h20m-6-3.5l6 3.5l-6 3.5", class_="m", stroke=colour))
             for kind, colour in self.recording.colours.items()
@@ -422,7 +428,7 @@ FAULTS_WITH_MARKS = frozenset(
     {"crash", "crash-in-turn", "crash-leader", "crash-all", "restart", "pause", "rot"}
     | {"isolate", "isolate-leader", "crash-voters", "restore"}
 )
-"""Faults whose effect is marked where it strikes."""
+"""Faults that need no marker of their own, because their effect is drawn."""
 
 
 def _end(each: Asked, recording: Recording) -> int:
@@ -432,7 +438,7 @@ def _end(each: Asked, recording: Recording) -> int:
 def _spans(
     recording: Recording, begins: tuple[str, ...], ends: tuple[str, ...]
 ) -> dict[int, list[tuple[int, int]]]:
-    """Per node: the stretches from one of some events to one of others."""
+    """Return each node's intervals from an event in `begins` to the next event in `ends`."""
     spans: dict[int, list[tuple[int, int]]] = {node: [] for node in range(1, recording.case.nodes + 1)}
     since: dict[int, int] = {}
     for time_ns, node, what in recording.events:
@@ -446,7 +452,7 @@ def _spans(
 
 
 def _step(span_ms: float) -> float:
-    """A round number of milliseconds between ticks."""
+    """Return a round interval between axis ticks, in milliseconds."""
     step = 0.1
     for step in (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000, 60_000):
         if span_ms / step <= 14:

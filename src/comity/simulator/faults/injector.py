@@ -1,4 +1,4 @@
-"""Faults: planned from a seed as a list that can be cut down, then carried out one by one."""
+"""Fault injection: faults are planned from a seed as a shrinkable list, then applied one by one."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from comity.simulator.sim_profiles import NAME
 
 MILLISECOND_NS = 1_000_000
 FOUNDED = "group1"
-"""A keyspace whose keys are asked for in some worlds, whether it is there or not."""
+"""A keyspace that the "found" fault creates mid-run. Some workloads use its keys before it exists."""
 Key = TypeVar("Key")
 
 KINDS = (
@@ -61,12 +61,13 @@ KINDS = (
     "isolate-leader",
     "freeze-links",
 )
-"""What the swarm draws from. Beside them, for plans: "reshape", "found", "alter", "crash-follower",
-"upgrade", "downgrade", "finalize", "configure"."""
+"""The fault kinds that `plan` draws from. `Nemesis` implements more, for specific scenarios."""
 
 
 def settings_of(stream: SeededRng, kinds: set[str]) -> Settings:
-    """How this seed's world behaves throughout."""
+    """Generate random environment settings. Loss, duplication, reordering and misdirection need to be in
+    `kinds`.
+    """
 
     def some(name: str, value: float) -> float:
         return value if name in kinds else 0.0
@@ -88,7 +89,9 @@ def settings_of(stream: SeededRng, kinds: set[str]) -> Settings:
 
 
 def plan(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Settings, tuple[Fault, ...]]:
-    """A swarm (Groce et al. 2012): a random part of all kinds of fault, at random strength."""
+    """Generate settings and faults by swarm testing (Groce et al. 2012): each seed uses a random subset of
+    kinds.
+    """
     world = ("loss", "duplicate", "reorder", "misdirect")
     chosen = {kind for kind in (*KINDS, *world) if stream.chance(0.4)}
     settings = settings_of(stream, chosen)
@@ -106,7 +109,7 @@ def plan(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Settings, tup
 
 
 def fault_of(stream: SeededRng, kind: str, nodes: int, at_ms: int) -> Fault:
-    """A fault of this kind, wherever and however strong."""
+    """Generate a fault of the given kind with random targets, duration and magnitude."""
     node = 1 + stream.below(nodes)
     chosen: tuple[int, ...] = (node,)
     duration_ms = stream.pick((30, 150, 600, 1500, 3000))
@@ -142,7 +145,10 @@ def fault_of(stream: SeededRng, kind: str, nodes: int, at_ms: int) -> Fault:
 
 
 class Nemesis:
-    """Carries planned faults out, and takes them all back in the end."""
+    """Injects planned faults into a cluster, and heals them all at the end.
+
+    A fault of kind "a-b" is implemented by the method `_a_b`, which may return a function that undoes it.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -151,7 +157,7 @@ class Nemesis:
         self._clock_is_wrong = False
 
     def inject(self, fault: Fault) -> None:
-        """One fault now; its end is scheduled."""
+        """Apply a fault now, and schedule its undoing."""
         action: Callable[[Fault], Callable[[], None] | None] = getattr(
             self, "_" + fault.kind.replace("-", "_")
         )
@@ -172,7 +178,7 @@ class Nemesis:
         return all(node in numbers or node == 0 for node in fault.nodes)
 
     def heal(self) -> None:
-        """Every fault is over; processes that are down start again."""
+        """End all faults, and restart the processes that are down."""
         cluster = self.cluster
         cluster.healed = True
         cluster.suspected.clear()
@@ -220,11 +226,11 @@ class Nemesis:
         return empty_disk(self.cluster, fault)
 
     def _crash_voters(self, fault: Fault) -> Callable[[], None]:
-        """For a while, nodes crash soon after they have voted for another, and are back soon."""
+        """Make nodes crash briefly just after they vote for another node, while the fault lasts."""
         return self._hunt("voter")
 
     def _crash_young_leaders(self, fault: Fault) -> Callable[[], None]:
-        """For a while, leaders crash soon after their election."""
+        """Make leaders crash just after their election, while the fault lasts."""
         return self._hunt("young-leader")
 
     def _hunt(self, prey: str) -> Callable[[], None]:
@@ -277,7 +283,7 @@ class Nemesis:
         return partial(setattr, link, "slow", 1)
 
     def _freeze_links(self, fault: Fault) -> Callable[[], None]:
-        """A partial partition: two nodes cannot speak to each other, everyone else to both."""
+        """Cut both links between two nodes, leaving all others intact (a partial partition)."""
         a, b = fault.nodes
         return self.cluster.network.cut_all([(a, b), (b, a)])
 
@@ -331,7 +337,7 @@ class Nemesis:
         process = self.cluster.processes[fault.nodes[0]]
         if not self.cluster.may_lose(process.number):
             return None
-        # The process is stopped first: rot is found when the log is read.
+        # Corruption is detected only when recovery reads the log, so crash the node first.
         process.crash()
         struck = process.disk.cut() if fault.at_ms % 3 == 0 else process.disk.rot()
         if not struck:
@@ -349,7 +355,7 @@ class Nemesis:
         self.world.after(700 * MILLISECOND_NS, self.restore, node)
 
     def _replace(self, fault: Fault) -> None:
-        """Go to other voters in one order; those who are not members yet are added first."""
+        """Replace the voters in one membership change, first adding those that are not members."""
         leader = self.cluster.leader()
         if leader is None or leader.host is None:
             return
@@ -365,7 +371,7 @@ class Nemesis:
         )
 
     def _alter(self, fault: Fault) -> None:
-        """Have other nodes hold the keyspace under trial, as KEYSPACE ALTER does; the governor moves it."""
+        """Move the keyspace under test to other nodes, as KEYSPACE ALTER does."""
         leader = self.cluster.leader()
         if leader is None or leader.host is None:
             return
@@ -383,11 +389,11 @@ class Nemesis:
         leader.stimulus(leader.life, change, edit, f"the move of {NAME}", holds, _unheard)
 
     def _found(self, fault: Fault) -> None:
-        """Have a keyspace of their own for keys that `default` has."""
+        """Create a keyspace that takes over keys already stored in `default`."""
         self._wish(KeyspaceSpec(name=FOUNDED, shards=1 + fault.amount // 100 % 3))
 
     def _reshape(self, fault: Fault) -> None:
-        """Have the keyspace under trial be in other shards, or replicated by another protocol."""
+        """Reshard the keyspace under test, or change its replication mode."""
         trial = self.cluster.trial
         name = NAME if trial.prefix else definition.DEFAULT
         kinds = trial.kin or (trial.replication,)
@@ -406,8 +412,10 @@ class Nemesis:
         )
 
     def _wish(self, wish: KeyspaceSpec, part: int = 0) -> None:
-        """Have a keyspace be like this, sooner or later. part: rather have one of its shards parted, or two
-        of them joined, where it has any."""
+        """Ask the controller to migrate a keyspace to `spec`.
+
+        A nonzero `part` selects a shard to split or a pair to merge instead, if the keyspace is sharded.
+        """
         leader = self.cluster.leader()
         if leader is None or leader.host is None:
             return
@@ -424,7 +432,9 @@ class Nemesis:
         leader.stimulus(leader.life, host.control.change, edit, name, lambda _: True, _unheard)
 
     def _follower(self, node: int) -> int:
-        """The node, or the next one where it leads: with a leader, who comes back is soon of use again."""
+        """Return `node`, or the next node if `node` is the leader. A follower rejoins quickly after
+        a crash.
+        """
         leader = self.cluster.leader()
         if leader is None or leader.number != node:
             return node
@@ -433,12 +443,14 @@ class Nemesis:
     def _crash_follower(self, fault: Fault) -> Callable[[], None]:
         return self._crash(msgspec.structs.replace(fault, nodes=(self._follower(fault.nodes[0]),)))
 
-    # -- faults of judgement: waiting until a detector is wrong by itself takes seconds of virtual time each
+    # -- forced false suspicions: waiting for a failure detector to err would take seconds of virtual time
 
     def _suspect(self, fault: Fault) -> Callable[[], None]:
+        """Make the controller consider the fault's nodes dead."""
         return _counted(self.cluster.suspected, fault.nodes)
 
     def _banish(self, fault: Fault) -> Callable[[], None]:
+        """Isolate a node, and make the controller consider it dead at once."""
         trust, mend = self._suspect(fault), self._isolate(fault)
 
         def undo() -> None:
@@ -448,9 +460,13 @@ class Nemesis:
         return undo
 
     def _mistrust(self, fault: Fault) -> Callable[[], None]:
+        """Make the controller consider the leader dead although it is reachable."""
         return self._suspect(self._at_leader(fault))
 
     def _mislead(self, fault: Fault) -> Callable[[], None]:
+        """Suspect the leader, and slow the links to it from non-replicas so that it learns of new
+        views late.
+        """
         trust = self._mistrust(fault)
         node = self._at_leader(fault).nodes[0]
         host = self.cluster.processes[node].host
@@ -472,9 +488,11 @@ class Nemesis:
         return undo
 
     def _depose(self, fault: Fault) -> Callable[[], None]:
+        """Isolate the leader, and make the controller consider it dead at once."""
         return self._banish(self._at_leader(fault))
 
     def _unseat(self, fault: Fault) -> Callable[[], None]:
+        """Crash the leader, and make the controller consider it dead at once."""
         fault = self._at_leader(fault)
         process = self.cluster.processes[fault.nodes[0]]
         trust = self._suspect(fault)
@@ -487,14 +505,14 @@ class Nemesis:
         return undo
 
     def _at_leader(self, fault: Fault) -> Fault:
-        """The same fault at the node that leads, if there is one."""
+        """Return `fault` retargeted at the current leader, if there is one."""
         leader = self.cluster.leader()
         return fault if leader is None else msgspec.structs.replace(fault, nodes=(leader.number,))
 
     # -- members
 
     def restore(self, node: int) -> None:
-        """Make a node a voter again, in two steps."""
+        """Add a node back as a learner, and promote it to a voter a little later."""
         member = next(member for member in self.cluster.members if member.node == node)
         self._administer(AddMember(member))
         self.world.after(900 * MILLISECOND_NS, self._administer, PromoteMember(node))
@@ -506,7 +524,7 @@ class Nemesis:
 
 
 def _counted(counts: dict[Key, int], keys: Sequence[Key]) -> Callable[[], None]:
-    """Count a fault for each of these; the answer takes it back, unless all are forgotten by then."""
+    """Increment the count of each key, and return a function that decrements those still present."""
     for key in keys:
         counts[key] = counts.get(key, 0) + 1
 
@@ -520,7 +538,7 @@ def _counted(counts: dict[Key, int], keys: Sequence[Key]) -> Callable[[], None]:
 
 
 def _in_part(catalogue: Catalogue, name: str, wanted: DesiredState, part: int) -> DesiredState:
-    """The keyspace as it is, but for some of its shards; or what is wanted, where it has none."""
+    """Return a desired state that splits one shard or merges two, or `wanted` if that is not possible now."""
     shards = catalogue.placed().get(name)
     if shards is None or shards.partition != HASH or name in catalogue.wishes:
         return wanted
@@ -531,8 +549,8 @@ def _in_part(catalogue: Catalogue, name: str, wanted: DesiredState, part: int) -
 
 
 def _unheard(reply: bytes) -> None:
-    """Nobody waits for the answer."""
+    """Discard the reply to an injected catalogue change."""
 
 
 def _ignore(outcome: Outcome) -> None:
-    """Membership changes may be refused; that is part of the game."""
+    """Discard the outcome of a membership change. Rejections are expected."""

@@ -13,15 +13,15 @@ from comity.simulator.settings import Fault
 from comity.store.engines.memory import MemoryEngine
 
 FIRST_SEED, EVERY_SEEDS = 14, 16
-"""Which seeds have a lost disk."""
+"""The seeds with a lost disk are those equal to `FIRST_SEED` modulo `EVERY_SEEDS`."""
 BEHIND_MS = 700
 LOST_MS = 2000
 
 
 def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
-    """A minority misses writes. After the power failure it is up with the empty node, and the rest is down.
+    """Return faults in which a minority misses writes, then restarts with only the emptied node.
 
-    These nodes would be a majority without the acknowledged writes, if the empty node counted.
+    If the emptied node counted, these nodes would form a majority that lacks acknowledged writes.
     """
     order = stream.shuffled(list(range(1, nodes + 1)))
     behind, (emptied, *late) = order[: nodes // 2], order[nodes // 2 :]
@@ -32,7 +32,7 @@ def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
 
 
 def with_lost_disk(seed: int, faults: tuple[Fault, ...], nodes: int, duration_ms: int) -> tuple[Fault, ...]:
-    """The faults of a seed, with one `episode` added for some seeds."""
+    """Return a seed's faults, with one lost-disk `episode` added for some seeds."""
     room_ms = duration_ms - BEHIND_MS - LOST_MS
     if seed % EVERY_SEEDS != FIRST_SEED or nodes < 3 or room_ms < 1000:
         return faults

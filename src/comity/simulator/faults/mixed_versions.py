@@ -1,7 +1,7 @@
-"""Clusters whose nodes are of two versions: this one, and the one before, which knows one format less.
+"""Rolling upgrades: clusters that mix this release with one that lacks the newest cluster format version.
 
-The earlier one is this code, told to read and write less. What it could not have read must never come to its
-disk.
+The previous release is simulated by this code with a lower format limit. State in a newer format must never
+reach such a node's disk.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ STEPS = ("upgrade", "downgrade", "finalize", "configure")
 
 
 def check_readable(engine: Engine, formats: Formats, node: int) -> None:
-    """Raise `ViolationFound` for a state that a version could not read which reads these formats."""
+    """Raise `ViolationFound` if `engine` holds state that a release limited to `formats` could not read."""
     if formats == READ:
         return
     for key, value in engine.scan(b"", b"\xff" * layout.PREFIX_BYTES):
@@ -49,10 +49,11 @@ def check_readable(engine: Engine, formats: Formats, node: int) -> None:
 def upgraded(
     stream: SeededRng, settings: Settings, faults: tuple[Fault, ...], nodes: int, duration_ms: int
 ) -> tuple[Settings, tuple[Fault, ...]]:
-    """The same world, where all nodes begin with the version before and one after the other gets the newest.
+    """Return the settings and faults with a rolling upgrade from the previous release added.
 
-    Then some go back, or all; they are upgraded again, and the upgrade is finalized. That is also tried too
-    early, and settings are changed all along. No member is removed here: the others would not wait for it.
+    All nodes are upgraded in turn, some are rolled back and upgraded again, and the upgrade is finalized.
+    Finalizing is also attempted too early, and configuration changes run throughout. Member removals are
+    dropped, because finalizing would not wait for a removed node.
     """
     order = stream.shuffled(list(range(1, nodes + 1)))
     back = stream.shuffled(order)[: 1 + stream.below(nodes)]

@@ -1,4 +1,4 @@
-"""The clocks of one simulated machine: monotonic time that drifts, wall time that also jumps."""
+"""The clocks of a simulated machine: a monotonic clock that drifts, and a wall clock that can also jump."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ WALL_PARTS = PARTS * 1_000_000
 
 
 class NodeClock:
-    """Piecewise linear clocks over the world's time.
+    """A machine's clocks, as piecewise linear functions of virtual time.
 
-    monotonic: nanoseconds since an arbitrary point, faster or slower than the world by
-    `drift_ppm`; never goes back. wall: unix milliseconds, with its own drift, and jumps.
+    The monotonic clock counts nanoseconds from an arbitrary origin, and the wall clock Unix milliseconds.
+    Both start out drifting by `drift_ppm`.
     """
 
     __slots__ = ("_anchor_ns", "_monotonic_ns", "_rate", "_wall_anchor_ns", "_wall_ms", "_wall_rate")
@@ -27,26 +27,26 @@ class NodeClock:
         self._wall_rate = PARTS + drift_ppm
 
     def read(self, now_ns: int) -> tuple[int, int]:
-        """(`monotonic`, `wall`) at a time of the world."""
+        """Return (monotonic nanoseconds, Unix milliseconds) at virtual time `now_ns`."""
         return (
             self._monotonic_ns + (now_ns - self._anchor_ns) * self._rate // PARTS,
             self._wall_ms + (now_ns - self._wall_anchor_ns) * self._wall_rate // WALL_PARTS,
         )
 
     def monotonic(self, now_ns: int) -> int:
-        """Monotonic nanoseconds of this machine at a time of the world."""
+        """Return the monotonic clock's reading at virtual time `now_ns`."""
         return self._monotonic_ns + (now_ns - self._anchor_ns) * self._rate // PARTS
 
     def wall(self, now_ns: int) -> int:
-        """Unix milliseconds of this machine at a time of the world."""
+        """Return the wall clock's reading at virtual time `now_ns`."""
         return self._wall_ms + (now_ns - self._wall_anchor_ns) * self._wall_rate // WALL_PARTS
 
     def due(self, monotonic_ns: int) -> int:
-        """The earliest time of the world at which `monotonic` is at or past the given value."""
+        """Return the earliest virtual time at which the monotonic clock has reached `monotonic_ns`."""
         return self._anchor_ns + -((self._monotonic_ns - monotonic_ns) * PARTS // self._rate)
 
     def drift(self, now_ns: int, drift_ppm: int) -> None:
-        """Drift at another rate from now on."""
+        """Change the drift rate of the monotonic clock from now on."""
         self._monotonic_ns = self.monotonic(now_ns)
         self._anchor_ns = now_ns
         self._rate = PARTS + drift_ppm

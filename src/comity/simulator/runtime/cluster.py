@@ -1,4 +1,4 @@
-"""The nodes of a simulation, and what their clients saw."""
+"""A simulated cluster: its node processes and the histories that its clients record."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from comity.simulator.workloads.collections import Elements
 
 
 class Cluster(Environment):
-    """An environment with processes in it."""
+    """A simulation environment together with its node processes and client histories."""
 
     def __init__(self, case: Case, protocols: Protocols | None = None) -> None:
         super().__init__(case, protocols)
@@ -26,19 +26,22 @@ class Cluster(Environment):
         for process in self.processes.values():
             self.network.add(process)
         self.recorder = Recorder()
-        """Of the linearizable clients."""
+        """The history of the linearizable clients."""
         self.transactions = Recorder()
-        """Those on lists, over several keyspaces."""
+        """The history of list-append transactions across keyspaces."""
         self.levels = {(level, ""): Recorder() for level in LEVELS}
-        """By level and keyspace ("" for the default): their logs are independent, so no order spans two."""
+        """Histories by (level, keyspace), with "" for the default keyspace. No order is guaranteed across
+        keyspaces.
+        """
         self.totals: dict[str, list[int]] = {}
-        """Counter -> INCRs acknowledged, and of unknown outcome."""
+        """Counter key -> [acknowledged INCRs, INCRs with an unknown outcome]."""
         self.elements = Elements()
         self._next_process = 0
 
     def leader(self) -> Process | None:
-        """The running process that leads the keyspace under trial, or else the control group, in the highest
-        term."""
+        """Return the running leader with the highest term: of the keyspace under test, else of the metadata
+        group.
+        """
         return (None if self.trial.chartered else self._leader(NAME)) or self._leader("default")
 
     def _leader(self, name: str) -> Process | None:
@@ -57,7 +60,7 @@ class Cluster(Environment):
         return found
 
     def may_lose(self, number: int) -> bool:
-        """Whether this node may fail for good without breaking what is promised."""
+        """Return True if node `number` can fail permanently within the keyspace's fault tolerance."""
         lost = {
             process.number
             for process in self.processes.values()
@@ -68,7 +71,7 @@ class Cluster(Environment):
         return few and not self._removes_members() and self._survives(number, lost)
 
     def _survives(self, number: int, lost: set[int]) -> bool:
-        """Whether those who hold the keyspace under trial could do without this node, and without those."""
+        """Return True if every group under test survives losing node `number`, given all nodes in `lost`."""
         hosts = [process.host for process in self.processes.values() if process.host is not None]
         if not hosts:
             return True
@@ -83,15 +86,15 @@ class Cluster(Environment):
         protocol = newest.protocols[found.replication]
         left = [node for node in found.view.nodes if node not in lost]
         if isinstance(protocol, Protocol) and protocol.views:
-            # Of those who are away the survivors may take leave at any moment: one must be there, and whoever
-            # decides on that must know it.
+            # The controller may drop suspected replicas from the view at any time. So one replica must be
+            # reachable, and the controller must consider it alive.
             governors = [host.keyspaces.governor for host in hosts if host.control.leads]
             known = [node for node in left if all(governor.alive(node) for governor in governors)]
             return any(self._present(node) for node in known)
         return 2 * len(left) > len(found.view.nodes)
 
     def _present(self, number: int) -> bool:
-        """Whether a node runs, and hears and is heard by at least half of the others."""
+        """Return True if a node is running and has working links to at least half of the others."""
         process = self.processes[number]
         links = self.network.links
         joined = [
@@ -107,12 +110,12 @@ class Cluster(Environment):
     # -- clients
 
     def new_process(self) -> int:
-        """A process of the history: one an operation, for clients pipeline."""
+        """Allocate a process ID for a history. Clients pipeline, so most operations get their own."""
         self._next_process += 1
         return self._next_process
 
     def send_bytes(self, process: Process, life: int, connection: int, data: bytes) -> None:
-        """From a client to its node, in order."""
+        """Deliver bytes from a client to its node after a fixed delay, which preserves their order."""
         self.world.after(CLIENT_DELAY_NS, self._arrive, process, life, connection, data)
 
     def _arrive(self, process: Process, life: int, connection: int, data: bytes) -> None:
@@ -120,17 +123,18 @@ class Cluster(Environment):
             process.stimulus(life, process.host.client_input.data, connection, data)
 
     def level(self, level: str, key: str) -> Recorder:
-        """Where what a client of a weaker level does with a key is recorded."""
+        """Return the recorder for operations on `key` at a consistency level below linearizable."""
         name, colon, _ = key.partition(":")
+        # After resharding any two keys may be in different groups, so each key gets its own history.
         if self.reshapes:
             name, colon = key, "it may be in a shard of its own"
         return self.levels.setdefault((level, name if colon else ""), Recorder())
 
     @property
     def reshapes(self) -> bool:
-        """Whether the keyspace under trial gets other shards, or another protocol."""
+        """Whether the case reshards the keyspace under test or changes its replication mode."""
         return any(fault.kind == "reshape" for fault in self.case.faults)
 
     def history(self) -> History:
-        """What the clients saw."""
+        """Return the history of the linearizable clients."""
         return self.recorder.history()

@@ -1,7 +1,7 @@
-"""The processor of a simulated node, where it has a speed: what is to be done there takes time.
+"""A CPU cost model for simulated nodes, used when a case gives them speeds.
 
-Every turn costs a little, and every entry of a log that a replica applies, twice as much where it leads; of
-registers every command that it is given. While the processor is busy no turn begins: a slow node is late.
+Each turn has a small fixed cost, plus a cost per applied log entry (doubled on a leader) or per command of a
+leaderless replica. No turn starts while the CPU is busy.
 """
 
 from __future__ import annotations
@@ -10,24 +10,25 @@ from comity.node.groups.router import KeyRouter
 
 TURN_NS = 10_000
 COMMAND_NS = 2_500_000
-"""At speed 1. That is much: few commands keep a node busy, so that they can be simulated."""
+"""Cost per command at speed 1. Deliberately high, so that a load small enough to simulate saturates
+a node.
+"""
 MOST_COMMANDS = 20
-"""That count in a turn: a replica that catches up is given many at once, which is cheaper."""
+"""Maximum commands charged per turn, because a replica that catches up applies large batches cheaply."""
 
 
 class Processor:
-    """What one node has had to do. speed: 1 for a usual one, 0.5 for one that takes twice as long."""
+    """Tracks one node's CPU time. A `speed` of 0.5 makes all work take twice as long as a speed of 1."""
 
     def __init__(self, speed: float) -> None:
         self.speed = speed
         self.spent_ns = 0
         self.free_ns = 0
-        """Until then it is busy."""
         self._done: dict[int, int] = {}
-        """By group, what is paid for."""
+        """For each group, the applied index or command count charged so far."""
 
     def turned(self, now_ns: int, directory: KeyRouter) -> None:
-        """A turn is over: it has taken so long."""
+        """Charge for the turn that just ended, and mark the CPU busy for that long."""
         count = 0
         for number, served in directory.replicas.items():
             done = served.machine.applied if served.logged else served.commands

@@ -1,4 +1,4 @@
-"""The log disk of one simulated machine: what is durable, what a crash leaves of the rest, and rot."""
+"""The WAL disk of a simulated machine, with torn writes, misdirected writes and bit rot."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ RESERVE_BYTES = 16 << 10
 
 
 class Disk:
-    """Segment files of one node.
+    """The WAL segment files of one node.
 
-    A write is `begin`, then either `complete` (it is durable) or a `crash` in between, which
-    leaves nothing of it, all of it, a prefix cut at any byte, a mixture of written and unwritten
-    sectors, or, misdirected, writes it over something else. Durable bytes only change by `rot` or
-    a misdirected write; `damaged` names the files where that happened, which a node must refuse.
+    A write starts with `begin` and becomes durable with `complete`. A `crash` in between leaves nothing,
+    everything, a prefix or a random subset of its sectors, or writes it to the wrong place. Durable bytes
+    change only through `rot`, `cut` or a misdirected write. `damaged` names the affected files, which
+    recovery must reject.
     """
 
     def __init__(self, stream: SeededRng) -> None:
@@ -23,29 +23,29 @@ class Disk:
         self.pending: JournalWrite | None = None
         self.full = False
         self.reserve_bytes = RESERVE_BYTES
-        """What still fits when it is full."""
+        """Space left in the ballast file, which a full disk can still use."""
         self.slow = 1
         self.damaged: set[str] = set()
         self.written = 0
-        """The sequence of the last write that was durable."""
+        """Sequence number of the last durable write."""
         self._durable: dict[str, int] = {}
         self._removed: list[tuple[str, bytearray]] = []
         self._stream = stream
 
     def fits(self, write: JournalWrite) -> bool:
-        """Whether there is room for a write; where the disk is full, it is taken from the reserve."""
+        """Return True if there is space for `write`. On a full disk, take that space from the reserve."""
         if self.full and len(write.data) > self.reserve_bytes:
             return False
         self.reserve_bytes -= len(write.data) if self.full else 0
         return True
 
     def begin(self, write: JournalWrite) -> None:
-        """Start a write; one at a time."""
+        """Start a write. Only one may be in progress."""
         assert self.pending is None, "a journal write was issued while another was outstanding"
         self.pending = write
 
     def complete(self) -> JournalWrite:
-        """The write that was begun is durable now."""
+        """Make the write in progress durable, and return it."""
         write = self.pending
         assert write is not None
         self.pending = None
@@ -62,7 +62,7 @@ class Disk:
         return write
 
     def crash(self, misdirect: bool = False, torn: bool = True) -> str:
-        """Settle what is left after a crash. Returns a word for what became of the un-synced write."""
+        """Apply a crash to the unsynced write and deletions, and return a label for the write's fate."""
         self._forget_removals()
         write = self.pending
         self.pending = None
@@ -92,17 +92,17 @@ class Disk:
         return "holes"
 
     def segments(self) -> list[tuple[str, bytes]]:
-        """Every file, by name."""
+        """Return (name, contents) of every file, sorted by name."""
         return [(name, bytes(self.files[name])) for name in sorted(self.files)]
 
     def truncate(self, name: str, valid_bytes: int) -> None:
-        """Cut a torn tail, durably."""
+        """Durably truncate a file to `valid_bytes`."""
         del self.files[name][valid_bytes:]
 
     def rot(self) -> bool:
-        """Flip one durable bit somewhere. False when there is nothing to rot.
+        """Flip one random bit of synced data. Return False if there is none.
 
-        What a crash left of a write that nobody was told of may be cut or kept; it is no loss.
+        Remains of unacknowledged writes are spared, because recovery may legitimately discard them.
         """
         names = [name for name in sorted(self.files) if self._durable.get(name)]
         if not names:
@@ -114,7 +114,7 @@ class Disk:
         return True
 
     def cut(self) -> bool:
-        """Take the end of the last file away, and with it something durable. False where there is nothing."""
+        """Truncate the last file within its synced data. Return False if it has none."""
         name = max(self.files, default="")
         if not self._durable.get(name):
             return False
@@ -124,7 +124,7 @@ class Disk:
         return True
 
     def wipe(self) -> None:
-        """A new, empty disk."""
+        """Erase the disk."""
         self.written = 0
         self.files.clear()
         self.pending = None
@@ -136,8 +136,8 @@ class Disk:
         self.files.setdefault(name, bytearray()).extend(data)
 
     def _forget_removals(self) -> None:
-        # A removal is durable only with the next directory sync; files come back newest first,
-        # as a file system that keeps its own operations in order brings them back.
+        # A deletion is durable only after the next directory sync. The latest ones are undone first, as on a
+        # file system that orders its metadata operations.
         if self._removed:
             back = self._stream.below(len(self._removed) + 1)
             for name, data in self._removed[len(self._removed) - back :]:

@@ -1,4 +1,6 @@
-"""What surrounds the nodes of a simulation: time, the network, clients, and the faults of their world."""
+"""The environment shared by a simulation's nodes: virtual time, network, client connections and
+fault state.
+"""
 
 from __future__ import annotations
 
@@ -25,28 +27,28 @@ from comity.store.limits import ReplicatedLimits, StoreLimits
 
 CLIENT_DELAY_NS = 40_000
 Protocols = dict[str, Protocol | KeyedProtocol]
-"""By name."""
+"""Replication protocols by name."""
 
 
 class Connected(Interface):
-    """A client at the other end of a node's connection."""
+    """The client end of a simulated connection."""
 
     node: int
     connection: int
 
     def received(self, connection: int, data: bytes) -> None:
-        """The node sends bytes."""
+        """Handle bytes sent by the node."""
 
     def disconnected(self) -> None:
-        """The node closed the connection, or is gone."""
+        """Handle the node closing the connection or crashing."""
 
 
 NODE_ENTRIES = 4
-"""Of a large value: a few elements have it lie in several rows."""
+"""Entries per storage record of a collection. Small, so that a few elements already span several records."""
 
 
 class Environment(ABC):
-    """All that the processes of one simulation share."""
+    """The state and services shared by all processes of one simulation."""
 
     def __init__(self, case: Case, protocols: Protocols | None) -> None:
         self.case = case
@@ -59,41 +61,41 @@ class Environment(ABC):
         self.members = tuple(
             Member(node, f"node{node}:1", f"node{node}:2") for node in range(1, case.nodes + 1)
         )
-        """The first membership."""
+        """The initial cluster membership."""
         self.honest = [member.node for member in self.members if member.node not in case.liars]
-        """Stock clients ask no others."""
+        """The non-Byzantine nodes, the only ones that ordinary clients connect to."""
         self.world = EventLoop()
         self.oracle = Oracle()
         self.way = Way(self.world, case.seed)
-        """To the engine, where a keyspace is in one."""
+        """The link to the simulated external backend, for keyspaces stored there."""
         self.network = Network(self.world, case.settings, case.seed)
         self.network.sample = _survives_coding
         self.events: list[tuple[int, int, str]] = []
-        """(time_ns, node, what), for the diagram and the report."""
+        """(time_ns, node, description) of lifecycle events and faults, for diagrams and reports."""
         self.boots = 0
         self.healed = False
-        """Whether all faults are over."""
+        """Whether the fault phase is over."""
         self.suspected: dict[int, int] = {}
-        """Node -> how many faults have the control group hold it dead."""
+        """Node -> number of active faults that make the controller consider it dead."""
         self.formats: dict[int, Formats] = {}
-        """Which each node reads, as it tells the others when it dials."""
+        """The cluster format versions that each node supports, as announced in its handshake."""
         self.prey: dict[str, int] = {}
-        """At which delicate moments processes crash -> how many faults ask for it."""
+        """Trigger for targeted crashes ("voter" or "young-leader") -> number of active faults that use it."""
         self.codecs: dict[int, Codec] = {}
-        """Of the groups under trial, by their numbers."""
+        """Message codecs of the groups under test, by group number."""
         self.watchers: list[Callable[[int, Replica], None]] = []
-        """Are told of each replica of these groups that a node starts."""
+        """Callbacks invoked whenever a node starts a replica of a group under test."""
         self.move_failure = ""
-        """Why the control group last restarted or abandoned a move of keys, such as a keyspace's creation."""
+        """Why the controller last restarted or abandoned a migration, such as a keyspace's creation."""
         self._connections: dict[int, Connected] = {}
         self._next_connection = 0
 
     @abstractmethod
     def may_lose(self, number: int) -> bool:
-        """Whether this node may fail for good without breaking what is promised."""
+        """Return True if node `number` can fail permanently within the keyspace's fault tolerance."""
 
     def event(self, node: int, what: str) -> None:
-        """Note what happens to a node."""
+        """Record an event on `node` at the current time."""
         self.events.append((self.world.now_ns, node, what))
 
     def note(self, event: str, **fields: object) -> None:
@@ -102,7 +104,8 @@ class Environment(ABC):
             self.move_failure = str(fields["reason"])
 
     def watch(self, node: int, group: Replica) -> None:
-        """A node has started a replica."""
+        """Attach the oracle and the watchers to a replica that `node` has just started."""
+        # A keyspace that may lose acknowledged writes can legitimately apply different entries at one index.
         if isinstance(group, LogReplica) and not (self.trial.loses and group.number != 0):
             self.oracle.watch(node, group)
         tried = not self.trial.prefix or self.trial.transactions or group.name.partition(":")[0] == NAME
@@ -112,7 +115,7 @@ class Environment(ABC):
                 watcher(node, group)
 
     def persuade(self, host: Host) -> None:
-        """Have a host's governor hold the suspected nodes dead."""
+        """Patch a node's controller so that it considers the nodes in `suspected` dead."""
         governor = host.keyspaces.governor
         alive = governor.alive
         governor.alive = lambda node: node not in self.suspected and alive(node)  # type: ignore[method-assign]
@@ -120,30 +123,30 @@ class Environment(ABC):
     # -- clients
 
     def new_connection(self, client: Connected | None) -> int:
-        """Give the connection of a client its number. Without a client, answers go nowhere."""
+        """Allocate a connection ID. If `client` is None, replies on the connection are discarded."""
         self._next_connection += 1
         if client is not None:
             self._connections[self._next_connection] = client
         return self._next_connection
 
     def replied(self, connection: int, data: bytes) -> None:
-        """A node answers a client."""
+        """Deliver a node's reply to its client after the client latency."""
         client = self._connections.get(connection)
         if client is not None:
             self.world.after(CLIENT_DELAY_NS, client.received, connection, data)
 
     def closed(self, connection: int) -> None:
-        """A node closed a connection."""
+        """Close a connection from the node's side. The client notices after any replies in flight."""
         client = self._connections.pop(connection, None)
         if client is not None:
             self.world.after(2 * CLIENT_DELAY_NS, _lost, client, connection)
 
     def forget(self, connection: int) -> None:
-        """A client gave a connection up."""
+        """Drop a connection that its client has closed."""
         self._connections.pop(connection, None)
 
     def process_died(self, node: int) -> None:
-        """The peers and the clients of a node notice that its process is gone."""
+        """Close the peer and client connections of a crashed node."""
         self.network.process_died(node)
         for connection, client in list(self._connections.items()):
             if client.node == node and client.connection == connection:

@@ -1,4 +1,4 @@
-"""Virtual time: one queue of events, one thread, one running hash of everything that happened."""
+"""A single-threaded event loop in virtual time, with a running hash of everything that happens."""
 
 from __future__ import annotations
 
@@ -15,9 +15,8 @@ _EVENT = struct.Struct("<QQ")
 class EventLoop:
     """The event queue of one simulation.
 
-    Events run in order of (time, order of scheduling), so two runs of one case are the same run.
-    The trace hash covers every event's time and number, and whatever handlers add with `trace`
-    (frames, client bytes, journal bytes).
+    Events run in order of time, with ties in order of scheduling, which makes runs deterministic. The trace
+    hash covers each event's time and sequence number, and the data that handlers add with `trace`.
     """
 
     __slots__ = ("_hash", "_queue", "_sequence", "_unhashed", "events", "now_ns")
@@ -31,17 +30,17 @@ class EventLoop:
         self._unhashed = bytearray()
 
     def at(self, time_ns: int, action: Callable[..., None], *arguments: Any) -> None:
-        """Call `action(*arguments)` at that time, or now if it has passed."""
+        """Schedule `action(*arguments)` for `time_ns`, or for now if that is in the past."""
         self._sequence += 1
         heappush(self._queue, (max(time_ns, self.now_ns), self._sequence, action, arguments))
 
     def after(self, delay_ns: int, action: Callable[..., None], *arguments: Any) -> None:
-        """Call `action(*arguments)` that much later."""
+        """Schedule `action(*arguments)` for `delay_ns` from now."""
         self._sequence += 1
         heappush(self._queue, (self.now_ns + delay_ns, self._sequence, action, arguments))
 
     def run_until(self, time_ns: int) -> None:
-        """Run every event up to that time, then let the clock stand there."""
+        """Run all events up to and including `time_ns`, and advance the clock to it."""
         queue = self._queue
         pop = heappop
         trace = self._unhashed
@@ -61,7 +60,7 @@ class EventLoop:
         self._unhashed += data
 
     def trace_hash(self) -> str:
-        """The hash so far, 32 hexadecimal digits."""
+        """Return the hash of the run so far, as 32 hexadecimal digits."""
         self._hash.update(self._unhashed)
         self._unhashed.clear()
         return self._hash.hexdigest()

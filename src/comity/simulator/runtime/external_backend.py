@@ -1,4 +1,6 @@
-"""Another engine, in memory; and the way to it, on which everything goes wrong that its contract allows."""
+"""An in-memory external backend, and a link to it that injects every fault that the backend
+contract allows.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +24,15 @@ from comity.simulator.runtime.event_loop import EventLoop
 
 MILLISECOND_NS = 1_000_000
 WAYS = ("refused", "lost", "unanswered", "late", "slow", "down")
-"""A call is turned away; never arrives; is done and its answer lost; is done long after it was given up;
-takes long on either way; finds the engine gone for a while."""
+"""How a call can fail: it is refused, never arrives, executes but loses its response, executes long after it
+timed out, is slow in one direction, or finds the backend down for a while.
+"""
 
 
 class SimulatedEngine:
-    """The contract, in as few words as can be. Its calls and answers are short, so that limits matter."""
+    """A minimal implementation of the backend contract, with tiny limits so that batching and paging are
+    exercised.
+    """
 
     abilities = Abilities(True, True, 6, watch=False, expiry=False, key_bytes=200, value_bytes=1 << 16)
     answer_rows = 2
@@ -38,11 +43,11 @@ class SimulatedEngine:
         self.version = 0
 
     def inspect(self) -> Findings:
-        """It has no configuration."""
+        """Report an empty configuration."""
         return Findings("a simulated engine", {}, False, "nothing", [])
 
     def fence(self, space: Space) -> None:
-        """Never lower."""
+        """Raise the fencing epoch of `space`. It never decreases."""
         self.fences[space.name] = max(space.epoch, self.fences.get(space.name, 0))
 
     def _rows(self, space: Space) -> dict[bytes, Row]:
@@ -50,17 +55,17 @@ class SimulatedEngine:
         return self.rows.setdefault(space.name, {})
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
-        """The first ones."""
+        """Return the rows for the first `answer_rows` of the requested keys."""
         held = self._rows(space)
         return [held.get(place) or Row(place, None, ABSENT) for place in places[: self.answer_rows]]
 
     def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
-        """The first ones."""
+        """Return the first rows in [start, end), at most `answer_rows` of them."""
         found = sorted(row for row in self._rows(space).values() if start <= row.place < end)
         return found[: min(most, self.answer_rows)]
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
-        """Each by its own version."""
+        """Write each row whose expected version matches, and return which were written."""
         assert len({row.place for row in rows}) == len(rows) <= self.abilities.keys_at_once
         held = self._rows(space)
         self.version += 1
@@ -75,20 +80,20 @@ class SimulatedEngine:
         return written
 
     def changes(self, space: Space) -> list[bytes] | None:
-        """It cannot tell."""
+        """Return None, because this backend does not support watches."""
         return None
 
     def erase(self, name: str) -> bool:
-        """All at once."""
+        """Delete all rows of a space in one step."""
         self.rows.pop(name, None)
         return True
 
     def close(self) -> None:
-        """It has nothing open."""
+        """Do nothing, as there is no connection to close."""
 
 
 def carry_out(engine: Engine, errand: EngineCall) -> tuple[Callable[[Any], None], Any]:
-    """Who is to be told, and what."""
+    """Run a call on the backend, and return the callback to invoke and its argument."""
     try:
         return errand.done, errand.call(engine)
     except EngineError as error:
@@ -96,7 +101,7 @@ def carry_out(engine: Engine, errand: EngineCall) -> tuple[Callable[[Any], None]
 
 
 class Way:
-    """From all nodes to the engine. Each seed has some of the `WAYS`, more or less often."""
+    """The link from all nodes to the backend. The seed chooses its fault modes and their probability."""
 
     def __init__(self, world: EventLoop, seed: int) -> None:
         self.world, self.engine = world, SimulatedEngine()
@@ -106,7 +111,9 @@ class Way:
         self._down_ns = 0
 
     def send(self, errand: EngineCall, tell: Callable[..., None], *, faulty: bool) -> None:
-        """A call leaves a node; `tell` gives that a stimulus."""
+        """Send a call to the backend, and pass its callback and result to `deliver`. Inject faults if
+        `faulty`.
+        """
         stream, world = self.stream, self.world
         way = stream.pick(self.ways) if faulty and stream.chance(self.often) else ""
         there_ns, back_ns = (stream.between(100_000, 3 * MILLISECOND_NS) for _ in range(2))

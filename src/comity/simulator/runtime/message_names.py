@@ -1,4 +1,4 @@
-"""What the replicas under trial say, in frames and in their status, in the words of their protocol."""
+"""Decoding of frames and replica status into readable names and fields, for diagrams and schedules."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ OF_HOSTS: dict[int, Any] = {
     messages.KIND_RELAY: messages.Relay,
     messages.KIND_RELAYED: messages.Relayed,
 }
-"""What hosts say about the commands of a group, by the kind of its envelope."""
+"""Node-level messages that carry a group's commands, by envelope kind."""
 ITEMS = 12
 LETTERS = 60
 DEPTH = 6
 
 
 def opened(codecs: Mapping[int, Codec], envelopes: Sequence[Envelope]) -> list[Any]:
-    """The messages of these groups; one that cannot be read stays bytes."""
+    """Decode the messages for the groups in `codecs`. An undecodable message is returned as bytes."""
     found = []
     for group, kind, body in envelopes:
         try:
@@ -39,7 +39,7 @@ def opened(codecs: Mapping[int, Codec], envelopes: Sequence[Envelope]) -> list[A
 
 
 def status_of(core: Any) -> Mapping[str, Any]:
-    """Without a trace in the run: Paxos would keep the round trip that it works out for this."""
+    """Return a core's status without affecting the run. Paxos would otherwise cache an RTT estimate."""
     if type(core) is not PaxosCore:
         return dict(core.status())
     pace = core.common.pace
@@ -49,14 +49,14 @@ def status_of(core: Any) -> Mapping[str, Any]:
 
 
 def names_of(message: Any) -> list[str]:
-    """Its name, and then those of what it has lists of: some protocols send all of a turn as one message."""
+    """Return a message's type name, followed by the type names of any messages batched inside it."""
     lists = [value for value in _fields(message).values() if isinstance(value, list)]
     inner = [item for items in lists for item in items if isinstance(item, msgspec.Struct)]
     return list(dict.fromkeys(type(each).__name__ for each in (message, *inner)))
 
 
 def plain(value: Any, depth: int = DEPTH) -> Any:
-    """A message or a status as JSON for people: fields by name, and what is long cut short."""
+    """Convert a message or status to JSON-compatible data for display, truncating long values."""
     if value is None or (isinstance(value, int) and abs(value) < 1 << 53):  # A browser rounds larger ones.
         return value
     if depth and (fields := _fields(value)):
@@ -70,7 +70,7 @@ def plain(value: Any, depth: int = DEPTH) -> Any:
 
 
 def shortened(words: str, most: int) -> str:
-    """At most so many letters."""
+    """Truncate `text` to `limit` characters, ending in an ellipsis if it was cut."""
     return words if len(words) <= most else words[: most - 1] + "…"
 
 

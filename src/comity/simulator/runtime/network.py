@@ -1,4 +1,4 @@
-"""The network between simulated nodes: links that delay, lose, repeat, reorder, break and come back."""
+"""The simulated network: links that delay, drop, duplicate and reorder frames, and can be partitioned."""
 
 from __future__ import annotations
 
@@ -16,51 +16,53 @@ MICROSECOND_NS = 1_000
 MILLISECOND_NS = 1_000_000
 
 LINK_TIMEOUT_NS = 2_000 * MILLISECOND_NS
-"""How long the real shell's link stays up when nothing gets through."""
+"""How long a connection stays up when no traffic gets through, as in the real server."""
 
 REDIAL_NS = 30 * MILLISECOND_NS
-"""Least time between two attempts to connect."""
+"""Minimum interval between connection attempts."""
 
 REORDER_NS = 20 * MILLISECOND_NS
-"""Most that a reordered frame is late."""
+"""Maximum extra delay of a reordered frame."""
 
 LOST = -1
-"""The arrival time of a frame that never arrives, for `Network.on_frame`."""
+"""The arrival time passed to `Network.on_frame` for a dropped frame."""
 
 
 class Machine(Protocol):
-    """A node as the network sees it."""
+    """The interface through which the network notifies a node."""
 
     number: int
     life: int
-    """Counts its starts and crashes."""
+    """Counts the node's starts and crashes. Events addressed to an earlier value are dropped."""
     listening: bool
 
     @property
     def directory(self) -> str:
-        """The name of its data directory; "" in cases where no disk is emptied."""
+        """The name of the node's data directory; "" in cases without a lost disk."""
 
     def frame_arrived(self, life: int, source: int, envelopes: Sequence[Envelope]) -> None:
-        """A frame of a peer arrives."""
+        """Handle a frame from a peer."""
 
     def link_made(self, life: int, peer: int) -> None:
-        """Frames can leave to a peer."""
+        """Handle the outgoing connection to `peer` being established."""
 
     def link_lost(self, life: int, peer: int, refused: bool) -> None:
-        """No frame can leave to a peer."""
+        """Handle the loss of the outgoing connection to `peer`."""
 
     def introduced(self, life: int, peer: int, incarnation: int, directory: str = "") -> None:
-        """A peer has dialled and said hello."""
+        """Handle the handshake of an incoming connection from `peer`."""
 
     def objection(self, peer: int, incarnation: int, directory: str) -> str:
-        """Why it refuses the link of a peer with that data directory; "" if it accepts the link."""
+        """Return why the node rejects a connection from `peer` with that data directory, or "" to
+        accept it.
+        """
 
     def link_refused(self, peer: int, reason: str) -> None:
-        """A peer has refused its link."""
+        """Handle `peer` rejecting this node's connection."""
 
 
 class Link:
-    """One direction between two nodes, with the connection that carries its frames."""
+    """A one-way link between two nodes, and the state of the connection over it."""
 
     __slots__ = (
         "cuts",
@@ -91,10 +93,10 @@ class Link:
 
 
 class Network:
-    """Every link of one simulation.
+    """All links between the nodes of one simulation.
 
-    A link that is cut loses everything that enters it. Connections notice only after a while, as
-    TCP does; a peer whose process is gone refuses at once, if the refusal can get through.
+    A cut link drops every frame, and its connection times out only later, as with TCP. A crashed peer is
+    noticed at once if its reset can get through.
     """
 
     def __init__(self, world: EventLoop, settings: Settings, seed: int) -> None:
@@ -115,7 +117,7 @@ class Network:
         self._jitter_ns = settings.jitter_us * MICROSECOND_NS
 
     def add(self, process: Machine) -> None:
-        """A machine joins the network."""
+        """Add a node, with links to and from every existing node."""
         number = process.number
         for other in self.processes:
             for pair in ((number, other), (other, number)):
@@ -131,7 +133,7 @@ class Network:
         return base + stream.below(base // 2 + 1)
 
     def follow(self, timing: Timing) -> None:
-        """From now on luck is written down, or is what was written."""
+        """Record or replay timing choices with `timing` from now on."""
         self.timing = timing
         if timing.steady:
             self.loss = self.duplicate = self.reorder = 0.0
@@ -147,7 +149,7 @@ class Network:
     # -- frames
 
     def send(self, source: int, target: int, envelopes: list[Envelope]) -> None:
-        """One frame, on its way or lost."""
+        """Send a frame, which may be dropped, delayed, reordered or duplicated."""
         link = self.links.get((source, target))
         self.sent += 1
         if link is None or not link.up:
@@ -196,7 +198,7 @@ class Network:
     # -- connections
 
     def want(self, source: int, targets: Sequence[int]) -> None:
-        """The process at `source` keeps links with exactly these."""
+        """Make `source` connect to the nodes in `targets`, and disconnect from all others."""
         for (origin, target), link in self.links.items():
             if origin != source:
                 continue
@@ -209,7 +211,7 @@ class Network:
                 self._drop(link)
 
     def process_died(self, number: int) -> None:
-        """Its kernel closes every connection."""
+        """Close a crashed node's connections, as its kernel would."""
         for (source, target), link in self.links.items():
             if source == number:
                 link.wanted = False
@@ -264,7 +266,7 @@ class Network:
     # -- faults
 
     def cut(self, source: int, target: int) -> None:
-        """Nothing gets from source to target until as many `mend` calls were made."""
+        """Cut the link from `source` to `target`. Cuts nest: each needs its own `mend`."""
         link = self.links[source, target]
         link.cuts += 1
         for broken in (link, self.links[target, source]):
@@ -279,7 +281,7 @@ class Network:
                 )
 
     def mend(self, source: int, target: int) -> None:
-        """Take back one `cut`."""
+        """Undo one `cut` of a link."""
         link = self.links[source, target]
         link.cuts = max(0, link.cuts - 1)
 
@@ -293,12 +295,12 @@ class Network:
         self._redial(link, REDIAL_NS)
 
     def part(self, side: Sequence[int]) -> Callable[[], None]:
-        """Cut every link between some nodes and the others; the answer mends them."""
+        """Partition the nodes in `side` from the rest. Return a function that undoes it."""
         others = [node for node in self.processes if node not in side]
         return self.cut_all([pair for a in side for b in others for pair in ((a, b), (b, a))])
 
     def cut_all(self, pairs: Sequence[tuple[int, int]]) -> Callable[[], None]:
-        """Cut these links; the answer mends them."""
+        """Cut the given (source, target) links. Return a function that undoes it."""
         for pair in pairs:
             self.cut(*pair)
 
@@ -309,7 +311,7 @@ class Network:
         return mend
 
     def heal(self) -> None:
-        """End every fault of the network."""
+        """End all network faults."""
         self.loss = self.duplicate = self.reorder = 0.0
         for link in self.links.values():
             link.cuts = 0

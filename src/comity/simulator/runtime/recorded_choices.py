@@ -1,7 +1,7 @@
-"""The luck of a run, written down and played again: how long each thing took, and which frames were lost.
+"""Recording and replay of a run's random timing: how long each action took, and which frames were lost.
 
-Luck that is drawn from a stream goes to others as soon as one frame less is sent. A `Delay` is tied to the
-time instead, and says when its wait ends. So what is left of a case keeps its order when the rest is removed.
+Values from a random generator shift to other events as soon as one frame fewer is sent. A `Delay` is tied to
+virtual time instead, so the events that remain in a shrunk case keep their order.
 """
 
 from __future__ import annotations
@@ -16,12 +16,14 @@ from comity.simulator.settings import Case, Delay, DelayKind
 
 MILLISECOND_NS = 1_000_000
 EARLY_NS = 20 * MILLISECOND_NS
-"""A noted delay also holds for what begins so much earlier, as it does once the delays before it are gone."""
+"""A recorded delay also covers actions that start this much earlier, as they do once earlier delays are
+removed.
+"""
 NOTED_AFTER_MS = 3_000
-"""How far into the recovery delays are noted."""
+"""How far into the recovery phase delays are recorded."""
 
 Line = tuple[str, int, int]
-"""What waits, at which node, and for which peer."""
+"""A sequence of actions that delays apply to: (kind, node, peer)."""
 
 
 def _line(kind: DelayKind, node: int, peer: int) -> Line:
@@ -33,18 +35,18 @@ def _name(delay: Delay) -> str:
 
 
 class Timing:
-    """The delays of a case, from the moment at which its times begin. notes: whether to write luck down."""
+    """Applies a case's explicit delays and, if `recording`, records the run's timing as delays."""
 
     def __init__(self, world: EventLoop, case: Case, codecs: Mapping[int, Codec], notes: bool) -> None:
         self.world, self.codecs, self.notes = world, codecs, notes
         self.steady = case.settings.steady
         self.began_ns = world.now_ns
         self.noted: list[Delay] = []
-        """With these a steady world does what this one did."""
+        """The delays that reproduce this run's timing in a case with `Settings.steady`."""
         self.struck: dict[Delay, list[str]] = {}
-        """The delays of the case that met anything, with the names of the messages they met."""
+        """The case's delays that affected anything, each with the names of the messages that it affected."""
         self.met = dict.fromkeys(map(_name, case.delays), 0)
-        """How many frames, or other waits, the delays have met, by their kind and message."""
+        """Number of frames or other actions affected, by delay kind and message name."""
         self._last_ms = case.duration_ms + NOTED_AFTER_MS
         self._coming: dict[Line, list[Delay]] = {}
         self._open: dict[Line, list[Delay]] = {}
@@ -55,11 +57,13 @@ class Timing:
                 self._coming.setdefault(_line(delay.kind, delay.node, peer), []).append(delay)
 
     def until_ns(self, delay: Delay) -> int:
-        """When it ends, in the time of the world."""
+        """Return the virtual time at which `delay` ends."""
         return self.began_ns + round(delay.until_ms * MILLISECOND_NS)
 
     def find(self, kind: DelayKind, node: int, peer: int, envelopes: Sequence[Envelope] = ()) -> Delay | None:
-        """The delay of what begins now. Of several things at one instant each gets the next one."""
+        """Return the delay for an action that starts now, if any. Simultaneous actions get
+        successive delays.
+        """
         line, now_ms = _line(kind, node, peer), self._ms(self.world.now_ns)
         coming = self._coming.get(line)
         if coming is None:
@@ -84,7 +88,7 @@ class Timing:
         return delay
 
     def takes(self, kind: DelayKind, node: int, peer: int, least_ns: int, drawn_ns: int) -> int:
-        """How long something takes that begins now, and is no frame."""
+        """Return and record the duration of an action, other than a frame, that starts now."""
         now_ns, delay = self.world.now_ns, self.find(kind, node, peer)
         takes_ns = least_ns if self.steady else drawn_ns
         if delay is not None and self.until_ns(delay) > now_ns:
@@ -93,13 +97,14 @@ class Timing:
         return takes_ns
 
     def note(self, kind: DelayKind, node: int, peer: int, until_ns: int) -> None:
-        """What begins now ends then."""
+        """Record that an action starting now ends at `until_ns`."""
         now_ns, line = self.world.now_ns, _line(kind, node, peer)
         if not self.notes or self.steady or self._ms(now_ns) > self._last_ms:
             return
         from_ns, to_ns = self._spans.get(line, (0, self.began_ns - 1))
         if kind == "turn":
-            from_ns, to_ns = now_ns, max(now_ns, until_ns - 1)  # Whatever comes until then is in that turn.
+            # Every input until then is handled by the same turn.
+            from_ns, to_ns = now_ns, max(now_ns, until_ns - 1)
         elif kind == "duplicate":
             from_ns, to_ns = self._spans["delay", node, peer]
         elif to_ns != now_ns:

@@ -45,21 +45,21 @@ BETWEEN_ZONES_MS = 1.54
 
 
 class TopologyError(ValueError):
-    """A topology that cannot be: says what is wrong and what would do."""
+    """An invalid topology. The message says how to fix it."""
 
 
 class Topology(msgspec.Struct, frozen=True, kw_only=True):
-    """Regions and the nodes in them."""
+    """The regions of a cluster's nodes, and the latencies between them."""
 
     name: str
     nodes: tuple[str, ...]
-    """The region of node 1, of node 2, and so on."""
+    """The region of each node, in order of node ID."""
     inside_us: int
     """One-way delay between two nodes of a region."""
     between_us: dict[str, dict[str, int]] = {}
-    """From region to region, the same one way."""
+    """One-way delays by source and target region."""
     source: str = ""
-    """Where the figures come from."""
+    """The provenance of the latency figures."""
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.nodes) <= 15:
@@ -76,24 +76,23 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def regions(self) -> tuple[str, ...]:
-        """Every region with a node, in order of its first one."""
+        """The regions that have a node, in order of their first node."""
         return tuple(dict.fromkeys(self.nodes))
 
     def nodes_in(self, region: str) -> tuple[int, ...]:
-        """The numbers of its nodes."""
+        """Return the IDs of the nodes in `region`."""
         return tuple(number for number, where in enumerate(self.nodes, 1) if where == region)
 
     def one_way_us(self, source: int, target: int) -> int:
-        """Delay of a message between two nodes."""
+        """Return the one-way delay from node `source` to node `target`."""
         here, there = self.nodes[source - 1], self.nodes[target - 1]
         return self.inside_us if here == there else self.between_us[here][there]
 
     def round_trip_us(self, source: int, target: int) -> int:
-        """There and back."""
         return self.one_way_us(source, target) + self.one_way_us(target, source)
 
     def to_majority_us(self, node: int) -> int:
-        """Round trip from a node to the nearest others that make a majority with it."""
+        """Return the round-trip time from `node` to its nearest majority, counting itself."""
         others = sorted(
             self.round_trip_us(node, other) for other in range(1, len(self.nodes) + 1) if other != node
         )
@@ -101,18 +100,21 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True):
         return others[needed - 1] if needed else 0
 
     def longest_us(self) -> int:
-        """The longest round trip between two nodes."""
+        """Return the longest round-trip time between any two nodes."""
         numbers = range(1, len(self.nodes) + 1)
         return max((self.round_trip_us(a, b) for a in numbers for b in numbers if a != b), default=0)
 
     def latencies_us(self) -> tuple[tuple[int, ...], ...]:
-        """One-way delays of all links, by number of source and target."""
+        """Return the matrix of one-way delays, indexed by source and target."""
         numbers = range(1, len(self.nodes) + 1)
         return tuple(tuple(self.one_way_us(a, b) if a != b else 0 for b in numbers) for a in numbers)
 
     def minorities(self) -> list[tuple[int, ...]]:
-        """What can be cut off: the nodes of each region that holds fewer than half of all, smallest first; in
-        a single region every run of as many nodes as can fail while a majority stays."""
+        """Return the minorities to partition off: each region with fewer than half of the nodes, smallest
+        first.
+
+        If there is no such region, return every largest minority of consecutive nodes.
+        """
         total = len(self.nodes)
         small = [self.nodes_in(region) for region in self.regions]
         small = sorted(
@@ -126,7 +128,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True):
         return [tuple(sorted((first + step) % total + 1 for step in range(size))) for first in range(total)]
 
     def with_nodes(self, count: int) -> Topology:
-        """The same regions with so many nodes, dealt to one region after the other."""
+        """Return this topology with `count` nodes, spread round-robin over its regions."""
         regions = self.regions
         nodes = tuple(sorted((regions[number % len(regions)] for number in range(count)), key=regions.index))
         return msgspec.structs.replace(self, nodes=nodes)
@@ -169,7 +171,7 @@ TOPOLOGIES: Mapping[str, Topology] = MappingProxyType(
 
 
 def even(nodes: int, one_way_us: int) -> Topology:
-    """A ruler: every message takes the same time, so latency counts round trips."""
+    """Return a topology in which all links have the same delay, so that latency measures round trips."""
     names = tuple(f"place{number}" for number in range(1, nodes + 1))
     between = {here: {there: one_way_us for there in names if there != here} for here in names}
     return Topology(name="even", nodes=names, inside_us=one_way_us, between_us=between)
@@ -184,10 +186,10 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def parse(data: bytes, name: str, *, json: bool) -> Topology:
-    """A topology from TOML, or JSON of the same shape. Raises `TopologyError`.
+    """Parse a topology from TOML or JSON. Raises `TopologyError`.
 
-    nodes: the region of each node. inside_ms, one_way_ms: one-way delays in milliseconds inside a region and
-    from region to region; a direction left out is as long as the other.
+    `nodes` lists each node's region. `inside_ms` and `one_way_ms` are the one-way delays within and between
+    regions. An omitted direction has the delay of the opposite one.
     """
     try:
         file = msgspec.json.decode(data, type=_File) if json else msgspec.toml.decode(data, type=_File)
@@ -218,7 +220,7 @@ def _microseconds(milliseconds: float, name: str) -> int:
 
 
 def named(name: str) -> Topology:
-    """A built-in topology. Raises `TopologyError`."""
+    """Return the built-in topology called `name`. Raises `TopologyError`."""
     found = TOPOLOGIES.get(name)
     if found is None:
         raise TopologyError(f"unknown topology {name!r}; choose from {', '.join(TOPOLOGIES)}, or pass a file")
@@ -226,6 +228,6 @@ def named(name: str) -> Topology:
 
 
 def describe(topology: Topology) -> dict[str, Any]:
-    """For programs."""
+    """Return a topology as JSON-compatible data."""
     words: dict[str, Any] = msgspec.to_builtins(topology)
     return words

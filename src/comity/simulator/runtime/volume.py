@@ -18,15 +18,17 @@ class Volume:
         self.unmounted: tuple[str, Disk, MemoryEngine] | None = None
         """The original name, log and state, while the node runs on an empty directory."""
         self._recorded_by: dict[int, int] = {}
-        """For each peer, the sequence of a log write that began after the peer's hello."""
+        """For each peer, the sequence number of a WAL write that began after its handshake."""
 
     def met(self, peer: int, disk: Disk) -> None:
-        """A peer has said hello. One write may have begun already, so only the one after it counts."""
+        """Record a peer's handshake. A WAL write may be in progress already, so only the one after
+        it counts.
+        """
         if self.unmounted is None:
             self._recorded_by.setdefault(peer, disk.written + 2)
 
     def knows(self, peer: int, disk: Disk) -> bool:
-        """Whether a correct node would have a durable record of the peer's directory by now."""
+        """Return True if a correct node would have a durable record of the peer's directory by now."""
         return peer in self._recorded_by and disk.written >= self._recorded_by[peer]
 
     def crashed(self, disk: Disk) -> None:

@@ -1,4 +1,6 @@
-"""Ways to make a case smaller or plainer. Each gives candidates, the boldest first; `shrink` tries them."""
+"""Reductions: generators of smaller or simpler candidate cases, most aggressive first, for
+`shrinker` to try.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +17,15 @@ from comity.simulator.settings import Case, Client, Delay, Fault, Settings
 from comity.simulator.simulation import Result, Simulation
 
 Reduction = Callable[[Case, Result], Iterator[Case]]
-"""Of a case, and of how it fails."""
+"""A function that yields candidates, given a failing case and its result."""
 
 FEW = 16
-"""Up to so many things are changed one by one."""
+"""Reductions that try items one by one or in pairs apply only up to this many items."""
 SLACK_MS = 5
 BEAT_MS = 300
-"""Time is cut out in multiples of this, so that what comes regularly keeps its place."""
+"""Time is cut in multiples of this, so that periodic timers keep their phase."""
 MILD = Settings(torn=False, drift_ppm=0, job_late=0.0)
-"""The values at which settings do least."""
+"""The settings that disturb a run least."""
 HARD = (
     ("earlier",),
     ("lease", "groups", "remembered", "misdirect", "torn", "drift_ppm", "job_late"),
@@ -31,7 +33,7 @@ HARD = (
     ("options", "bounds"),
     ("fsync_us", "latency_us"),
 )
-"""Settings that are made mild together, or else one by one."""
+"""Groups of settings that are reset to `MILD` together, and then one by one."""
 PLAINER = {
     **dict.fromkeys(("crash-in-turn", "crash-all", "restart", "rot", "upgrade", "downgrade"), "crash"),
     "flap": "isolate",
@@ -40,14 +42,16 @@ IN_WAIT = {
     "crash at a delicate moment": ("crash-voters", "crash-young-leaders"),
     "crash in turn": ("crash-in-turn",),
 }
-"""What happens to a node -> the faults that choose the moment for it."""
+"""Crash event -> the fault kinds that trigger it at a time of their own choosing."""
 INSIDE = ("invariant", "state-machine-safety", "election-safety", "digest")
 ANYWHERE = ("crash-leader", "crash-all", "crash-voters", "crash-young-leaders", "isolate-leader", "reshape")
-"""Faults that find their nodes themselves."""
+"""Fault kinds that choose their own target nodes."""
 
 
 def recorded(ran: Simulation) -> Case:
-    """The case that has the luck of this run in writing: its delays, and when and where clients asked."""
+    """Return the case of a finished run with its timing made explicit: delays, and operation times
+    and nodes.
+    """
     case, timing = ran.case, ran.cluster.network.timing
     if timing is None:
         return case
@@ -65,8 +69,7 @@ def recorded(ran: Simulation) -> Case:
 
 
 def spelled_out(case: Case, ran: Simulation) -> Iterator[Case]:
-    """Instead of faults that lie in wait, the crashes that they came to in this run: those stay where they
-    are when something else goes, and each is counted."""
+    """Replace triggered faults by the crashes that they caused, which can then be removed individually."""
     events = [((time_ns - ran.began_ns) / 1e6, node, what) for time_ns, node, what in ran.cluster.events]
     for event, kinds in IN_WAIT.items():
         faults = [fault for fault in case.faults if fault.kind not in kinds]
@@ -85,7 +88,7 @@ def spelled_out(case: Case, ran: Simulation) -> Iterator[Case]:
 
 
 def _guilty_ms(result: Result) -> tuple[float, float]:
-    """From when to when it went wrong, in the time of the case."""
+    """Return the start and end of the violation, in the case's own time."""
     assert result.violation is not None
     guilt, found_ms = result.violation.guilt, result.violation.time_ms
     start_ms, end_ms = (guilt.from_ns / 1e6, guilt.to_ns / 1e6) if guilt else (found_ms, found_ms)
@@ -93,7 +96,7 @@ def _guilty_ms(result: Result) -> tuple[float, float]:
 
 
 def shows_early(case: Case, result: Result) -> bool:
-    """Whether it goes wrong before the faults are over."""
+    """Return True if the violation occurs before the fault phase ends."""
     return _guilty_ms(result)[1] + 1 < case.duration_ms
 
 
@@ -107,7 +110,7 @@ def _changed(case: Case, name: str, position: int, **changes: Any) -> Case:
 
 
 def earlier_end(case: Case, result: Result) -> Iterator[Case]:
-    """End the faults where it has gone wrong, or as early as keeps that."""
+    """End the fault phase right after the violation, or try earlier ends if it shows only in recovery."""
     ends = [int(_guilty_ms(result)[1]) + SLACK_MS]
     if ends[0] > case.duration_ms + SLACK_MS:
         last_ms = max([*(each.at_ms for each in case.operations), *(each.at_ms for each in case.faults), 0])
@@ -124,7 +127,7 @@ def earlier_end(case: Case, result: Result) -> Iterator[Case]:
 
 
 def later_start(case: Case, result: Result) -> Iterator[Case]:
-    """Begin shortly before it goes wrong."""
+    """Cut the start of the run, up to shortly before the violation."""
     start_ms = min(int(_guilty_ms(result)[0]), case.duration_ms)
     for before_ms in (30, 400, 1200, 3000):
         if (cut_ms := (start_ms - before_ms) // BEAT_MS * BEAT_MS) > 0:
@@ -132,7 +135,7 @@ def later_start(case: Case, result: Result) -> Iterator[Case]:
 
 
 def shorter_waits(case: Case, result: Result) -> Iterator[Case]:
-    """Cut out time in which nothing begins."""
+    """Cut idle stretches in which no fault or operation starts."""
     moments = {
         0,
         *(int(fault.at_ms) for fault in case.faults),
@@ -146,14 +149,14 @@ def shorter_waits(case: Case, result: Result) -> Iterator[Case]:
 
 
 def closer_operations(case: Case, result: Result) -> Iterator[Case]:
-    """One soon after the other: less is sent again meanwhile, and lost again."""
+    """Move consecutive operations closer together, so that fewer retransmissions need explicit delays."""
     for one, other in pairwise(case.operations) if len(case.operations) <= FEW else ():
         if (start_ms := int(one.at_ms) + SLACK_MS) < (end_ms := int(other.at_ms)):
             yield _without(case, start_ms, end_ms)
 
 
 def _without(case: Case, start_ms: int, end_ms: int) -> Case:
-    """Without a stretch of time, and what lies wholly in it."""
+    """Remove a time interval and the events wholly inside it, and shift later events back."""
 
     def moved(time_ms: Any) -> Any:
         return time_ms if time_ms < start_ms else max(start_ms, round(time_ms - end_ms + start_ms, 6))
@@ -183,7 +186,7 @@ def _without(case: Case, start_ms: int, end_ms: int) -> Case:
 
 
 def rounder_times(case: Case, result: Result) -> Iterator[Case]:
-    """Whole milliseconds, or tenths or hundredths of them."""
+    """Round times to whole milliseconds, or to tenths or hundredths."""
     yield replace(case, faults=tuple(replace(each, at_ms=round(each.at_ms)) for each in case.faults))
     for parts in (1, 10, 100):
         operations = (replace(each, at_ms=round(each.at_ms * parts) / parts) for each in case.operations)
@@ -204,12 +207,12 @@ def rounder_times(case: Case, result: Result) -> Iterator[Case]:
 
 
 def no_delays(case: Case, result: Result) -> Iterator[Case]:
-    """Most bugs need none."""
+    """Remove all delays, which most bugs do not need."""
     yield replace(case, delays=())
 
 
 def fewer_delays(case: Case, result: Result) -> Iterator[Case]:
-    """Only those around the guilty operations, or without all of a kind."""
+    """Keep only the delays near the violation, or remove all delays of one kind."""
     start_ms, end_ms = _guilty_ms(result)
     near = (
         each for each in case.delays if each.from_ms <= end_ms and max(each.to_ms, each.until_ms) >= start_ms
@@ -220,8 +223,10 @@ def fewer_delays(case: Case, result: Result) -> Iterator[Case]:
 
 
 def named(case: Case, delay: Delay, names: Sequence[str]) -> Iterator[Case]:
-    """A delay of one of the messages it has met, also where that leaves earlier: then no other delay is
-    needed just to have it leave at that moment."""
+    """Restrict `delay` to one of the message types that it affected.
+
+    Its window is also widened, so that no other delay is needed just to make the message leave at that time.
+    """
     for early_ms in (50, 3, 0):
         for name in dict.fromkeys(reversed(names)):
             from_ms = max(0.0, round(delay.from_ms - early_ms, 6))
@@ -229,7 +234,7 @@ def named(case: Case, delay: Delay, names: Sequence[str]) -> Iterator[Case]:
 
 
 def joined_delays(case: Case, result: Result) -> Iterator[Case]:
-    """One delay for two of one node."""
+    """Merge two similar delays of one node into one."""
     for one, other in combinations(case.delays, 2) if len(case.delays) <= FEW else ():
         alike = one.kind == other.kind or {one.kind, other.kind} <= {"delay", "reorder", "loss"}
         for kind in dict.fromkeys((one.kind, other.kind)) if alike and one.node == other.node else ():
@@ -246,8 +251,10 @@ def joined_delays(case: Case, result: Result) -> Iterator[Case]:
 
 
 def loss_for_faults(case: Case, result: Result) -> Iterator[Case]:
-    """Several crashes and cuts may do no more than keep one message of an operation from all peers, or from
-    all but one. Then that loss does for them all."""
+    """Replace all faults by the loss of one message type to all peers, or to all but one.
+
+    Several crashes and partitions often have no other relevant effect.
+    """
     if len(case.faults) < 2 or not 3 < len(case.faults) + len(case.delays) <= FEW:
         return
     asked = {each.node for each in case.operations if each.kind not in ("get", "look")}
@@ -265,8 +272,11 @@ def loss_for_faults(case: Case, result: Result) -> Iterator[Case]:
 
 
 def sidesteps(case: Case, result: Result) -> Iterator[Case]:
-    """No smaller, but maybe something else is not needed then: a delay is for longer, or for all peers; a
-    fault lasts longer; a client asks elsewhere, or later instead of being held up, or sooner."""
+    """Yield variants that are no smaller but may make a fault or delay redundant.
+
+    They widen a delay in time or to all peers, lengthen a fault, or move an operation to another node or
+    time.
+    """
     nodes, end_ms = range(1, case.nodes + 1), case.duration_ms
     for position, delay in enumerate(case.delays):
         until_ms = delay.until_ms and max(delay.until_ms, end_ms)
@@ -291,18 +301,21 @@ def sidesteps(case: Case, result: Result) -> Iterator[Case]:
 
 
 def no_listeners(case: Case, result: Result) -> Iterator[Case]:
-    """Before operations go: else what listeners write would stand in for them, and not be counted."""
+    """Remove the background clients. Done early, or their writes could stand in for removed operations."""
     yield replace(case, settings=replace(case.settings, listeners=False))
 
 
 def guilty_key(case: Case, result: Result) -> Iterator[Case]:
-    """Ask only for the key that shows it."""
+    """Keep only the operations on the key that shows the violation."""
     if result.violation is not None and (guilt := result.violation.guilt) is not None:
         yield replace(case, operations=tuple(each for each in case.operations if each.key == guilt.key))
 
 
 def fewer_nodes(case: Case, result: Result) -> Iterator[Case]:
-    """An odd number of them, those first that are asked most. Liars and topologies keep their clusters."""
+    """Reduce the cluster to a smaller odd size, preferring the nodes with the most operations.
+
+    Cases with Byzantine nodes or a topology keep their size.
+    """
     if case.liars or case.settings.latencies_us:
         return
     asked = [operation.node for operation in case.operations]
@@ -342,7 +355,7 @@ def _on(case: Case, kept: Sequence[int]) -> Case:
 
 
 def milder_settings(case: Case, result: Result) -> Iterator[Case]:
-    """See `HARD`."""
+    """Reset the settings in `SETTING_GROUPS` to their mildest values."""
     for together in HARD:
         for names in (together, *((name,) for name in together)):
             mild = {name: getattr(MILD, name) for name in names}
@@ -350,7 +363,7 @@ def milder_settings(case: Case, result: Result) -> Iterator[Case]:
 
 
 def one_less(case: Case, result: Result) -> Iterator[Case]:
-    """Without one fault or delay."""
+    """Remove one fault or one delay."""
     for fault in case.faults:
         yield replace(case, faults=tuple(each for each in case.faults if each is not fault))
     for delay in case.delays:
@@ -358,7 +371,7 @@ def one_less(case: Case, result: Result) -> Iterator[Case]:
 
 
 def joined_faults(case: Case, result: Result) -> Iterator[Case]:
-    """One long fault for two alike."""
+    """Merge two faults of the same kind and nodes into one longer fault."""
     for one, other in combinations(case.faults, 2):
         if (one.kind, one.nodes) == (other.kind, other.nodes) and one.at_ms < other.at_ms:
             both = replace(one, duration_ms=round(other.at_ms + other.duration_ms - one.at_ms))
@@ -368,7 +381,7 @@ def joined_faults(case: Case, result: Result) -> Iterator[Case]:
 
 
 def gentler_faults(case: Case, result: Result) -> Iterator[Case]:
-    """Of a plainer kind, and shorter."""
+    """Replace a fault by a simpler kind, or shorten it."""
     for position, fault in enumerate(case.faults):
         yield _changed(case, "faults", position, kind=PLAINER.get(fault.kind, fault.kind))
         for duration_ms in (10, 100, 500):
@@ -376,7 +389,7 @@ def gentler_faults(case: Case, result: Result) -> Iterator[Case]:
 
 
 def plainer_clients(case: Case, result: Result) -> Iterator[Case]:
-    """None that asks nothing, no greeting, no pipelining, no long values, GET and SET."""
+    """Remove idle clients, RESP3, pipelining and long values, and replace commands by GET and SET."""
     asking = {operation.client for operation in case.operations}
     clients: list[Client] = [each for each in case.clients if each.number in asking]
     yield replace(case, clients=tuple(clients))
@@ -391,7 +404,7 @@ def plainer_clients(case: Case, result: Result) -> Iterator[Case]:
                 replace(each, kind=plainer) if each.kind == kind else each for each in operations
             ),
         )
-    # Only what replicas find among themselves: clients judge each key by the commands that it is made for.
+    # Only for internal violations: the client-side checks assume that each key gets its usual commands.
     plain = len(operations) <= FEW and result.violation is not None and result.violation.kind in INSIDE
     for position, operation in enumerate(operations if plain else ()):
         for kind in ("set", "get") if operation.kind not in ("get", "set", "put", "look") else ():

@@ -1,4 +1,4 @@
-"""A failing case -> a smaller case that fails in the same way."""
+"""Shrinking: minimization of a failing case to a small reproducer with the same kind of violation."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ Run = Callable[[Case, Callable[[Simulation], None] | None], Result]
 
 
 class Shrunk(msgspec.Struct, frozen=True, kw_only=True):
-    """A smaller case and how it fails."""
+    """A minimized case and its violation."""
 
     case: Case
     violation: Violation
     trace_hash: str
     runs: int
     complete: bool
-    """Whether nothing more could be removed; False where the runs or the time were used up."""
+    """True if nothing more could be removed; False if the run or time budget ran out first."""
 
 
 class NotFailing(Exception):
@@ -46,13 +46,14 @@ def shrink(
     progress: Callable[[int, Case], None] | None = None,
     run: Run = run_case,
 ) -> Shrunk:
-    """Remove what the failure does not need: time, faults, operations, delays, nodes, hard settings.
+    """Remove the time, faults, operations, delays, nodes and harsh settings that a failure does not need.
 
-    The luck of the run is written into the case first (see `timing`). Then come the `reductions`, and delta
-    debugging (Zeller & Hildebrandt 2002) over each list in turn, until a whole round removes
-    nothing. Every kept case was run and broke a promise of the same kind (`Violation.kind`). The
-    outcome depends only on the case and `runs`, unless `expired` (asked before each run) ends it.
-    progress: called after each run with the runs so far and the smallest case. Raises `NotFailing`.
+    The run's timing is first made explicit (see `runtime.recorded_choices`). Then the `reductions` and delta
+    debugging (Zeller & Hildebrandt 2002) are repeated until a round removes nothing. A candidate is kept only
+    if it fails with the same `Violation.kind`.
+
+    The result depends only on the case and the budget `runs`, unless `expired`, polled before each run, ends
+    the search. `progress` gets the run count and the smallest case after each attempt. Raises `NotFailing`.
     """
     first = run(case, None)
     if first.violation is None:
@@ -77,7 +78,7 @@ def shrink(
 
 
 class _Work:
-    """The smallest failing case so far, and attempts to replace it by a smaller one."""
+    """The state of a shrink: the smallest failing case so far, and the remaining budget."""
 
     def __init__(
         self,
@@ -92,7 +93,9 @@ class _Work:
         self.case = case
         self.kind = result.violation.kind
         self.kept = [case]
-        """Each was the smallest once. Most were not run to the end, where they may fail otherwise."""
+        """Each successive smallest case. Most were run without recovery, so a full run may fail
+        differently.
+        """
         self.result = result
         self.runs = 1
         self._limit = limit
@@ -102,7 +105,7 @@ class _Work:
         self._seen: set[bytes] = {_digest(case)}
 
     def reduce(self) -> None:
-        """Rounds of every reduction until one changes nothing. What makes runs cheap comes first."""
+        """Apply all reductions in rounds until none helps, starting with those that make runs cheaper."""
         self._apply(reductions.earlier_end)
         while True:
             before = self.case
@@ -128,12 +131,14 @@ class _Work:
         self.runs += 1
 
     def _watched(self) -> Simulation:
-        """A run of the case that has noted its luck."""
+        """Run the current case, recording its timing."""
         self._count()
         return watched(self.case)
 
     def _attempt(self, candidate: Case) -> bool:
-        """Whether a case that was not tried before fails alike; it is kept then."""
+        """Run `candidate` unless it was tried before. Keep it, and return True, if it fails in the
+        same way.
+        """
         if candidate == self.case or (digest := _digest(candidate)) in self._seen:
             return False
         self._count()
@@ -147,7 +152,9 @@ class _Work:
         return self.case is candidate
 
     def _apply(self, *several: reductions.Reduction) -> None:
-        """Go through the candidates of each; after one is kept, through those of that from the same place."""
+        """Try each reduction's candidates. After a success, regenerate them and continue at the
+        same index.
+        """
         for reduction in several:
             place = 0
             candidates = reduction(self.case, self.result)
@@ -169,7 +176,7 @@ class _Work:
         self._apply(lambda case, _: reductions.spelled_out(case, ran))
 
     def _sidestep(self) -> bool:
-        """Whether changes that make nothing smaller have let a fault go; they are taken back otherwise."""
+        """Return True if size-neutral changes allowed a fault or delay to be removed. Otherwise undo them."""
         before = self.case, self.result, list(self.kept)
         faults, operations, _ = _size(self.case)
         if faults <= 2 or max(faults, operations) > reductions.FEW:
@@ -192,7 +199,7 @@ class _Work:
 
 
 def watched(case: Case) -> Simulation:
-    """Run a case, and have its luck noted."""
+    """Run a case while recording its timing, and return the finished simulation."""
     ran: list[Simulation] = []
 
     def attach(simulation: Simulation) -> None:
@@ -216,9 +223,9 @@ def _digest(case: Case) -> bytes:
 
 
 def minimise(items: Sequence[Item], fails: Callable[[Sequence[Item]], bool]) -> list[Item]:
-    """A part of `items` that still fails and from which no single item can be removed.
+    """Return a subsequence of `items` that still fails and from which no single item can be removed.
 
-    fails: whether a part, in the order of `items`, fails; it is not asked about all of them.
+    `fails` tests a subsequence. It is never called with the full list, which is assumed to fail.
     """
     items = list(items)
     if items and fails([]):

@@ -1,4 +1,4 @@
-"""Simulated clients: RESP over a connection to one node, a history of what was asked and answered."""
+"""Simulated clients that speak RESP to one node at a time and record a history of their operations."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ MILLISECOND_NS = 1_000_000
 TIMEOUT_NS = 6_000 * MILLISECOND_NS
 RECONNECT_NS = 20 * MILLISECOND_NS
 REFUSALS = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", "CROSSSLOT", "EXECABORT")
-"""First words of errors by which a sound node refuses what these clients ask."""
+"""Prefixes of the errors with which a correct node may reject these clients' commands."""
 HARMLESS = ("no such key", "this version of comity", "raft or paxos keyspace")
-"""Last words of errors that commands on values with elements may get."""
+"""Suffixes of the errors that commands on collections may legitimately get."""
 INDETERMINATE = "INDETERMINATE"
 ONCE_ATTEMPTS = 12
 
 
 def encode(*words: str | int) -> bytes:
-    """A command as a client sends it."""
+    """Encode a command as a RESP array."""
     parts = [str(word).encode() for word in words]
     return b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%b\r\n" % (len(part), part) for part in parts)
 
 
 class Request:
-    """One operation under way: its commands, and what is done with the replies."""
+    """An operation in flight: its encoded commands and the replies received so far."""
 
     __slots__ = ("attempt", "data", "found", "operation", "process", "replies", "session", "wanted")
 
@@ -48,11 +48,11 @@ class Request:
         self.attempt = 1
         self.found: Any = None
         self.session = -1
-        """The process of its level's history that it is recorded under; -1 where it is not."""
+        """The process ID under which it is recorded in a weaker level's history, or -1 if it is not."""
 
 
 class SimulatedClient:
-    """One client. Operations wait their turn: one request at a time, pipelined ones sent together."""
+    """A client that sends its planned operations in order, one at a time unless they are pipelined."""
 
     def __init__(self, cluster: Cluster, plan: Client) -> None:
         self.cluster = cluster
@@ -64,7 +64,7 @@ class SimulatedClient:
         self.waiting: deque[Operation] = deque()
         self.sent: deque[Request] = deque()
         self.retries: dict[int, Request] = {}
-        """Requests to be sent again, by the identity of their waiting operation."""
+        """Requests to be resent, by the `id` of their operation in `waiting`."""
         self.connection = 0
         self.life = 0
         self.reader = hiredis.Reader(encoding="utf-8", errors="surrogateescape")
@@ -72,22 +72,22 @@ class SimulatedClient:
         self.once = OnceNumbering(cluster, plan.number)
         self.session: dict[str, int] = {}
         self.numbers: dict[str, int] = {}
-        """The same of counters, whatever the session."""
+        """The last value seen of each counter. Unlike `session`, it survives reconnects."""
         self.outcomes: dict[str, int] = {}
         self.last: Any = None
-        """The last answer."""
+        """The most recent reply."""
         self.acting = -1
-        """The process of its level's history: another in every session."""
+        """This client's process ID in its consistency level's history. Each session gets a new one."""
         self.token = ""
-        """Of the session that goes on at another node; "" where none does."""
+        """The session token to present to the next node, or "" to start a new session."""
         self.moving = False
         self.begun: list[tuple[Operation, int, int]] = []
-        """What it has sent, when, and to which node."""
+        """(operation, start time, node) of every operation started."""
 
     # -- connection
 
     def connect(self) -> None:
-        """To the node of now; the next one if it does not listen."""
+        """Connect to the current node. If it is down or Byzantine, try the next one after a delay."""
         process = self.cluster.processes[self.node]
         if not process.listening or process.host is None or self.node in self.cluster.case.liars:
             self._next_node()
@@ -125,7 +125,9 @@ class SimulatedClient:
         self.node = nodes[(nodes.index(self.node) + 1) % len(nodes)]
 
     def disconnected(self) -> None:
-        """The connection broke: every request under way is of unknown outcome."""
+        """Handle a broken connection: retry idempotent requests, record the rest as indeterminate, and
+        reconnect.
+        """
         self.connection = 0
         self.moving = False
         self.attempts += 1
@@ -149,7 +151,7 @@ class SimulatedClient:
     # -- operations
 
     def ask(self, operation: Operation) -> None:
-        """An operation's time has come."""
+        """Queue an operation and send it when possible, first switching to its node if it names one."""
         elsewhere = operation.node != self.node or not self.connection
         if operation.node in self.cluster.processes and elsewhere and not self.sent:
             self._leave()
@@ -215,11 +217,14 @@ class SimulatedClient:
         elif kind in ("put", "look"):
             self.send(self._of_level(operation, process))
         else:
-            # A linearizable kind on a weak connection is a read, and judged as a session's.
+            # These kinds are not recorded in a history. Kinds that need linearizability become a GET on a
+            # weaker connection.
             self.send(Request(operation, process, [encode(*UNRECORDED.get(kind, _get)(operation))]))
 
     def _of_level(self, operation: Operation, process: int) -> Request:
-        """A read or write in the history of this client's level, unless one of it is under way already."""
+        """Build a read or write and record it in this level's history, unless another recorded one is in
+        flight.
+        """
         key, value = operation.key, operation.value
         writes = operation.kind == "put"
         request = Request(operation, process, [encode("SET", key, value) if writes else encode("GET", key)])
@@ -229,7 +234,7 @@ class SimulatedClient:
             recorder = self.cluster.level(self.plan.level, key)
             recorder.invoke(self.acting, f, key, argument, time_ns=self.world.now_ns)
         elif writes:
-            # A write that no history has would be a value out of thin air.
+            # An unrecorded write would look like a value out of thin air, so send a read instead.
             request.data = encode("GET", key)
         return request
 
@@ -248,7 +253,7 @@ class SimulatedClient:
             self.acting = self.cluster.new_process()
 
     def send(self, request: Request) -> None:
-        """Send a request, and leave the node if it gives no answer."""
+        """Send a request, and disconnect if it times out."""
         self.sent.append(request)
         process = self.cluster.processes[self.node]
         self.cluster.send_bytes(process, self.life, self.connection, request.data)
@@ -261,7 +266,7 @@ class SimulatedClient:
     # -- replies
 
     def received(self, connection: int, data: bytes) -> None:
-        """Bytes from the node."""
+        """Parse replies from the node, and complete the requests that they answer."""
         if connection != self.connection:
             return
         self.reader.feed(data)
@@ -281,14 +286,14 @@ class SimulatedClient:
         self._go()
 
     def _consider_moving(self) -> None:
-        """Fetch the token of this session, to go on with it at another node."""
+        """With probability `moves`, request the session token in order to continue on another node."""
         if self.stream.chance(self.plan.moves):
             self.moving = True
             asked = Operation(at_ms=0, client=0, kind="token", key="")
             self.send(Request(asked, -1, [encode("COMITY.SESSION")]))
 
     def _move(self, request: Request) -> None:
-        """The token is here."""
+        """Reconnect to a random node with the session token that `request` returned."""
         token = request.replies[0]
         self.moving = False
         if isinstance(token, str):
@@ -317,7 +322,7 @@ class SimulatedClient:
             self.end(request, "info")
             return
         if request.operation.kind == "once" and request.attempt > 1:
-            # An earlier attempt may have happened: a refusal of this one says nothing of that.
+            # An earlier attempt may have taken effect, so this rejection is not a definite failure.
             if self._repeatable(request):
                 self.waiting.append(request.operation)
                 self.retries[id(request.operation)] = request
@@ -329,9 +334,9 @@ class SimulatedClient:
             self._leave()
 
     def _refusals(self, request: Request) -> list[str]:
-        """The errors among the replies, those inside an EXEC's too: whatever was asked has not been done.
+        """Return the errors among a request's replies, including those nested in an EXEC reply.
 
-        Raises `ViolationFound` for an error that a sound node never gives to these commands.
+        Raises `ViolationFound` for an error that a correct node never returns for these commands.
         """
         judged = request.replies[-1:] if request.operation.kind == "behind" else request.replies
         replies = [each for reply in judged for each in (reply if isinstance(reply, list) else [reply])]
@@ -351,7 +356,7 @@ class SimulatedClient:
         return errors
 
     def _leave(self) -> None:
-        """Try another node, as a client with a list of addresses does after a refusal."""
+        """Close the connection and fail over to the next node, as a client with a list of addresses does."""
         connection = self.connection
         if connection:
             process = self.cluster.processes[self.node]
@@ -361,7 +366,9 @@ class SimulatedClient:
             self.disconnected()
 
     def compare(self, request: Request) -> None:
-        """The second half of a compare-and-set, or its end."""
+        """Advance a compare-and-set: send MULTI/EXEC after the WATCH and GET, or record the result
+        of EXEC.
+        """
         operation = request.operation
         now = self.world.now_ns
         if request.wanted == 2:
@@ -388,7 +395,7 @@ class SimulatedClient:
         self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
 
     def end(self, request: Request, outcome: str) -> None:
-        """Note what became of a request."""
+        """Record a request's outcome ("ok", "fail" or "info") in the right history, or check its reply."""
         self._count(outcome)
         operation = request.operation
         if request.session >= 0:
@@ -429,7 +436,9 @@ class SimulatedClient:
             recorder.info(request.process, time_ns=now)
 
     def _judge(self, operation: Operation, reply: Any) -> None:
-        """What a reply promises that no linearizability check sees."""
+        """Check the replies that no history covers: MSET atomicity, and counters that never decrease in a
+        session.
+        """
         if operation.kind == "both":
             if reply[0] != reply[1]:
                 raise ViolationFound(
@@ -446,7 +455,7 @@ class SimulatedClient:
 
 
 VALUE = "$"
-"""Stands for the value of an operation."""
+"""Placeholder for the operation's value in `PLAIN`."""
 PLAIN = {
     "set": ("SET", VALUE),
     "get": ("GET",),
@@ -457,9 +466,9 @@ PLAIN = {
     "del": ("DEL",),
     "delete": ("DEL",),
 }
-"""Kind of operation -> its command, without the key."""
+"""Operation kind -> its command and the arguments that follow the key."""
 BLIND = {"delete": "delete"}
-"""Of two such removals at a time both may say that they removed it: only their effect is judged."""
+"""Kinds of which only the effect is checked, not the reply: two concurrent deletes may both return 1."""
 RECORDED = frozenset({*PLAIN, "once", "cas", "behind"})
 
 
@@ -480,4 +489,4 @@ UNRECORDED: dict[str, Callable[[Operation], tuple[str | int, ...]]] = {
     "tally": _incr,
     "drop": lambda of: ("DEL", of.key),
 }
-"""Kind of operation -> its command; what is not here is a GET."""
+"""Operation kind -> its command, for operations outside any history. Other kinds send a GET."""

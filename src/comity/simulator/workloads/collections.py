@@ -1,7 +1,8 @@
-"""What clients do with values that have elements, and what the answers promise.
+"""The workload on collections (hashes, lists, sets, sorted sets, streams), and the checks on its replies.
 
-Most answers are judged by nobody: all replicas must come to the same values. But a value has as many elements
-as it says; and whoever was told that a field has expired speaks for all clients: nobody ever finds it again.
+Most of its commands are checked only by the replicas converging. In addition, a collection's size must match
+its elements, a hash field that any client saw expire must never reappear, and queues must neither lose nor
+duplicate elements.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ COMMANDS = {
     ),
     "stream": ("XADD * E E", "XADD MAXLEN 9 * E E", "XTRIM MAXLEN 4", "XRANGE - +"),
 }
-"""Commands without their key: E and N are elements and numbers."""
+"""Command templates by type, without the key. E stands for a random element and N for a random number."""
 
 COUNTS = """
 local found = (redis.call('GET', KEYS[1]) or 0) + 1
@@ -65,17 +66,18 @@ SIZES = {
     "zset": ("ZCARD", "ZRANGE 0 -1"),
     "stream": ("XLEN", "XRANGE - +"),
 }
-"""How many elements there are, and which."""
+"""For each type, the commands that return its size and its elements."""
 
 QUEUE = (("pushed", 8), ("popped", 12))
 KINDS = (("elements", 40), ("sized", 12), ("brief", 12), ("lasting", 16), *QUEUE, ("scripted", 12))
-"""One of the commands; both of the sizes at once; a field that soon expires; a look at such a field;
-something for a queue, and someone who waits for it; a script that counts."""
+"""Weighted operation kinds: a random command, a size check, writing a field with a short TTL, reading such a
+field, a queue push, a blocking pop, and a script that increments a counter.
+"""
 NAMES = frozenset(kind for kind, _ in KINDS)
 
 
 def key_of(stream: SeededRng, kind: str) -> str:
-    """The key of an operation of that kind."""
+    """Choose a key for an operation of the given kind."""
     if kind in dict(QUEUE):
         return "queue0"
     name = kind if kind == "scripted" else ""
@@ -84,36 +86,36 @@ def key_of(stream: SeededRng, kind: str) -> str:
 
 
 def type_of(key: str) -> str:
-    """What the value of a key is, from its name."""
+    """Return the data type that a key's name encodes."""
     return key.rpartition(":")[2][:-1]
 
 
 def drawn(stream: SeededRng, key: str) -> str:
-    """A command, still without its key."""
+    """Generate a random command for the type of `key`, without the key itself."""
     words = {"E": lambda: f"e{stream.below(40)}", "N": lambda: str(stream.below(9))}
     template = stream.pick(COMMANDS[type_of(key)])
     return " ".join(words[word]() if word in words else word for word in template.split())
 
 
 class Elements:
-    """What all clients together know of such values."""
+    """Builds the commands of collection operations, and checks their replies across all clients."""
 
     def __init__(self) -> None:
         self._written: list[tuple[str, str]] = []
-        """(key, field) of each that was acknowledged."""
+        """(key, field) of each acknowledged field with a TTL."""
         self._gone: set[tuple[str, str]] = set()
-        """Those that somebody was told are gone."""
+        """The fields that some client has seen expire."""
         self._taken: set[tuple[str, str]] = set()
-        """(key, element) of what was taken out of queues."""
+        """(key, element) of each element popped from a queue."""
         self._pushed: dict[str, set[str]] = {}
-        """Queue -> what was put into it, as was acknowledged."""
+        """Queue -> elements whose push was acknowledged."""
         self._unknown: dict[str, int] = {}
-        """Queue -> how many clients do not know whether they have taken something out."""
+        """Queue -> number of pops with an unknown outcome."""
         self._counted: set[tuple[str, int]] = set()
-        """(key, number) that scripts have counted to."""
+        """(key, value) of each result of the increment script."""
 
     def commands(self, operation: Operation, stream: SeededRng) -> tuple[list[Words], Any]:
-        """What is sent for an operation, and what `judge` wants to know again."""
+        """Return an operation's commands, and the context to pass to `check_reply`."""
         kind, key, value = operation.kind, operation.key, operation.value
         if kind == "sized":
             commands = [_with_key(command, key) for command in SIZES[type_of(key)]]
@@ -133,11 +135,11 @@ class Elements:
         return [_with_key(value, key)], None
 
     def judge(self, operation: Operation, found: Any, reply: Any, known: bool = True) -> None:
-        """An operation was answered, or nobody knows what became of it. Raises `ViolationFound`."""
+        """Check an operation's reply, or note its unknown outcome. Raises `ViolationFound`."""
         if not known and operation.kind == "popped":
             self._unknown[operation.key] = self._unknown.get(operation.key, 0) + 1
         if not known or isinstance(reply, Exception):
-            return  # By a node of a version that knows no such values.
+            return  # An error comes from a node whose release does not support collections.
         if operation.kind == "pushed":
             self._pushed.setdefault(operation.key, set()).add(operation.value)
         if operation.kind == "sized" and reply[0] != len(reply[1]):
@@ -160,7 +162,9 @@ class Elements:
                 )
 
     def account(self, directories: Sequence[KeyRouter]) -> None:
-        """All is quiet: what came into a queue is there, or somebody has it. Raises `ViolationFound`."""
+        """Check, after recovery, that every pushed element is queued or was popped. Raises
+        `ViolationFound`.
+        """
         for key, pushed in self._pushed.items():
             having = [directory.of_key(key.encode()) for directory in directories]
             served = next((each for each in having if isinstance(each, LogReplicaBase)), None)
@@ -175,7 +179,7 @@ class Elements:
 
 
 def _once(known: set[Any], found: Any, what: str) -> None:
-    """Raise `ViolationFound` where it was found before."""
+    """Add `found` to `known`, and raise `ViolationFound` if it was there already."""
     if found in known:
         raise ViolationFound("elements", f"one {what} twice: {found}")
     known.add(found)

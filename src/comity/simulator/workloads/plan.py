@@ -1,4 +1,4 @@
-"""What clients ask for: drawn from a seed, written down as a plan before anything runs."""
+"""Workload generation: the clients and operations of a case, derived from its seed before the run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LONG_EVERY = 7
 
 
 def clients_of(stream: SeededRng, nodes: int, count: int, trial: Trial) -> tuple[Client, ...]:
-    """Most of the strongest level, some of each weaker one."""
+    """Generate `count` clients. Most use the profile's strongest consistency level, and some a weaker one."""
     clients = []
     weaker = tuple(dict.fromkeys(level for level in trial.levels if level != trial.levels[0]))
     for number in range(count):
@@ -42,7 +42,7 @@ def operations_of(
     groups: int,
     trial: Trial,
 ) -> tuple[Operation, ...]:
-    """A plan of operations, in order of time."""
+    """Generate the clients' operations, sorted by time."""
     operations = []
     total = duration_ms * per_second // 1000
     for number in range(total):
@@ -50,7 +50,7 @@ def operations_of(
         at_ms = number * duration_ms // total + stream.below(20)
         kind, key = _kind(stream, client, groups, trial)
         if kind == "get" and trial.log and client.number % 4 != 3 and ":" not in key and number % 2:
-            kind = "behind"  # The same read, sent with a write before it.
+            kind = "behind"  # The same read, pipelined behind a write.
         operations.append(
             Operation(
                 at_ms=at_ms,
@@ -67,7 +67,7 @@ def operations_of(
 
 
 def _value(stream: SeededRng, kind: str, key: str, number: int, trial: Trial) -> str:
-    """What is written: another value each time; or a command on a value with elements."""
+    """Return an operation's payload: a unique value, or the text of a transaction or collection command."""
     if kind in transactions.NAMES:
         return transactions.drawn(stream, kind, number)
     return (
@@ -78,7 +78,9 @@ def _value(stream: SeededRng, kind: str, key: str, number: int, trial: Trial) ->
 
 
 def _padding(number: int, trial: Trial) -> str:
-    """Now and then a value is long beside the bounds of the hosts, so that registers wait for one another."""
+    """Return padding that makes some leaderless writes exceed the node's byte limits, to exercise
+    backpressure.
+    """
     return "." * LONG_BYTES if not trial.log and number % LONG_EVERY == 0 else ""
 
 
@@ -94,7 +96,7 @@ def _kind(stream: SeededRng, client: Client, groups: int, trial: Trial) -> tuple
         if client.level == "eventual":
             return "gone", f"{prefix}register{stream.below(4)}"
         if stream.chance(0.5):
-            # Shared by all clients of the level: judged by the models it promises.
+            # All clients of the level share these keys, and their history is checked against its models.
             return ("put" if stream.chance(0.4) else "look"), f"{prefix}{client.level}{stream.below(3)}"
         return ("count" if stream.chance(0.4) else "see"), f"{prefix}own{client.number}"
     if client.number % 4 == 2 and stream.chance(0.3):
@@ -102,7 +104,7 @@ def _kind(stream: SeededRng, client: Client, groups: int, trial: Trial) -> tuple
         return kind, prefix + collections.key_of(stream, kind)
     draw = stream.below(100)
     if client.number % 4 == 3:
-        # Readers never wait behind a write, so a node cut off from the others goes on being asked.
+        # Read-only clients never block on a write, so they keep querying a partitioned node.
         return "get", f"{prefix}register{stream.below(4)}"
     if draw < 60:
         return _weighted(stream, REGISTER_KINDS), f"{prefix}register{stream.below(4)}"

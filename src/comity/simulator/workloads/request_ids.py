@@ -23,7 +23,9 @@ class OnceNumbering:
         self._creates = not cluster.trial.prefix and any(each.kind == "found" for each in cluster.case.faults)
 
     def next(self, key: str) -> tuple[str, int, str]:
-        """The client id, sequence and key of the next request. `key` is the one that the workload drew."""
+        """Return the client ID, sequence number and key of the next request. `key` is the
+        workload's choice.
+        """
         if self._creates and not self._cluster.case.settings.remembered and self._upgraded():
             if key.endswith("1") and ":" not in key:
                 key = f"{FOUNDED}:{key}"

@@ -1,4 +1,4 @@
-"""Clients that keep what they have read, and listen: they miss no change, and hear nothing twice."""
+"""Background clients that check client-side caching (no missed invalidation) and Pub/Sub (no duplicates)."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ TICK_NS = 40 * MILLISECOND_NS
 PATIENCE_TICKS = 160
 CHANNEL = "news"
 KEYS = 4
-"""Registers that other clients write all the time."""
+"""Number of keys cached. Other clients write them constantly."""
 
 
 class Listener:
-    """One client. What it keeps is compared with its node in the end."""
+    """A client that caches reads with CLIENT TRACKING and publishes to a channel that it subscribes to."""
 
     def __init__(self, cluster: Cluster, node: int) -> None:
         self.cluster = cluster
@@ -30,11 +30,11 @@ class Listener:
         self.connection = 0
         self.life = 0
         self.kept: dict[str, Any] = {}
-        """key -> its value, as it was read and nobody has told otherwise."""
+        """Key -> the value read, until it is invalidated."""
         self.expected: deque[str] = deque()
-        """Of each answer that is to come, the key that was read, "" where it was something else."""
+        """For each outstanding reply, the key being read, or "" for another command."""
         self.heard: dict[str, int] = {}
-        """The last number from each connection that publishes."""
+        """The last sequence number received from each publishing connection."""
         self.told = 0
         self._silent = 0
         self._reader = hiredis.Reader()
@@ -60,9 +60,9 @@ class Listener:
         self.cluster.send_bytes(process, self.life, self.connection, encode(*words))
 
     def _tick(self) -> None:
-        """Say something, and read the next key that it does not have."""
+        """Publish a message, and read the next key if it is not cached."""
         if self.cluster.healed and self.cluster.case.settings.zones:
-            return  # Replicas that are further apart than a tick would never be seen to agree.
+            return  # With latencies above a tick, constant traffic would keep the replicas from converging.
         self.cluster.world.after(TICK_NS, self._tick)
         if not self.connection:
             self._connect()
@@ -80,7 +80,7 @@ class Listener:
                 self._send(process, "GET", key, key=key)
 
     def _visit(self, process: Process) -> None:
-        """Somebody waits for what never comes, and goes."""
+        """Start a BLPOP that never completes on a new connection, and disconnect soon after."""
         if process.host is None:
             return
         visitor = self.cluster.new_connection(self)
@@ -101,20 +101,21 @@ class Listener:
         self.disconnected()
 
     def disconnected(self) -> None:
-        """The connection broke: nobody tells it of changes any more."""
+        """Clear the cache, because invalidations stop with the connection."""
         self.connection = self._silent = 0
         self.kept.clear()
         self.expected.clear()
 
     def received(self, connection: int, data: bytes) -> None:
-        """Bytes from the node."""
+        """Handle push messages, and cache the replies to reads."""
         if connection != self.connection:
             return
         self._reader.feed(data)
         while (reply := self._reader.gets()) is not False:
             if isinstance(reply, hiredis.PushNotification):
                 self._hear(list(reply))
-            elif not self.expected:  # The nodes have not agreed yet on a format that has channels.
+            # SUBSCRIBE failed, because the cluster format does not support Pub/Sub yet.
+            elif not self.expected:
                 self._leave()
                 return
             elif (key := self.expected.popleft()) and not isinstance(reply, Exception):
@@ -135,7 +136,7 @@ class Listener:
             self.heard[who] = int(number)
 
     def check(self) -> None:
-        """All is quiet: what it keeps is what its node has. Raises `ViolationFound`."""
+        """Check, after recovery, that every cached value matches the node's. Raises `ViolationFound`."""
         host = self.cluster.processes[self.node].host
         if host is None or not self.connection:
             return

@@ -1,7 +1,7 @@
-"""Transactions over several groups, as simulated clients ask for them: lists that grow, and money that moves.
+"""The cross-shard transaction workload: list appends and bank transfers.
 
-Half of the keys are in `default` and half in the keyspace under trial, which may have several shards. What
-clients see of the lists is judged as strict serializability; the money has to be as much as ever.
+Half of the keys are in `default` and half in the keyspace under test, which may have several shards. The list
+history is checked for strict serializability, and the account balances must always sum to zero.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ Words = tuple[str | int, ...]
 
 
 def drawn(stream: SeededRng, kind: str, number: int) -> str:
-    """What a transaction does, as text: a list of [key, value], where no value means that it is read."""
+    """Generate a transaction as JSON: a list of [key, value] steps, with null for a read or a transfer's
+    target.
+    """
     if kind == "lists":
         steps = [
             (stream.pick(LISTS), 10 * number + at if stream.chance(0.6) else None)
@@ -43,7 +45,7 @@ def drawn(stream: SeededRng, kind: str, number: int) -> str:
 
 
 def commands(kind: str, text: str) -> list[Words]:
-    """As a client sends them."""
+    """Return the Redis commands that execute a transaction."""
     steps: list[tuple[str, int | None]] = msgspec.json.decode(text)
     inside: list[Words]
     if kind == "lists":
@@ -60,7 +62,7 @@ def commands(kind: str, text: str) -> list[Words]:
 
 
 def steps_of(text: str, replies: list[Any] | None = None) -> list[list[Any]]:
-    """The steps on lists as a history has them, with what was read once that is known."""
+    """Convert a list transaction to history steps, with the results of its reads if `replies` are given."""
     steps = msgspec.json.decode(text)
     found = replies or [None] * len(steps)
     return [
@@ -72,6 +74,6 @@ def steps_of(text: str, replies: list[Any] | None = None) -> list[list[Any]]:
 
 
 def judge(kind: str, reply: Any) -> None:
-    """Money neither comes nor goes. Raises `ViolationFound`."""
+    """Raise `ViolationFound` if a "sum" transaction saw balances that do not add up to zero."""
     if kind == "sum" and sum([int(each or 0) for each in reply]) != 0:
         raise ViolationFound("total", f"the account balances should sum to 0, but they are {reply}")
