@@ -1,8 +1,8 @@
-"""Who does the work of a cluster in which one node is slow: before it is balanced, and after.
+"""Measurement of how load is spread over a cluster with one slow node, before and after automatic
+rebalancing.
 
-A keyspace in many shards is written at a steady rate, at every node. First nothing may be moved; then the
-cluster does what it thinks right, until it has decided nothing new for a while. What a node does is how long
-its processor was busy, times its speed.
+Every node writes to a sharded keyspace at a steady rate. Load is measured with the balancer off, and again
+after it has run until it makes no more decisions. A node's work is its CPU time multiplied by its speed.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from comity.simulator.sim_profiles import NAME
 from comity.simulator.workloads.clients import encode
 
 SLOW = 1 / 3
-"""The speed of the last node; the others have 1."""
+"""Relative CPU speed of the last node. The others have speed 1."""
 SHARDS = 16
 REPLICAS = 3
-"""At most."""
+"""Replicas per shard, or fewer if the cluster is smaller."""
 KEYS = 512
 PERIOD_MS = 50
-"""Between two writes at one node."""
+"""Interval between writes on each node."""
 LOOK_MS = 10_000
 QUIET_MS = 20_000
-"""Who has decided nothing for so long is done."""
+"""Rebalancing counts as finished after this long without a decision."""
 MOST_MS = 300_000
 
 
 class Worker(msgspec.Struct, frozen=True, kw_only=True):
-    """What one node does. Shares are of the work of all."""
+    """One node's load. `before` and `after` are its shares of the cluster's total work."""
 
     node: int
     speed: float
@@ -39,21 +39,21 @@ class Worker(msgspec.Struct, frozen=True, kw_only=True):
     after: float
     busy_before: float
     busy_after: float
-    """The part of its time that it works."""
+    """`busy_before` and `busy_after` are the node's CPU utilization, from 0 to 1."""
 
 
 class Balanced(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of it."""
+    """The result of one rebalancing measurement."""
 
     workers: list[Worker]
     decisions: list[str]
-    """Why each group went where it is."""
+    """The balancer's reason for each move."""
     took_ms: int
-    """From the first moment that something could be moved to the last decision."""
+    """Time from enabling the balancer to its last decision."""
 
 
 class _Balancing(Measuring):
-    """A cluster with a keyspace that is written all the time."""
+    """A simulated cluster with one slow node, under a constant write load."""
 
     def __init__(self, kind: Kind, topology: Topology, seed: int) -> None:
         nodes = len(topology.nodes)
@@ -69,7 +69,7 @@ class _Balancing(Measuring):
         self.lines: dict[int, list[Line]] = {node: [] for node in self.processes}
 
     def tell(self, *words: str | int) -> None:
-        """Have the first node carry out a command. Raises `ViolationFound` where it does not."""
+        """Run a command on node 1 and wait for it. Raises `ViolationFound` if it fails or times out."""
         sample = Sample(kind=WRITE, node=1, key="", sent_ns=self.world.now_ns)
         Line(self, 1, "").ask(sample, encode(*words), _ignore)
         for _ in range(600):
@@ -81,7 +81,7 @@ class _Balancing(Measuring):
             raise ViolationFound("liveness", f"{' '.join(map(str, words))}: {answer}")
 
     def write(self, node: int) -> None:
-        """One key after the other, at a steady rate."""
+        """Write the next key through `node`, and schedule the following write."""
         self.world.after(PERIOD_MS * MILLISECOND_NS, self.write, node)
         line = next((line for line in self.lines[node] if line.free), None)
         if line is None:
@@ -93,7 +93,7 @@ class _Balancing(Measuring):
         line.ask(sample, encode("SET", key, self.written), _ignore)
 
     def work(self) -> dict[int, tuple[float, float]]:
-        """By node, its share of the work of all for a while, and the part of its time that it worked."""
+        """Run for `SAMPLE_MS`, and return each node's (share of the total work, CPU utilization)."""
         processors = {node: process.processor for node, process in self.processes.items()}
         found = {node: each for node, each in processors.items() if each is not None}
         before = {node: each.spent_ns for node, each in found.items()}
@@ -106,7 +106,7 @@ class _Balancing(Measuring):
 
 
 def balance(kind: Kind, topology: Topology, seed: int) -> Balanced:
-    """Measure one seed. Raises `ViolationFound`."""
+    """Measure the load before and after rebalancing for one seed. Raises `ViolationFound`."""
     cluster = _Balancing(kind, topology, seed)
     cluster.settle()
     cluster.tell("CONFIG", "SET", "comity-balance", "no")
@@ -144,4 +144,4 @@ def balance(kind: Kind, topology: Topology, seed: int) -> Balanced:
 
 
 def _ignore(sample: Sample) -> None:
-    """The sample itself is all there is."""
+    """Do nothing on completion: the caller reads the sample directly, if at all."""

@@ -1,7 +1,7 @@
-"""What each balancer makes of the same nodes and the same requests, where one node is slow, or dies.
+"""A queueing simulation that compares client-side load balancers when one node is slow or fails.
 
-Clients know nothing of one another. Requests come at random, and at the same rate everywhere: two fifths of
-what three equal nodes can do. A node does one after the other, and tells with each answer how long it takes.
+Independent clients send Poisson traffic at 40 % of the capacity of three equal nodes. Each node serves its
+queue in order, and reports its average latency with each reply.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ MS = 1_000_000
 CLIENTS = 16
 NODES = 3
 USUAL = 0.4
-"""So much of what all can do at their best is asked of them."""
+"""Offered load as a fraction of the nodes' full capacity."""
 SERVICE_NS = 1 * MS
-"""A request takes so long in the mean, at speed 1."""
+"""Mean service time of a request at speed 1."""
 SLOW = 1 / 3
 LASTS_NS = 30_000 * MS
 WARM_NS = 2_000 * MS
 LATELY = 0.1
-"""So much of what is taken for usual is the last request."""
+"""Weight of the newest sample in the moving average of latencies."""
 AWAY_NS = 1_000 * MS
-"""Whom a client could not reach it asks no more for so long."""
+"""How long a client avoids a node that it could not reach."""
 KEYS = 1_000
 
 Speeds = Callable[[int], tuple[float, ...]]
-"""What each node can do at a time; 0 where it is dead."""
+"""A function from time to each node's speed, with 0 for a dead node."""
 
 SCENES: dict[str, Speeds] = {
     "equal": lambda _: (1, 1, 1),
@@ -44,7 +44,7 @@ SCENES: dict[str, Speeds] = {
 
 
 class Served(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of one balancer in one scene. Times are in milliseconds."""
+    """Throughput and latency of one balancer in one scenario."""
 
     balancer: str
     scene: str
@@ -52,11 +52,11 @@ class Served(msgspec.Struct, frozen=True, kw_only=True):
     median_ms: float
     p99_ms: float
     shares: tuple[float, ...]
-    """Which part of the requests each node has answered."""
+    """The fraction of requests that each node served."""
 
 
 class _Node:
-    """One queue."""
+    """A server with a single FIFO queue."""
 
     def __init__(self, world: EventLoop, number: int, speeds: Speeds) -> None:
         self.world, self.number, self.speeds = world, number, speeds
@@ -69,7 +69,7 @@ class _Node:
         return self.speeds(self.world.now_ns)[self.number]
 
     def give(self, cost: float, answer: Callable[[float], None]) -> None:
-        """Do this once all before it is done."""
+        """Queue a request, and call `answer` with the node's average latency when it has been served."""
         began_ns = max(self.world.now_ns, self._free_ns)
         self._free_ns = began_ns + int(cost * SERVICE_NS / self.speed)
         self.world.at(self._free_ns, self._done, self.world.now_ns, answer)
@@ -82,12 +82,12 @@ class _Node:
 
 
 def lately(usual: float, last: float) -> float:
-    """What is usual, once it has taken so long the last time."""
+    """Update an exponentially weighted moving average with the sample `last`."""
     return usual + LATELY * (last - usual) if usual else last
 
 
 class _Seen:
-    """A node, as one client knows it."""
+    """One client's view of a node, as passed to its balancer."""
 
     def __init__(self, node: _Node) -> None:
         self.node = node
@@ -103,7 +103,7 @@ class _Client:
         self.seen = [_Seen(node) for node in nodes]
 
     def ask(self, key: bytes, cost: float, since_ns: int) -> None:
-        """Have a node do it; where it is dead, another."""
+        """Send a request to the node that the balancer chooses, retrying on another if it is dead."""
         now_ns = self.world.now_ns
         there = [each for each in self.seen if each.away_until_ns <= now_ns]
         chosen = self.balancer.choose(there, key)
@@ -123,7 +123,7 @@ class _Client:
 
 
 def serve(balancer: str, scene: str, seed: int = 0) -> Served:
-    """One run; the same again for the same words."""
+    """Simulate one balancer in one scenario, deterministically."""
     world = EventLoop()
     nodes = [_Node(world, number, SCENES[scene]) for number in range(NODES)]
     took: list[int] = []
@@ -157,8 +157,10 @@ def serve(balancer: str, scene: str, seed: int = 0) -> Served:
 def compare(
     tell: Callable[[], None], jobs: int, backend: str = "loky"
 ) -> tuple[list[Served], dict[str, float]]:
-    """All of them in all scenes, and which part of the keys moves with each when a node joins. tell: called
-    after each run."""
+    """Run every balancer in every scenario, calling `on_progress` after each run.
+
+    Return the results, and each balancer's share of keys that are remapped when a node joins.
+    """
     runs = [(balancer, scene) for balancer in BALANCERS for scene in SCENES]
     found = {}
     for served in spread(_serve, runs, jobs=jobs, backend=backend):
@@ -172,7 +174,7 @@ def _serve(run: tuple[str, str]) -> Served:
 
 
 def moved(balancer: str, seed: int = 0) -> float:
-    """Which part of the keys goes to another node once there is one more."""
+    """Return the fraction of keys that a balancer sends to a different node after a fourth node joins."""
     few, more = ([_Seen(_Node(EventLoop(), number, SCENES["equal"])) for number in range(n)] for n in (3, 4))
     keys = [b"%d" % number for number in range(KEYS)]
     before, after = (

@@ -1,4 +1,4 @@
-"""Measuring over many processes: plans and seeds in, figures out."""
+"""Running measurements for many plans and seeds in parallel worker processes."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from comity.workers import Tell, Unfinished, silent, spread
 
 
 class Broken(Exception):
-    """A simulation could not be measured, for it broke an invariant or never began; the text says which."""
+    """A simulation violated an invariant or failed to start, so it could not be measured."""
 
 
 Outcome = tuple[int, Ruler | Run | str]
-"""Of a plan, by its position; of a violation its text, for that passes between processes."""
+"""(plan index, result). A violation is returned as text, which can be passed between processes."""
 
 
 def _measured(task: tuple[int, Plan, int | None]) -> Outcome:
-    """A plan, by its position, with a seed; or without one, on the ruler."""
+    """Run one plan with a seed, or count its round trips if the seed is None."""
     position, plan, seed = task
     try:
         return position, ruler(plan.kind, plan.replicas) if seed is None else run(plan, seed)
@@ -31,16 +31,17 @@ def _measured(task: tuple[int, Plan, int | None]) -> Outcome:
 
 
 def tasks_of(plans: Sequence[Plan], seeds: Sequence[int]) -> int:
-    """How many simulations it takes."""
+    """Return the number of simulations that `measure_all` runs."""
     return len(plans) * (len(seeds) + 1)
 
 
 def measure_all(
     plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Tell = silent
 ) -> Iterator[Measured | None]:
-    """None for each simulation that ended, then the figures of each plan in order.
+    """Yield None for each finished simulation, then each plan's results in order.
 
-    Raises `Broken`, and at the end `Unfinished` (see `spread`): the plans it concerns have no figures.
+    Raises `MeasurementFailed`. If workers were lost, skips the affected plans and raises `Unfinished` at the
+    end.
     """
     rulers: dict[int, Ruler] = {}
     runs: dict[int, list[Run]] = {position: [] for position in range(len(plans))}
@@ -70,7 +71,7 @@ def _hit(task: tuple[Kind, Topology, int, str, int, int]) -> Hit:
 
 
 def hits_of(kinds: Sequence[Kind], topology: Topology, seeds: Sequence[int]) -> int:
-    """How many simulations `gaps_all` takes."""
+    """Return the number of simulations that `measure_failovers` runs."""
     return len(kinds) * len(topology.nodes) * len(seeds) * len(WAYS)
 
 
@@ -84,7 +85,9 @@ def gaps_all(
     backend: str = "loky",
     tell: Tell = silent,
 ) -> Iterator[Hit | list[Gap]]:
-    """Each hit as it ends, then all gaps, in the order of the kinds. Raises `Unfinished` (see `spread`)."""
+    """Yield each failover trial as it ends, then the summaries in the order of `kinds`. Raises
+    `Unfinished`.
+    """
     tasks = [
         (kind, topology, victim, way, seed, deadline_ms)
         for kind in kinds

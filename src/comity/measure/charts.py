@@ -1,4 +1,4 @@
-"""Charts as SVG: PACELC for every kind of keyspace, the gap when a node is killed, and what balancers do."""
+"""SVG charts of PACELC trade-offs, failover times and load balancers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ STALE_COLOURS = {"minority": "#c2255c", "majority": "#845ef7"}
 
 
 class Axis(msgspec.Struct, frozen=True, kw_only=True):
-    """A scale from left to right. least 0 is linear, anything above it logarithmic."""
+    """A horizontal axis from `least` to `most`: linear if `least` is 0, otherwise logarithmic."""
 
     x: float
     width: float
@@ -32,14 +32,14 @@ class Axis(msgspec.Struct, frozen=True, kw_only=True):
     unit: str
 
     def at(self, value: float) -> float:
-        """Where a value is; what is out of range is at the end."""
+        """Return the x coordinate of `value`, clamped to the axis."""
         value = min(max(value, self.least), self.most)
         if not self.least:
             return self.x + self.width * value / self.most
         return self.x + self.width * math.log(value / self.least) / math.log(self.most / self.least)
 
     def draw(self, top: float, bottom: float) -> Iterable[Markup]:
-        """Grid lines and labels below."""
+        """Yield the grid lines, tick labels and unit."""
         for tick in self.ticks:
             x = self.at(tick)
             yield path(f"M{x:.1f} {top:.0f}V{bottom:.0f}", stroke="#f1f3f5")
@@ -48,7 +48,9 @@ class Axis(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def pacelc(measured: Sequence[Measured], promises: Mapping[str, Guarantees], source: str = "") -> str:
-    """One row a kind: latency without faults, what a partition leaves of each side, how stale reads are."""
+    """Draw each replication mode's fault-free latency, and its availability and staleness under a
+    partition.
+    """
     bottom = TOP + ROW * len(measured)
     latency = _logarithmic(LEFT, 300, 0.1, 3_000, "median latency per region (ms, log scale)")
     served = Axis(x=590, width=190, least=0, most=100, ticks=(0, 50, 100), unit="% of requests")
@@ -135,7 +137,7 @@ def _staleness(y: float, colour: str, side: Side, stale: Axis) -> Iterable[Marku
 
 
 def failover(gaps: Sequence[Gap], *, deadline_ms: int, topology: str) -> str:
-    """One row a kind: the longest time that a client was without an acknowledged write."""
+    """Draw each replication mode's longest write outage after a node is killed."""
     kinds = list(dict.fromkeys(gap.kind for gap in gaps))
     top, row, left = 120, 52, 204
     bottom = top + row * len(kinds)
@@ -190,7 +192,7 @@ def _logarithmic(x: float, width: float, least: float, most: float, unit: str) -
 
 
 def balancing(found: Sequence[Served], moved: Mapping[str, float]) -> str:
-    """One row a balancer: how long the slowest requests take in each scene, and how many keys move."""
+    """Draw each balancer's p99 latency per scenario, and its share of keys remapped when a node joins."""
     balancers = list(moved)
     bottom = TOP + ROW * len(balancers)
     axis = _logarithmic(LEFT, 560, 1, 10_000, "p99 latency (ms, log scale)")

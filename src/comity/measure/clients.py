@@ -1,8 +1,8 @@
-"""Probes: clients that stay with their node and ask at a steady rate, whatever becomes of what they asked.
+"""Probes: open-loop clients that send requests to one node each at a fixed rate.
 
-Requests are sent by the clock and not after the answer to the one before, each on a connection of its own, so
-a slow or silent node is asked as often as a quick one. Each key has one writer, with one write under way at a
-time, so its versions have an order and a read tells which of them it saw.
+Requests follow the clock, not the previous reply, and each takes an idle connection, so a slow node gets as
+many as a fast one (no coordinated omission). Each key has one writer with one write in flight, so its
+versions are ordered and a read shows which one it saw.
 """
 
 from __future__ import annotations
@@ -18,38 +18,38 @@ from comity.simulator.workloads.clients import encode
 
 OK = "ok"
 REFUSED = "refused"
-"""Certainly not done, and said so."""
+"""Outcome of a request that definitely failed."""
 UNKNOWN = "unknown"
-"""May have been done, and said so."""
+"""Outcome of a request that may or may not have taken effect."""
 SILENT = "silent"
-"""No answer."""
+"""Outcome of a request that got no reply."""
 
 READ = "read"
 WRITE = "write"
 
 
 class Sample(msgspec.Struct, kw_only=True):
-    """One request: who asked, when, and what came of it."""
+    """One probe request and its outcome."""
 
     kind: str
     node: int
     key: str
     sent_ns: int
     version: int = 0
-    """Written; or seen, 0 for none."""
+    """The version written or read; 0 if a read found no value."""
     ended_ns: int = -1
-    """-1 while there is no answer."""
+    """The time of the reply, or -1 until it arrives."""
     outcome: str = SILENT
     answer: str = ""
 
     @property
     def took_ns(self) -> int:
-        """Until the answer."""
+        """The latency of a completed request."""
         return self.ended_ns - self.sent_ns
 
 
 class Line:
-    """One connection from a client beside a node to that node; one request at a time."""
+    """A client connection to a co-located node, with one request in flight at a time."""
 
     def __init__(self, cluster: Cluster, node: int, level: str) -> None:
         self.cluster = cluster
@@ -64,11 +64,11 @@ class Line:
 
     @property
     def free(self) -> bool:
-        """Whether it can carry a request."""
+        """Whether no request is in flight."""
         return self.sample is None
 
     def ask(self, sample: Sample, command: bytes, done: Callable[[Sample], None]) -> None:
-        """Send a request; `done` is called with its sample once it has an outcome."""
+        """Send a request, connecting first if needed, and call `done` with its sample when it completes."""
         process = self.cluster.processes[self.node]
         if not process.listening or process.host is None:
             sample.ended_ns = self.cluster.world.now_ns
@@ -93,7 +93,7 @@ class Line:
         self.cluster.send_bytes(process, self.life, self.connection, greeting + command)
 
     def received(self, connection: int, data: bytes) -> None:
-        """Bytes from the node."""
+        """Parse replies from the node, skipping the reply to the consistency level command."""
         if connection != self.connection:
             return
         self.reader.feed(data)
@@ -118,7 +118,7 @@ class Line:
         self._done(sample)
 
     def disconnected(self) -> None:
-        """The node is gone: what was asked may have been done."""
+        """Complete the request in flight, if any, with an unknown outcome."""
         self.connection = 0
         sample, self.sample = self.sample, None
         if sample is not None:
@@ -129,7 +129,7 @@ class Line:
 
 
 class Key:
-    """A key of one writer, and which of its versions were acknowledged when."""
+    """A single-writer key and the history of its acknowledged versions."""
 
     __slots__ = ("acknowledged", "name", "version", "writing")
 
@@ -138,13 +138,13 @@ class Key:
         self.version = 0
         self.writing = False
         self.acknowledged: list[tuple[int, int]] = []
-        """(time, version), both rising."""
+        """(acknowledgement time, version) pairs, increasing in both."""
 
 
 class Probes:
-    """All probes of one simulation: at every node a reader and a writer.
+    """A probing reader and writer on every node of a simulation.
 
-    prefix: of their keys. level: of their connections, "" for the keyspace's own. keys: of each writer.
+    Each writer has `keys` keys, which start with `prefix`. An empty `level` means the keyspace's default.
     """
 
     def __init__(self, cluster: Cluster, *, prefix: str, level: str, keys: int) -> None:
@@ -154,7 +154,9 @@ class Probes:
         self.level = level
         self.samples: list[Sample] = []
         self.marks: dict[str, Sample] = {}
-        """Writes of keys of their own, by key: whether each is still there is looked at in the end."""
+        """Writes to keys that are written only once, by key. They are read back at the end to
+        detect losses.
+        """
         self.keys: dict[int, list[Key]] = {}
         self.named: dict[str, Key] = {}
         self._lines: dict[int, list[Line]] = {node: [] for node in cluster.processes}
@@ -171,7 +173,7 @@ class Probes:
         return key
 
     def start(self, period_ns: int) -> None:
-        """Read and write at every node, once in a period each; the nodes take turns within it."""
+        """Start one read and one write per period on every node, staggered across the nodes."""
         nodes = sorted(self.cluster.processes)
         for position, node in enumerate(nodes):
             first = period_ns * position // len(nodes)
@@ -191,7 +193,7 @@ class Probes:
         return turn % count
 
     def read(self, node: int) -> Sample:
-        """Of every key in turn."""
+        """Read the next key through `node`, cycling over the keys of all writers."""
         keys = [key for keys in self.keys.values() for key in keys]
         key = keys[self._next(READ, node, len(keys))]
         sample = Sample(kind=READ, node=node, key=key.name, sent_ns=self.world.now_ns)
@@ -199,8 +201,11 @@ class Probes:
         return sample
 
     def write(self, node: int) -> Sample:
-        """Of its own keys in turn; while all of them are being written, or every other time where that is
-        asked for, of a new one that is written only once."""
+        """Write the next version of one of this node's keys.
+
+        A one-time key is written instead if all of them are busy, and every second time if
+        `writes_one_time_keys`.
+        """
         keys = self.keys[node]
         turn = self._next(WRITE, node, 2 * len(keys))
         free = [key for key in keys[turn // 2 % len(keys) :] + keys if not key.writing]
@@ -226,7 +231,7 @@ class Probes:
         if sample.outcome == OK:
             key.acknowledged.append((sample.ended_ns, sample.version))
         elif sample.outcome != REFUSED:
-            # It may come yet, after the next version: nobody writes this key any more.
+            # The write may still take effect after a later one, so retire the key.
             keys = self.keys[sample.node]
             keys[keys.index(key)] = self._new_key(sample.node)
 
@@ -241,11 +246,11 @@ class Probes:
 
     @property
     def waiting(self) -> int:
-        """Requests without an outcome."""
+        """Number of requests in flight."""
         return sum(not line.free for lines in self._lines.values() for line in lines)
 
     def ask_once(self, node: int, key: str) -> Sample:
-        """One read of a key, not among the samples."""
+        """Send one read of `key` that is not included in `samples`."""
         sample = Sample(kind=READ, node=node, key=key, sent_ns=self.world.now_ns)
         line = Line(self.cluster, node, self.level)
         line.ask(sample, encode("GET", key), _ignore)
@@ -253,4 +258,4 @@ class Probes:
 
 
 def _ignore(sample: Sample) -> None:
-    """The sample itself is all there is."""
+    """Do nothing on completion: the outcome is recorded in the sample."""

@@ -1,7 +1,7 @@
-"""The gap of a failover: one node is killed, and those who write at the others say how long they waited.
+"""Measurement of failover time: one node is killed while clients keep writing through the others.
 
-At every node but the victim a client writes without end, one request at a time, a key of its own and one that
-all of them write in turn. The gap is the longest time between two acknowledgements that one client got.
+Each client writes in a closed loop, alternating between its own key and a shared one. The failover time (gap)
+is the longest interval between two acknowledgements to one client.
 """
 
 from __future__ import annotations
@@ -19,32 +19,32 @@ from comity.simulator.sim_profiles import NAME
 from comity.simulator.workloads.clients import encode
 
 PROCESS = "process"
-"""The process is killed: its kernel lives and tells everybody who asks."""
+"""Failure mode in which the process is killed, and its kernel resets the connections."""
 MACHINE = "machine"
-"""The whole machine is gone: there is only silence."""
+"""Failure mode in which the machine vanishes without resetting any connection."""
 WAYS = (PROCESS, MACHINE)
 
 PAUSE_NS = 10 * MILLISECOND_NS
-"""Between an answer and the next request."""
+"""A client's pause between a reply and its next write."""
 
 
 class Hit(msgspec.Struct, frozen=True, kw_only=True):
-    """One node killed in one seed."""
+    """The result of killing one node in one simulation."""
 
     kind: str
     way: str
     seed: int
     victim: int
     gap_ms: float
-    """The longest a client was without an acknowledged write."""
+    """The longest time that any client went without an acknowledged write."""
     usual_ms: float
-    """The median without a fault."""
+    """The median interval between acknowledgements before the failure."""
     errors: int
-    """Answers that were none."""
+    """Number of writes that failed or had an unknown outcome."""
 
 
 class Gap(msgspec.Struct, frozen=True, kw_only=True):
-    """All hits of one kind in one way."""
+    """Failover times over all trials of one replication mode and failure mode."""
 
     kind: str
     way: str
@@ -52,7 +52,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     median_ms: float
     usual_ms: float
     victims: dict[int, float]
-    """The longest gap by who was killed."""
+    """The longest gap for each killed node."""
     hits: int
 
 
@@ -89,7 +89,7 @@ def hit(
     deadline_ms: int = 5_000,
     watch_ms: int = 4_000,
 ) -> Hit:
-    """Kill one node and watch the others."""
+    """Kill node `victim` in the failure mode `way`, and measure the write outage on the other nodes."""
     cluster = Measuring(kind, topology, seed, settings_for(topology, deadline_ms))
     cluster.begin()
     writers = [_Writer(cluster, node) for node in cluster.processes if node != victim]
@@ -125,7 +125,7 @@ def hit(
 
 
 def summarise_gaps(hits: Iterable[Hit]) -> list[Gap]:
-    """By kind and way, in order of the first hit of each when sorted by seed and victim."""
+    """Group trials by replication mode and failure mode, and summarize each group."""
     found: dict[tuple[str, str], list[Hit]] = {}
     for each in sorted(hits, key=lambda each: (each.seed, each.victim)):
         found.setdefault((each.kind, each.way), []).append(each)

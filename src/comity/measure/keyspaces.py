@@ -1,9 +1,8 @@
-"""What a kind of keyspace does over a topology: without faults, while a minority is cut off, and after.
+"""Measurement of a replication mode over a topology: without faults, during a partition, and after it heals.
 
-One run is one seed: whole hosts in virtual time, a keyspace of the kind beside the control group, probes at
-every node (see `probes`), and one partition. Its samples are reduced to observations; `measured.summarise`
-makes figures of those of several seeds. What a round trip costs a protocol is counted on a ruler: a cluster
-whose messages all take the same time and whose disks and turns take none, asked one thing at a time.
+Each seed simulates a full cluster with probes on every node (see `clients`) and one partition of a minority.
+`results.summarise` aggregates the observations of several seeds. Round trips are counted separately, on an
+idle cluster with uniform link delays and negligible disk and CPU time.
 """
 
 from __future__ import annotations
@@ -28,7 +27,9 @@ from comity.simulator.simulation import create_keyspace
 
 MILLISECOND_NS = 1_000_000
 RULER_US = 20_000
-"""One way on the ruler: short of every protocol's retries there and back, long beside everything else."""
+"""One-way delay when counting round trips: small enough to trigger no retry, large enough to dwarf other
+costs.
+"""
 RULER_ROUNDS = 3
 STEP_NS = 50 * MILLISECOND_NS
 
@@ -38,28 +39,28 @@ AFTER = "after"
 
 
 class Kind(msgspec.Struct, frozen=True, kw_only=True):
-    """A kind of keyspace."""
+    """A keyspace configuration to measure: protocol, options and consistency level."""
 
     name: str
     replication: str
     options: dict[str, Any] = {}
     level: str = ""
-    """Empty for the strongest that the protocol gives with these options."""
+    """The consistency level; empty for the strongest that the protocol supports with these options."""
 
     @property
     def protocol(self) -> Protocol | KeyedProtocol:
-        """Raises `KeyError` where there is none of the name."""
+        """The protocol named by `replication`. Raises `KeyError` if there is none."""
         return load()[self.replication]
 
     def promise(self, replicas: int) -> Guarantees | None:
-        """What `comity explain` says of it; None where its protocol says nothing."""
+        """Return the guarantees that `comity explain` shows, or None if the protocol declares none."""
         protocol = self.protocol
         if protocol.promise is None:
             return None
         return protocol.promise(msgspec.convert(self.options, protocol.options, strict=False), replicas)
 
     def level_of(self, replicas: int) -> str:
-        """Its level, where none was chosen the strongest."""
+        """Return the configured consistency level, or else the strongest supported one."""
         promise = self.promise(replicas)
         return self.level or (promise.levels[0] if promise is not None else "linearizable")
 
@@ -71,80 +72,81 @@ KINDS = {
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What is measured, and for how long; all in milliseconds of virtual time."""
+    """The parameters of a measurement. Durations are in milliseconds of virtual time."""
 
     kind: Kind
     topology: Topology
     period_ms: int = 100
-    """Between two reads, and two writes, at one node."""
+    """Interval between reads, and between writes, on each node."""
     warm_ms: int = 2_000
     steady_ms: int = 6_000
     partition_ms: int = 12_000
     settle_ms: int = 5_000
-    """After the cut, before what a side does then counts as what it settled to."""
+    """Time after the partition starts from which each side's behavior counts as its steady state."""
     deadline_ms: int = 2_500
-    """Of every request, a setting of the nodes."""
+    """The nodes' request deadline."""
     after_ms: int = 40_000
-    """At most so long is waited for the replicas to show the same again."""
+    """Maximum time to wait for the replicas to converge after the partition heals."""
     keys: int = 3
-    """Of each writer."""
+    """Number of keys per writer."""
 
     @property
     def replicas(self) -> int:
-        """One at every node."""
+        """The number of replicas, one on every node."""
         return len(self.topology.nodes)
 
     def cut(self, seed: int) -> tuple[int, ...]:
-        """Who is cut off: with each seed the next of those who can be."""
+        """Return the nodes to partition off. Successive seeds cycle through the topology's minorities."""
         candidates = self.topology.minorities()
         return candidates[seed % len(candidates)]
 
 
 class Observation(msgspec.Struct, frozen=True, array_like=True):
-    """One request, reduced."""
+    """The phase, outcome and latency of one probe request."""
 
     phase: str
     node: int
     minority: bool
-    """Whether its node is of the side that is cut off."""
+    """Whether the request's node is on the minority side of the partition."""
     kind: str
     outcome: str
     since_us: int
-    """Since the phase began."""
+    """The send time, relative to the start of the phase."""
     took_us: int
     age_us: int = 0
     behind: int = 0
-    """Of a read, for how long what it returned had been outdated, and by how many acknowledged versions."""
+    """For a stale read, the number of acknowledged versions missed. `age_us` is the age of the oldest."""
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """One seed."""
+    """The measurements of one seed."""
 
     seed: int
     cut: tuple[int, ...]
-    """Who was cut off."""
+    """The nodes that were partitioned off."""
     observations: list[Observation]
     converged_ms: float
-    """After healing until every node showed the same of every key, and went on to; -1 where that did not
-    come."""
+    """Time from healing until all nodes kept returning the same value for every key, or -1 if they
+    never did.
+    """
     acknowledged: int
     lost: int
-    """Writes, and how many of them no node showed in the end."""
+    """Number of the `acknowledged` writes that no node returned at the end."""
     unreadable: int
-    """Keys that no node could read then."""
+    """Number of keys that no node could read at the end."""
     trace_hash: str
     simulated_ms: int
 
 
 class Ruler(msgspec.Struct, frozen=True, kw_only=True):
-    """Round trips of each node's reads and writes: the median of a few, by number of the node."""
+    """The median number of round trips of a read and of a write through each node, in order of node ID."""
 
     reads: tuple[float, ...]
     writes: tuple[float, ...]
 
 
 class Measuring(Cluster):
-    """A cluster with a keyspace of one kind and no workload but its probes."""
+    """A simulated cluster with one keyspace under measurement, and no workload of its own."""
 
     def __init__(self, kind: Kind, topology: Topology, seed: int, settings: Settings) -> None:
         case = Case(
@@ -160,31 +162,34 @@ class Measuring(Cluster):
         )
 
     def settle(self, milliseconds: int = 3_000) -> None:
-        """Start, and have everybody know where the others are before there is a keyspace."""
+        """Boot the nodes, and let them learn each other's zones before any keyspace is created."""
         for process in self.processes.values():
             process.boot()
         self.pass_time(milliseconds)
 
     def catalogue(self) -> Catalogue:
-        """The newest that a node goes by."""
+        """Return the newest catalogue that any running node has."""
         hosts = [process.host for process in self.processes.values() if process.host is not None]
         return max((host.control.catalogue for host in hosts), key=lambda found: found.version)
 
     def begin(self) -> None:
-        """Start, and have the keyspace at every node. Raises `ViolationFound` where it does not come."""
+        """Boot the nodes, create the keyspace and let it settle. Raises `ViolationFound` if the creation
+        fails.
+        """
         for process in self.processes.values():
             process.boot()
         create_keyspace(self)
         self.pass_time(self.case.duration_ms)
 
     def pass_time(self, milliseconds: int) -> None:
-        """Let the cluster run."""
+        """Run the cluster for the given virtual time."""
         self.world.run_until(self.world.now_ns + milliseconds * MILLISECOND_NS)
 
 
 def settings_for(topology: Topology, deadline_ms: int, **more: Any) -> Settings:
-    """Machines as they are, with the product's own bounds rather than the simulator's small ones, and this
-    deadline."""
+    """Return realistic settings for a topology, with production limits instead of the simulator's
+    small ones.
+    """
     bounds: dict[str, int] = msgspec.structs.asdict(NodeLimits())
     usual: dict[str, Any] = {
         "latencies_us": topology.latencies_us(),
@@ -197,7 +202,7 @@ def settings_for(topology: Topology, deadline_ms: int, **more: Any) -> Settings:
 
 
 def run(plan: Plan, seed: int) -> Run:
-    """Measure one seed. Raises `errors.ViolationFound` where an invariant breaks on the way."""
+    """Measure one seed. Raises `ViolationFound` if an invariant is violated."""
     settings = settings_for(plan.topology, plan.deadline_ms)
     cluster = Measuring(plan.kind, plan.topology, seed, settings)
     cluster.begin()
@@ -241,9 +246,9 @@ def _observations(
             continue
         phase = max((phase for phase in starts if starts[phase] <= sample.sent_ns), key=starts.__getitem__)
         if phase == PARTITION and starts[AFTER] - sample.sent_ns < (plan.deadline_ms + 200) * MILLISECOND_NS:
-            continue  # Its answer may owe to the healing.
+            continue  # It may have succeeded only because the partition healed.
         if phase == STEADY and not 0 <= sample.ended_ns < starts[PARTITION]:
-            continue  # The cut came before its answer.
+            continue  # The partition started before its reply.
         age_ns, behind = _staleness(probes, sample)
         found.append(
             Observation(
@@ -262,7 +267,7 @@ def _observations(
 
 
 def _staleness(probes: Probes, sample: Sample) -> tuple[int, int]:
-    """(since when what was read was outdated, by how many acknowledged versions); zeros for a fresh read."""
+    """Return a read's (staleness in ns, number of missed versions), or zeros if it is fresh."""
     key = probes.named.get(sample.key)
     if sample.kind != READ or sample.outcome != OK or key is None:
         return 0, 0
@@ -270,7 +275,7 @@ def _staleness(probes: Probes, sample: Sample) -> tuple[int, int]:
 
 
 def missed(key: Key, asked_ns: int, seen: int) -> tuple[int, int]:
-    """(age of the oldest, number) of versions after `seen` that were acknowledged before a read was asked."""
+    """Return (age of the oldest, count) of the versions above `seen` acknowledged before `asked_ns`."""
     newest = bisect_left(key.acknowledged, (asked_ns, 0))
     first = bisect_right(key.acknowledged, seen, key=lambda each: each[1])
     if first >= newest:
@@ -279,8 +284,11 @@ def missed(key: Key, asked_ns: int, seen: int) -> tuple[int, int]:
 
 
 def _converge(cluster: Measuring, probes: Probes, plan: Plan, healed_ns: int) -> float:
-    """Wait until every node shows the same of every key, twice; since when it has, in ms after healing. Keys
-    whose last write is of unknown outcome are not asked for any more."""
+    """Wait until two successive reads of each key agree on all nodes. Return the time to converge in ms, or
+    -1.
+
+    Keys whose last write has an unknown outcome are not read.
+    """
     limit = healed_ns + plan.after_ms * MILLISECOND_NS
     start = sum(sample.sent_ns < healed_ns for sample in probes.samples)
     while cluster.world.now_ns < limit:
@@ -298,7 +306,7 @@ def _converge(cluster: Measuring, probes: Probes, plan: Plan, healed_ns: int) ->
 
 
 def _shown(reads: Sequence[Sample]) -> int:
-    """What the last two reads of a key at one node have in common, -1 for nothing."""
+    """Return the version that the last two answered reads both returned, or -1."""
     versions = [read.version if read.outcome == OK else -1 for read in reads if read.outcome != SILENT][-2:]
     return versions[0] if len(versions) == 2 and versions[0] == versions[1] else -1
 
@@ -308,13 +316,13 @@ def _shows(read: Sample, final: dict[str, set[int]]) -> bool:
 
 
 def _lost(cluster: Measuring, probes: Probes, plan: Plan) -> tuple[int, int]:
-    """(how many acknowledged writes no node shows any more, how many keys no node could read)."""
+    """Return the number of acknowledged writes that no node returns, and of keys that no node can read."""
     probes.reading = False
     _wait(cluster, plan, lambda: not probes.waiting)
     wanted = [name for name, sample in probes.marks.items() if sample.outcome == OK]
     wanted += [key.name for key in probes.named.values() if key.acknowledged]
     shown: dict[str, int] = {}
-    for node in cluster.processes:  # One after the other, for readers of a key may be in each other's way.
+    for node in cluster.processes:  # One node at a time, because concurrent reads of a key may contend.
         samples = [probes.ask_once(node, name) for name in wanted]
         _wait(cluster, plan, lambda asked=samples: all(each.ended_ns >= 0 for each in asked))  # type: ignore[misc]
         for sample in samples:
@@ -332,14 +340,14 @@ def _lost(cluster: Measuring, probes: Probes, plan: Plan) -> tuple[int, int]:
 
 
 def _wait(cluster: Measuring, plan: Plan, until: Callable[[], bool]) -> None:
-    """At most as long as every request has."""
+    """Run until the condition holds, for at most slightly more than the request deadline."""
     limit = cluster.world.now_ns + (plan.deadline_ms + 500) * MILLISECOND_NS
     while cluster.world.now_ns < limit and not until():
         cluster.pass_time(50)
 
 
 def ruler(kind: Kind, replicas: int) -> Ruler:
-    """Count round trips: one request at a time, at each node in turn."""
+    """Count the round trips of reads and writes through each node, one request at a time."""
     topology = even(replicas, RULER_US)
     settings = settings_for(
         topology,

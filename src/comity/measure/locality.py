@@ -1,7 +1,7 @@
-"""How long reads take from everywhere where a keyspace has one replica in each zone.
+"""Measurement of read and write latency from every node, for a keyspace with one replica per zone.
 
-Every node says in which zone it is, so replicas keep apart, and a node without one asks the nearest. At each
-node clients read at every level that the keyspace gives, and write.
+Nodes are labelled with their zones, so replicas are spread out and a node without one uses the nearest.
+Clients on each node write, and read at every supported consistency level.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ WATCHED_MS = 6_000
 
 
 class Place(msgspec.Struct, frozen=True, kw_only=True):
-    """What clients of one node see. Latencies are medians in milliseconds, -1 where nothing succeeded."""
+    """The median latencies of one node's clients, in milliseconds, or -1 if no request succeeded."""
 
     node: int
     zone: str
     holds: bool
-    """Whether it has a replica."""
+    """Whether the node has a replica."""
     reads: dict[str, float]
-    """By level."""
+    """Read latency by consistency level."""
     write: float
 
 
 def places(kind: Kind, topology: Topology, seeds: Sequence[int]) -> list[Place]:
-    """What is seen at every node, over all seeds. Raises `errors.ViolationFound`."""
+    """Measure the latencies on every node, over all seeds. Raises `ViolationFound`."""
     took: dict[tuple[int, str], list[int]] = {}
     holders: set[int] = set()
     for seed in seeds:
@@ -71,7 +71,7 @@ def _levels(kind: Kind, replicas: int) -> tuple[str, ...]:
 
 
 def _asked(cluster: Measuring, kind: Kind, replicas: int) -> dict[str, Probes]:
-    """By level, what was asked at it."""
+    """Run probes at every supported consistency level, and return them by level."""
     asked = {}
     for level in _levels(kind, replicas):
         probes = Probes(cluster, prefix=f"{NAME}:{level}.", level=level, keys=1)

@@ -1,4 +1,4 @@
-"""Figures out of what was observed in several runs, and whether they agree with what a protocol promises."""
+"""Aggregation of measured runs into statistics, and comparison of those with a protocol's guarantees."""
 
 from __future__ import annotations
 
@@ -15,65 +15,66 @@ MAJORITY = "majority"
 
 ROUND_TRIP_SLACK = 0.2
 SERVED = 0.99
-"""Least share of requests that succeed where a side is said to serve, and 1 less it the most where not."""
+"""A side counts as available from this success rate on, and as unavailable up to one minus it."""
 NOTICE_MS = 3_000
-"""A control group suspects after a second, elects within another if its leader is gone, and changes the
-catalogue twice."""
+"""Allowance for a view change: a second to suspect a node, one to elect a metadata leader, and two catalogue
+updates.
+"""
 ASKED_AGAIN_MS = 1_000
-"""What was asked of a leader that is gone is asked again after so long."""
+"""Time after which a request sent to a failed leader is retried."""
 MARGIN_MS = 500
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
-    """Requests of one sort."""
+    """Availability, latency and staleness of a set of requests."""
 
     count: int
     available: float
-    """Share that succeeded within the deadline."""
+    """Fraction of requests that succeeded."""
     refused: float
-    """That were answered with an error within it."""
+    """Fraction of requests that got an error."""
     silent: float
-    """That got no answer."""
+    """Fraction of requests that got no reply."""
     median_ms: float
     p99_ms: float
-    """Of those that succeeded, -1 where none did."""
+    """The latencies cover successful requests only, and are -1 if there were none."""
     round_trips: float
-    """The median in units of the round trip from there to a majority."""
+    """Median latency, in units of the round trip from the request's node to its nearest majority."""
     stale: float = 0.0
-    """Share of the reads that missed a write acknowledged before they were asked."""
+    """Fraction of successful reads that missed a write acknowledged before they started."""
     age_ms: float = 0.0
     behind: int = 0
-    """For how long the most outdated read's value had been outdated, and by how many acknowledged
-    versions."""
+    """The most acknowledged versions that a read missed. `age_ms` is the greatest age of a missed version."""
 
 
 class Pair(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one place and phase."""
+    """Statistics of the reads and the writes of one location and phase."""
 
     reads: Figures
     writes: Figures
 
 
 class Side(msgspec.Struct, frozen=True, kw_only=True):
-    """One side of the partition."""
+    """Statistics of one side of the partition."""
 
     whole: Pair
-    """From the cut on."""
+    """Statistics over the whole partition."""
     settled: Pair
-    """Once it had time to notice."""
+    """Statistics after the side has had time to detect the partition."""
     runs: tuple[float, ...]
-    """The settled share of writes that succeeded, of each run."""
+    """Each run's write success rate in the settled period."""
     first_answer_ms: float
-    """After the cut until the first success at a node, the worst of all nodes and runs, -1 where there was
-    none."""
+    """Time from the partition to a node's first success, at worst over all nodes and runs; -1 if one had
+    none.
+    """
     first_refusal_ms: float
-    """Likewise until the first refusal, the earliest."""
+    """Time from the partition to the earliest error reply; -1 if there was none."""
     slowest_refusal_ms: float
-    """Between a request and its refusal."""
+    """The longest latency of an error reply."""
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
-    """All figures of one kind of keyspace over one topology."""
+    """All statistics of one replication mode over one topology."""
 
     kind: str
     replication: str
@@ -86,21 +87,21 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     ruler: Ruler
     steady: Pair
     regions: dict[str, dict[str, Pair]]
-    """Of each region without faults, cut off, and on the other side, where that was measured."""
+    """Statistics by region and situation: "steady" and, where measured, "minority" and "majority"."""
     minority: Side
     majority: Side
     converged_ms: float
-    """The worst, -1 where a run did not."""
+    """The longest time to converge after healing, or -1 if some run never converged."""
     acknowledged: int
     lost: int
-    """Acknowledged writes, the most in a run."""
+    """The most acknowledged writes lost in one run."""
     unreadable: int
-    """Keys that no node could read after healing, likewise."""
+    """The most keys that no node could read after healing in one run."""
     trace_hashes: tuple[str, ...]
 
 
 def summarise(plan: Plan, ruler: Ruler, runs: Sequence[Run]) -> Measured:
-    """The figures of some runs of one plan."""
+    """Aggregate the runs of one plan into statistics."""
     topology = plan.topology
     ordered = sorted(runs, key=lambda run: run.seed)
     everything = [each for run in ordered for each in run.observations]
@@ -200,7 +201,7 @@ def _figures(observations: Sequence[Observation], unit_us: dict[int, int]) -> Fi
 
 
 def _rank(ordered: Sequence[Observation], percent: int) -> float:
-    """Nearest rank."""
+    """Return a nearest-rank percentile of latencies that are already sorted, or -1 if there are none."""
     return ordered[-(-len(ordered) * percent // 100) - 1].took_us / 1000 if ordered else -1.0
 
 
@@ -217,11 +218,11 @@ def _first_answer(runs: Iterable[Run], cut: Callable[[Observation], bool]) -> fl
     return worst / 1000 if worst < 1 << 62 else -1.0
 
 
-# -- agreement
+# -- comparison with the declared guarantees
 
 
 def agrees(measured: Measured, promise: Guarantees) -> list[str]:
-    """What was measured otherwise than promised, each in a sentence; empty where they agree."""
+    """Return a sentence for each measurement that contradicts the guarantees; [] if all agree."""
     found = [
         *_round_trips(measured, promise),
         *_sides(measured, promise),

@@ -1,4 +1,4 @@
-"""The quality of failure detectors, measured in virtual time: `measure(...) -> list[Row]`."""
+"""Measurement of failure detectors in virtual time. The entry point is `measure`."""
 
 from comity.measure.detectors.links import Links
 from comity.measure.detectors.measure import (

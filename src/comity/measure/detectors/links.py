@@ -1,10 +1,9 @@
-"""All-to-all detectors, link by link.
+"""Link-by-link simulation of all-to-all failure detectors.
 
-Where every node sends the same heartbeats to all others, and what a node holds of another depends on that
-other's heartbeats alone, the n(n-1) links of a group are independent given what happens to the nodes. So
-any of them can be simulated without the others, and gives exactly what it would give among them (a test
-compares with `World`). Of a thousand nodes' million links, those that can tell something are: of a crashed
-node all of them, of false suspicions a random sample.
+If every node sends the same heartbeats to all others, and judges a peer only by that peer's heartbeats, then
+the n(n-1) links are independent given the node failures. Any link can be simulated alone with exactly the
+same result (a test compares with `DetectorCluster`). So a thousand nodes need only the links of crashed
+nodes, plus a random sample for false suspicions.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from comity.replica import NEVER, NodeId, SeededRng
 
 
 class Links:
-    """The links of one run, each simulated when asked for."""
+    """The links of one run, each simulated on demand."""
 
     def __init__(
         self, contender: Contender, scenario: Scenario, nodes: int, duration_ns: int, seed: int
@@ -33,7 +32,7 @@ class Links:
         self._sent: dict[NodeId, list[tuple[int, Any]]] = {}
 
     def watch(self, observer: NodeId, subjects: Sequence[NodeId]) -> list[Seen]:
-        """What one node comes to hold of some others."""
+        """Simulate one observer, and return the status changes that it sees for `subjects`."""
         detector = self.contender.build(observer, subjects, SeededRng(self.seed, f"node {observer}"))
         pauses = self.fates.pauses(observer)
         end_ns = min(self.duration_ns, self.fates.crashes.get(observer, NEVER) - 1)
@@ -59,19 +58,21 @@ class Links:
                 )
 
     def sent(self, node: NodeId) -> list[tuple[int, Any]]:
-        """The heartbeats of a node: when each leaves, and what it says; the same to everyone."""
+        """Return a node's heartbeats as (departure time, message). All peers get the same ones."""
         departures = self._sent.get(node)
         if departures is None:
             departures = self._sent[node] = self._departures(node)
         return departures
 
     def traffic(self) -> tuple[int, int]:
-        """Messages and bytes of the whole group, to everyone."""
+        """Return the total messages and bytes that the whole group sends."""
         sent = [message for node in range(1, self.nodes + 1) for _, message in self.sent(node)]
         return len(sent) * (self.nodes - 1), sum(len(CODEC.encode(each)) for each in sent) * (self.nodes - 1)
 
     def _departures(self, node: NodeId) -> list[tuple[int, Any]]:
-        """Of the real detector, with one member in place of all: what it sends does not depend on them."""
+        """Run the real detector with a single peer to get its heartbeats, which do not depend on the
+        membership.
+        """
         other = 1 if node != 1 else 2
         detector = self.contender.build(node, (other,), SeededRng(self.seed, f"node {node}"))
         detector.start(0)

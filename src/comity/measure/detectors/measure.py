@@ -1,4 +1,4 @@
-"""How good detectors are: how soon they tell a crash, how often they are wrong, and what they cost."""
+"""Detection time, false positive rate and traffic of failure detectors."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from comity.replica import NodeId, SeededRng
 SIZES = (3, 10, 100, 300, 1000)
 HOUR_NS = 3600 * SECOND_NS
 OBSERVERS, SUBJECTS = 40, 25
-"""Of all links at most so many observers and subjects of each are simulated to find false suspicions."""
+"""Sample sizes for false suspicions in all-to-all detectors: observers, and subjects per observer."""
 VICTIMS = 10
-"""And so many crashed nodes of one run, with all their links."""
+"""Maximum crashed nodes per run whose links are simulated."""
 
 
 class Quantiles(msgspec.Struct, frozen=True):
-    """Of times in milliseconds; nearest rank, so that each is a time that occurred."""
+    """The median and 99th percentile of durations, by nearest rank."""
 
     median_ms: float
     p99_ms: float
 
     @classmethod
     def of(cls, times_ns: Iterable[int]) -> Quantiles:
-        """Raises `ValueError` where there are none."""
+        """Compute the quantiles of `times_ns`. Raises `ValueError` if it is empty."""
         ordered = sorted(times_ns)
         if not ordered:
             raise ValueError("no crash was detected, so detection time is unknown; run for longer")
@@ -46,8 +46,11 @@ class Quantiles(msgspec.Struct, frozen=True):
 
 
 class Wrong(msgspec.Struct, frozen=True):
-    """False suspicions and false deaths that a node sees in an hour, of all other members together; the hours
-    of nodes that were simulated; messages and bytes that a node sent in a second meanwhile."""
+    """False suspicions and false deaths per observer and hour, summed over all its peers.
+
+    `node_hours` is the observation time simulated. `messages` and `size` (bytes) are sent per node and
+    second.
+    """
 
     suspicions: float
     deaths: float
@@ -57,28 +60,29 @@ class Wrong(msgspec.Struct, frozen=True):
 
 
 class Row(msgspec.Struct, frozen=True):
-    """One detector at one size."""
+    """The measurements of one detector at one cluster size."""
 
     detector: str
     nodes: int
     first: Quantiles
-    """From a crash to the first node that holds the crashed one dead."""
+    """Time from a crash until the first node declares it dead."""
     everyone: Quantiles
-    """To the last one."""
+    """Time from a crash until all surviving nodes have declared it dead."""
     crashes: int
-    """How many were looked at."""
+    """Number of crashes measured."""
     missed: int
-    """Of them not known to everyone at the end of the run."""
+    """Number of crashes that some survivor had not detected by the end of the run."""
     messages: float
     size: float
-    """Sent by each node in a second without faults, and bytes of it without UDP's headers."""
+    """Bytes in the `messages` sent per node and second without faults, excluding UDP headers."""
     wrong: dict[str, Wrong]
-    """By scenario."""
+    """False positives by scenario name."""
 
 
 class Effort(msgspec.Struct, frozen=True):
-    """How much is simulated at one size: runs with crashes and runs without; how long the latter last, by
-    scenario. A slow member needs time to be wrong."""
+    """The simulation budget at one cluster size: runs with and without crashes, and the latter's lengths by
+    scenario.
+    """
 
     crash_runs: int
     runs: int
@@ -89,12 +93,13 @@ CRASH_RUN_NS = 54 * SECOND_NS
 
 
 WARM_NS = 18 * SECOND_NS
-"""What happens in the beginning of a run is not counted: no detector holds anyone dead sooner than its
-timeouts allow, which are 17 s for SWIM among a thousand."""
+"""Events before this time are ignored, because no detector can have timed out yet. SWIM needs 17 s at 1,000
+nodes.
+"""
 
 
 def effort(contender: Contender, nodes: int) -> Effort:
-    """Some hours of nodes at every size: many runs of few, one run of many."""
+    """Return a budget of a few node-hours: many runs of a small cluster, or one run of a large one."""
     run_s = (
         300 if nodes <= 30 else 120 if nodes <= 100 or contender.all_to_all else 50 if nodes <= 300 else 30
     )
@@ -105,8 +110,9 @@ def effort(contender: Contender, nodes: int) -> Effort:
 def measure(
     sizes: Sequence[int] = SIZES, contenders: Sequence[Contender] = CONTENDERS, seed: int = 1
 ) -> list[Row]:
-    """A row for each size and detector. The same seed gives the same rows; every detector meets the same
-    crashes and pauses."""
+    """Measure each detector at each size, deterministically. All detectors get the same crashes and
+    pauses.
+    """
     return [_row(contender, nodes, seed) for nodes in sizes for contender in contenders]
 
 
@@ -140,7 +146,9 @@ def _row(contender: Contender, nodes: int, seed: int) -> Row:
 def detections(
     contender: Contender, scenario: Scenario, nodes: int, duration_ns: int, seed: int
 ) -> list[tuple[int | None, int | None]]:
-    """Of each crash: how long until the first survivor, and until all, held the crashed node dead."""
+    """Return, for each crash, the time until the first and until all survivors declared the node dead, or
+    None.
+    """
     if contender.all_to_all:
         links = Links(contender, scenario, nodes, duration_ns, seed)
         fates = links.fates
@@ -158,7 +166,7 @@ def detections(
 def _detected(
     victim: NodeId, fates: Fates, seen: Sequence[Seen], nodes: int
 ) -> tuple[int | None, int | None]:
-    """A death that was held before the crash already, and still is, counts as told at once."""
+    """Return the first and last detection delay of one crash. A node already considered dead counts as 0."""
     survivors = sum(fates.survives(node) for node in range(1, nodes + 1))
     crash_ns = fates.crashes[victim]
     since: dict[NodeId, int] = {}
@@ -176,7 +184,7 @@ def _detected(
 def traffic(
     contender: Contender, nodes: int, seed: int, duration_ns: int = 20 * SECOND_NS
 ) -> tuple[float, float]:
-    """Messages and bytes that a node sends in a second when nothing happens."""
+    """Return the messages and bytes sent per node and second without faults."""
     calm, duration_ns = Scenario(name="calm"), 20 * SECOND_NS
     if contender.all_to_all:
         messages, size = Links(contender, calm, nodes, duration_ns, seed).traffic()
@@ -190,8 +198,9 @@ def traffic(
 def mistakes(
     contender: Contender, scenario: Scenario, nodes: int, runs: int, duration_ns: int, seed: int
 ) -> Wrong:
-    """False suspicions and deaths. Where a member is slow, what it sees and what is seen of it is left out:
-    the question is what the healthy see of the healthy."""
+    """Measure false suspicions and deaths among healthy nodes. A slow member is neither observer
+    nor subject.
+    """
     suspicions = deaths = 0.0
     observed_ns = messages = size = 0
     for run in range(runs):
@@ -217,8 +226,9 @@ def mistakes(
 
 
 def _sampled(links: Links, scenario: Scenario, seed: int) -> tuple[list[Seen], float, int]:
-    """A random sample of links: what was seen on them, how many links each stands for, and how many
-    observers were simulated."""
+    """Simulate a random sample of links. Return their status changes, each link's weight and the observer
+    count.
+    """
     stream = SeededRng(seed, f"sample {scenario.name} {links.nodes}")
     well = list(range(2 if scenario.slow else 1, links.nodes + 1))
     observers = sorted(stream.shuffled(well)[:OBSERVERS])

@@ -1,4 +1,4 @@
-"""What was measured, as a Markdown table and as an SVG plot."""
+"""Markdown and SVG reports of failure detector measurements."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HEAD = (
 
 
 def markdown(rows: Sequence[Row]) -> str:
-    """The table, a line for each row."""
+    """Format the measurements as a Markdown table."""
     lines = [HEAD, "|" + "---:|---|" + "---:|" * 8]
     for row in rows:
         wrong = row.wrong
@@ -37,7 +37,7 @@ def markdown(rows: Sequence[Row]) -> str:
 
 
 def number(value: float) -> str:
-    """Two digits that mean something: 0, 0.31, 4.2, 57, 12,000."""
+    """Format a number with about two significant digits: 0, 0.31, 4.2, 57, 12,000."""
     if value < 0.005:
         return "0"
     if value < 10:
@@ -63,7 +63,7 @@ PANELS: tuple[tuple[str, Value], ...] = (
 
 
 def plot(rows: Sequence[Row]) -> str:
-    """Six panels over the number of nodes, both axes logarithmic; what is 0 lies on the floor."""
+    """Plot six metrics against cluster size on log-log axes. Zeros are drawn on the baseline."""
     down = -(-len(PANELS) // 2)
     height = TOP + down * (PANEL_HEIGHT + GAP_Y)
     parts = [

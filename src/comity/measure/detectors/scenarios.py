@@ -1,4 +1,4 @@
-"""What detectors are measured under: networks, and what happens to nodes."""
+"""The network conditions and node faults under which failure detectors are measured."""
 
 from __future__ import annotations
 
@@ -21,22 +21,26 @@ SECOND_NS = 1000 * MILLISECOND_NS
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True):
-    """A network, and what happens on it."""
+    """Network conditions and node faults for one measurement."""
 
     name: str
     loss: float = 0.0
     """Probability that a message is lost."""
     delay_ns: tuple[int, int] = (200_000, 2 * MILLISECOND_NS)
-    """The least and the greatest delay, uniform."""
+    """Range of the uniformly distributed message delay."""
     crash_share: float = 0.0
-    """Of the nodes, crash for good at random times; at least one does, and at least two do not."""
+    """Fraction of nodes that crash permanently at random times. At least one crashes, and at least two
+    survive.
+    """
     pause_every_ns: int = 0
     pause_ns: tuple[int, int] = (1, 1)
-    """Every node is stopped (as by SIGSTOP) so often on the average, for so long: it does nothing, then
-    handles what arrived, then what fell due."""
+    """Range of a pause's duration. Each node pauses (as by SIGSTOP) every `pause_every_ns` on average, then
+    handles its queued messages before its timers.
+    """
     slow: bool = False
-    """One member, node 1, handles its timers but no messages for block_ns, again and again, with open_ns
-    between: what it sends and gets meanwhile waits (the experiment of Lifeguard, section V)."""
+    """Whether node 1 is slow: its timers run, but its messages are held for `block_ns` at a time, with
+    `open_ns` in between (the experiment of Lifeguard, section V).
+    """
     block_ns: tuple[int, int] = (8 * SECOND_NS, 16 * SECOND_NS)
     open_ns: tuple[int, int] = (1 * SECOND_NS, 4 * SECOND_NS)
 
@@ -46,20 +50,21 @@ LOSS = Scenario(name="loss", loss=0.1, delay_ns=(200_000, 100 * MILLISECOND_NS))
 PAUSES = Scenario(name="pauses", pause_every_ns=60 * SECOND_NS, pause_ns=(SECOND_NS, 6 * SECOND_NS))
 SLOW = Scenario(name="slow", slow=True)
 FALSE = (LOSS, PAUSES, SLOW)
-"""Where nobody crashes, so that every death is false."""
+"""The scenarios without crashes, in which every declared death is a false positive."""
 
 Build = Callable[[int, Sequence[int], SeededRng], Detector]
-"""(node, members, stream) -> its detector."""
+"""A function that creates a detector from (node, members, random generator)."""
 
 
 class Contender(msgspec.Struct, frozen=True):
-    """A detector as it is measured."""
+    """A failure detector to measure."""
 
     name: str
     build: Build
     all_to_all: bool
-    """Its messages go to everyone and say nothing of third nodes, so that every link can be simulated by
-    itself."""
+    """Whether the detector sends the same heartbeats to all peers and does not gossip, so that links are
+    independent.
+    """
 
 
 CONTENDERS = (
@@ -68,21 +73,21 @@ CONTENDERS = (
     Contender("SWIM", lambda node, members, stream: Swim(node, members, stream, PLAIN_SWIM), False),
     Contender("SWIM + Lifeguard", Swim, False),
 )
-"""All with their defaults, so with one period of a second. All times scale with the period."""
+"""The detectors with their default period of one second. All measured times scale with the period."""
 
 Windows = tuple[list[int], list[int]]
-"""Begins and ends of stretches of time, sorted, apart from each other."""
+"""The start times and end times of sorted, disjoint intervals."""
 
 
 def after(windows: Windows, time_ns: int) -> int:
-    """The time itself, or the end of the stretch that it falls into."""
+    """Return `time_ns`, or the end of the interval in `windows` that contains it."""
     begins, ends = windows
     place = bisect_right(begins, time_ns) - 1
     return max(time_ns, ends[place]) if place >= 0 else time_ns
 
 
 class Fates:
-    """What happens to each node in one run: the same for every detector."""
+    """The crashes, pauses and message blocks of each node in one run. Identical for all detectors."""
 
     def __init__(self, scenario: Scenario, nodes: int, duration_ns: int, seed: int) -> None:
         self.crashes: dict[int, int] = {}
@@ -100,20 +105,22 @@ class Fates:
             self._blocks[1] = _blocks(stream, duration_ns, scenario)
 
     def survives(self, node: int) -> bool:
-        """Whether the node lives to the end."""
+        """Return True if `node` never crashes."""
         return node not in self.crashes
 
     def pauses(self, node: int) -> Windows:
-        """When the node does nothing."""
+        """Return the intervals in which `node` is paused."""
         return self._pauses.get(node, self._none)
 
     def blocks(self, node: int) -> Windows:
-        """When no message goes in or out of the node."""
+        """Return the intervals in which the messages to and from `node` are held back."""
         return self._blocks.get(node, self._none)
 
 
 def _pauses(stream: SeededRng, duration_ns: int, scenario: Scenario) -> Windows:
-    """One may begin at every tenth of a second, as likely at any, so that short runs see no fewer."""
+    """Generate pauses that start with equal probability every 100 ms, so that short runs get the
+    same rate.
+    """
     begins: list[int] = []
     ends: list[int] = []
     step_ns = 100 * MILLISECOND_NS
@@ -141,8 +148,11 @@ def _blocks(stream: SeededRng, duration_ns: int, scenario: Scenario) -> Windows:
 
 
 class Luck:
-    """The network's randomness: a stream for each link, so that each link's luck is its own however many
-    others are simulated; or for each sender, which is cheaper where all are simulated anyway."""
+    """Random message delays and losses.
+
+    With `by_link`, each link has its own generator, so it behaves the same whichever other links are
+    simulated. Otherwise each sender has one, which is cheaper.
+    """
 
     def __init__(self, scenario: Scenario, seed: int, *, by_link: bool) -> None:
         self._streams: dict[int, SeededRng] = {}
@@ -153,7 +163,7 @@ class Luck:
         self._spread = most_ns - self._least_ns + 1
 
     def delay(self, source: int, target: int) -> int | None:
-        """Of the next message on this link; None where it is lost."""
+        """Return the delay of the next message on a link, or None if it is lost."""
         key = source << 32 | target if self._by_link else source
         stream = self._streams.get(key)
         if stream is None:

@@ -1,4 +1,4 @@
-"""A group of detectors in virtual time: every node, every message."""
+"""A full simulation of a group of failure detectors, with every node and message."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comity.replica import NEVER, NodeId, SeededRng
 
 
 class Seen(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """At a time one node came to hold another to be something."""
+    """A change in the status that `observer` assigns to `subject`."""
 
     time_ns: int
     observer: NodeId
@@ -21,8 +21,9 @@ class Seen(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Run(msgspec.Struct):
-    """What came of one run. messages and size: all that was sent, lost or not, and its bytes without
-    headers of UDP and IP."""
+    """The status changes of one run, and the messages and bytes sent, including lost ones but no UDP or IP
+    headers.
+    """
 
     seen: list[Seen]
     messages: int = 0
@@ -34,8 +35,10 @@ _Event = tuple[int, int, int, int, NodeId, NodeId, object]
 
 
 class World:
-    """One run of a group. Events go in the order of their time; of one time first what arrived, in the
-    order of arrival, then what fell due, as an event loop does that reads its sockets before its timers."""
+    """A group of failure detectors in virtual time.
+
+    At equal times, messages are handled before timers, as in an event loop that polls its sockets first.
+    """
 
     def __init__(
         self,
@@ -63,7 +66,7 @@ class World:
         self._order = 0
 
     def go(self) -> Run:
-        """Run to the end."""
+        """Run the simulation to its end, and return the results."""
         for node, detector in self.detectors.items():
             detector.start(0)
             self._after_turn(0, node, detector)
@@ -128,5 +131,5 @@ class World:
 
 
 def handled(fates: Fates, node: NodeId, arrives_ns: int) -> int:
-    """When the node gets to handle what arrives at a time."""
+    """Return when `node` handles a message that arrives at `arrives_ns`, after any pause or block."""
     return after(fates.blocks(node), after(fates.pauses(node), arrives_ns))

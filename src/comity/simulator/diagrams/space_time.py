@@ -463,7 +463,7 @@ def _step(span_ms: float) -> float:
 def _clip(
     x1: float, y1: float, x2: float, y2: float, left: float, right: float
 ) -> tuple[float, float, float, float, bool]:
-    """The part of a line between two verticals, and whether its end was cut off."""
+    """Clip a line to the x range [left, right]. Return its endpoints and whether its end was cut off."""
     slope = (y2 - y1) / (x2 - x1) if x2 != x1 else 0.0
     if x1 < left:
         x1, y1 = left, y1 + slope * (left - x1)

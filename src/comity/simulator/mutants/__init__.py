@@ -1,9 +1,10 @@
-"""Mutants: named, deliberate bugs, to show that the simulator would notice.
+"""Mutants: named, deliberate bugs that test whether the simulator detects violations.
 
-A guarantee counts as proved when thousands of seeds pass *and* every mutant is caught. A mutant is one
-declaration: what it does wrong, which methods it replaces for the time of one simulation, and the faults that
-show it. Those of a protocol are in the file of its name, those of hosts and stores in `node`, those of keys
-that go from one group to another in `moving`, those of transactions over several groups in `transactions`."""
+A guarantee counts as verified when thousands of seeds pass and every mutant is caught. A mutant declares its
+bug, the methods that it replaces during one simulation, and the faults that expose it. A protocol's mutants
+are in the module of its name; those of the node are in `node`, of migrations in `moving`, and of cross-shard
+transactions in `transactions`.
+"""
 
 from comity.simulator.mutants import (
     byzantine,
@@ -44,11 +45,11 @@ MUTANTS: tuple[Mutant, ...] = (
     *engine.MUTANTS,
 )
 INCLUDED: dict[str, Mutant] = {}
-"""Those of protocols from outside, see `outside.include`."""
+"""Mutants of external protocols, registered by `plugins.include`."""
 
 
 def mutant_named(name: str) -> Mutant:
-    """The mutant; raises `KeyError` with the names there are."""
+    """Return the mutant called `name`. Raises `KeyError`, listing the valid names."""
     for mutant in (*MUTANTS, *INCLUDED.values()):
         if mutant.name == name:
             return mutant

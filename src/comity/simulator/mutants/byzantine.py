@@ -1,4 +1,4 @@
-"""Deliberate bugs of Byzantine keyspaces. Few would show without a liar who makes use of them."""
+"""Mutants of Byzantine replication. Most are exposed only by a Byzantine node that exploits them."""
 
 from __future__ import annotations
 

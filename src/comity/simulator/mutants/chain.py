@@ -1,4 +1,4 @@
-"""Wrong chains."""
+"""Mutants of chain replication."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ _write_view = Chain.write_view
 
 
 def holds_what_is_known(self: ChainCore, now_ns: int, peer: Progress) -> bool:
-    """What this tail knows to be committed is enough, whether or not it knows all."""
+    """Count a joiner as caught up at the local commit index, even if that index may be stale."""
     return not self.leases.fenced(now_ns) and peer.match >= self.log.commit
 
 
 def only_the_tail(self: Chain) -> tuple[NodeId, ...]:
-    """Only its word counts."""
+    """Confirm the view with the tail only, instead of with all members."""
     return () if self.place.is_tail else (self.place.tail,)
 
 
 def count_from_receipt(self: Leases, sender: NodeId, message: Heartbeat) -> None:
-    """As if the last heartbeat had been answered."""
+    """Start a lease from the latest heartbeat sent, instead of the one that was acknowledged."""
     echoed = any(echo.node == self.chain.node for echo in message.echoes)
     if echoed and self.sent:
         self.granted_ns[sender] = self.sent[-1][1]
@@ -50,7 +50,7 @@ def count_from_receipt(self: Leases, sender: NodeId, message: Heartbeat) -> None
 
 
 def follow_blindly(self: ChainCore) -> None:
-    """Commit whatever the log holds there."""
+    """Commit up to the announced index without checking that the local log matches."""
     index = min(self.commit_told, self.log.durable)
     if index > self.log.commit and not self.incoming.installing:
         self.log.matched = max(self.log.matched, index)
@@ -58,7 +58,7 @@ def follow_blindly(self: ChainCore) -> None:
 
 
 def write_first_view(self: Chain) -> None:
-    """The view that is written down is the first one."""
+    """Persist the initial view instead of the current one."""
     _write_view(self)
     self.disk.effects.write[-1] = view_record(View(1, (1, 2, 3)))
 
@@ -75,7 +75,7 @@ late_promises = world(
     Settings(latency_us=1500, jitter_us=100, fsync_us=(150, 500), options=LONG_LEASE),
     Course(3000, 3600, _late_promise),
 )
-"""Whoever is cut off goes on hearing what was sent to it long before."""
+"""A scenario in which a partitioned replica keeps receiving lease grants that were sent long before."""
 
 
 def _forget(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -88,7 +88,7 @@ def _forget(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 forgetful = world(quick(options={**LONG_LEASE, "lease_ns": 3000 * MS}), Course(3000, 3600, _forget))
-"""While one is cut off the others crash, and are back at once."""
+"""A scenario in which one replica is partitioned while the others crash and restart at once."""
 
 
 def _split_off(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -97,11 +97,13 @@ def _split_off(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 split_off = world(quick(options={"reads": "confirm"}), Course(1800, 2100, _split_off))
-"""Two are cut off together, and left out of the view."""
+"""A scenario in which two replicas are partitioned together and removed from the view."""
 
 
 def unheard(stream: SeededRng, nodes: int, duration_ms: int) -> World:
-    """Only the tail knows of a commit; all but a new node are left out before anybody hears of it."""
+    """Plan a run in which only the tail knows of a commit, and all but a new node are then removed from the
+    view.
+    """
     at_ms = 1200 + stream.below(400)
     lost_ms = at_ms + 50 + stream.below(300)
     faults = (

@@ -1,4 +1,4 @@
-"""Mutants that trust the wrong clock."""
+"""Mutants that trust a wrong clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Wrong ways to keep keys in another engine, and to take them out of it."""
+"""Mutants of keyspaces on an external backend, and of migrations out of one."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ _read, _write, _failed = SimulatedEngine.read, SimulatedEngine.write, vars(Engin
 
 
 def write_unfenced(self: SimulatedEngine, space: Space, rows: Sequence[Row]) -> list[bool]:
-    """In whatever epoch."""
+    """Write without checking the fencing epoch."""
     return _write(self, Space(space.name, ERASED - 1), rows)
 
 
 def read_unfenced(self: SimulatedEngine, space: Space, places: Sequence[bytes]) -> list[Row]:
-    """In whatever epoch."""
+    """Read without checking the fencing epoch."""
     return _read(self, Space(space.name, ERASED - 1), places)
 
 
 def write_blindly(self: SimulatedEngine, space: Space, rows: Sequence[Row]) -> list[bool]:
-    """Whatever has happened since the read."""
+    """Write values without comparing their versions."""
     return _write(self, space, [row._replace(version=ANY) if row.value else row for row in rows])
 
 
 def write_unmarked(self: SimulatedEngine, space: Space, rows: Sequence[Row]) -> list[bool]:
-    """Only the values."""
+    """Write values without their dirty markers."""
     return _write(self, space, [row for row in rows if not row.place.startswith(MARKS)])
 
 
 def failed_for_certain(self: EngineCore, keys: list[bytes], error: EngineError) -> None:
-    """What has no answer is taken not to have happened."""
+    """Treat a call with an unknown outcome as a definite failure."""
     _failed(self, keys, Unavailable(str(error)) if type(error) is EngineError else error)
 
 
@@ -48,7 +48,7 @@ def _unaware(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 absences = world(Settings(replicas=3, fsync_us=(1_000, 8_000)), Course(2200, 2600, _unaware))
-"""Keys move while a node is cut off from the others, and not from the engine."""
+"""A scenario in which keys migrate while a node is partitioned from its peers but not from the backend."""
 
 
 def _mutant(name: str, wrong: str, rule: str, replacement: Replacement) -> Mutant:

@@ -1,4 +1,4 @@
-"""Wrong gossips."""
+"""Mutants of gossip replication."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ _answer = GossipCore.answer
 
 
 def follows_with_gaps(self: GossipCore, batch: Batch) -> bool:
-    """Any later one will do."""
+    """Accept any later batch of an origin, not just the next."""
     return batch.previous >= self.vector.get(batch.origin, 0)
 
 
 def answer_at_once(
     self: GossipCore, turn: Turn | None, request: RequestId, reply: bytes, seen: Counts, *, writes: bool
 ) -> None:
-    """Nothing waits for the disk."""
+    """Reply without waiting for fsync."""
     own = {self.book.origin: self.book.counter} if writes else {}
     _answer(self, None, request, reply, {**seen, **own}, writes=writes)
 
@@ -47,17 +47,17 @@ def answer_at_once(
 def answer_reads_at_once(
     self: GossipCore, turn: Turn | None, request: RequestId, reply: bytes, seen: Counts, *, writes: bool
 ) -> None:
-    """Reads wait for no turn."""
+    """Reply to reads without waiting for the data to be durable."""
     _answer(self, turn if writes else None, request, reply, seen, writes=writes)
 
 
 def send_at_once(self: GossipCore, peer: NodeId, message: Gossip) -> None:
-    """In the lane that waits for nothing."""
+    """Send a message without waiting for fsync."""
     self.effects.send.append(Send(peer, message))
 
 
 def has_all_cells(self: IncomingState) -> bool:
-    """Cells will do, without the deltas that they depend on."""
+    """Treat a state transfer as complete without the deltas that its chunks depend on."""
     return self.book.transfer is not None and not self.receiving
 
 
@@ -65,16 +65,16 @@ rumours = world(
     bad_links(fsync_us=(2_000, 30_000)),
     often("crash crash slow-link freeze-links isolate split one-way", 120, 5, 50, 400),
 )
-"""Slow and lossy links of which each is slow at another time; nodes crash on slow disks."""
+"""A scenario with lossy links that are slow at different times, and crashes on slow disks."""
 
 detours = world(Settings(), often("slow-link slow-link freeze-links one-way", 60, 100, 300, 800))
-"""Some pairs hear from each other late, and by way of others sooner."""
+"""A scenario in which some links are slow or cut, so that writes arrive sooner through third nodes."""
 
 removals = world(
     bad_links(options={"round_ns": 30 * MS, "idle_ns": 30 * MS}),
     often("slow-link freeze-links one-way crash", 80, 100, 300, 800),
 )
-"""The same with reports that overtake what they are about."""
+"""A scenario in which version vectors overtake the writes that they report."""
 
 TINY_LOGS = {
     "max_message_bytes": 300,
@@ -85,7 +85,7 @@ TINY_LOGS = {
 }
 
 absences = world(Settings(loss=0.05, options=TINY_LOGS), often("isolate crash split", 300, 300, 900))
-"""Nodes away for longer than deltas are kept."""
+"""A scenario in which nodes are away for longer than the delta logs reach back."""
 
 
 def _leave_and_return(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -96,14 +96,14 @@ def _leave_and_return(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fau
 
 
 departures = world(Settings(options={"round_ns": 30 * MS}), Course(1800, 1800, _leave_and_return))
-"""Members leave and come back; nothing else goes wrong."""
+"""A scenario in which members leave and rejoin, with no other faults."""
 
 moves = world(
     Settings(jitter_us=1500, loss=0.1, options=TINY_LOGS),
     often("isolate crash slow-link", 400, 50, 300),
     Course(900, 1800, _leave_and_return),
 )
-"""Members leave and come back, over bad links, with small messages and short logs."""
+"""A scenario in which members leave and rejoin over lossy links, with small messages and short logs."""
 
 MUTANTS: tuple[Mutant, ...] = (
     mutant(

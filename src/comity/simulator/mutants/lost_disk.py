@@ -1,4 +1,4 @@
-"""Nodes that count a member which has lost its disk."""
+"""Mutants that count a member although it has lost its disk."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ lost_disks = world(quick(), Course(3200, 3600, episode))
 
 
 def begin_without_directories(self: WriteAheadLog) -> None:
-    """The recorded names do not survive a restart."""
+    """Forget the peers' data directory IDs on restart."""
     _begin(self)
     self.directories.clear()
 

@@ -1,4 +1,4 @@
-"""Wrong moves of keys from one group of replicas to another, tried with Raft."""
+"""Mutants of key migration between replication groups, tested with Raft."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _apply_batch, _propose_batches = vars(StateMachine)["_apply_batch"], vars(WriteP
 
 
 def step_and_delete(self: MigrationWorker) -> None:
-    """What has been brought is deleted at once, while the catalogue may still come to say otherwise."""
+    """Delete the source's keys as soon as they are copied, before the catalogue records the new owner."""
     done = self.done
     _step(self)
     if self.done and not done and self.move.stage == SEALED and self.move.targets:
@@ -38,7 +38,7 @@ def step_and_delete(self: MigrationWorker) -> None:
 
 
 def apply_by_any_map(self: StateMachine, context: CommandContext, batch: Batch, index: int) -> Answer | None:
-    """It makes no difference by which map commands came here."""
+    """Apply a batch even if it was routed by a shard map from before the freeze."""
     sealed, context.sealed = context.sealed, 0
     answer: Answer | None = _apply_batch(self, context, batch, index)
     context.sealed = max(sealed, context.sealed)
@@ -46,7 +46,7 @@ def apply_by_any_map(self: StateMachine, context: CommandContext, batch: Batch, 
 
 
 def seal_and_remember(self: LogSource, since: int, absent: Sequence[int]) -> None:
-    """The leader keeps in mind what it is to refuse."""
+    """Freeze the source, and note the freeze in the current leader's memory."""
     vars(self.served)["refuses_before"] = since
     _seal(self, since, absent)
 
@@ -54,7 +54,7 @@ def seal_and_remember(self: LogSource, since: int, absent: Sequence[int]) -> Non
 def propose_marked(
     self: WritePipeline, batches: list[bytes], own: list[Any], origins: list[int], now_ns: int
 ) -> None:
-    """The leader marks what it refuses, as far as it keeps in mind what that is."""
+    """Mark stale batches for rejection, but only if this leader remembers the freeze."""
     since = vars(self.log).get("refuses_before", 0)
     found = [(data, decode_batch(data)) for data in batches]
     marked = [_marked(batch) if batch.version < since else data for data, batch in found]
@@ -72,7 +72,7 @@ def _marked(batch: Batch) -> bytes:
 def apply_unless_marked(
     self: StateMachine, context: CommandContext, batch: Batch, index: int
 ) -> Answer | None:
-    """Only what the leader has marked is refused."""
+    """Reject only the batches that a leader has marked."""
     sealed, context.sealed = context.sealed, min(context.sealed, 1)
     answer: Answer | None = _apply_batch(self, context, batch, index)
     context.sealed = max(sealed, context.sealed)
@@ -80,16 +80,18 @@ def apply_unless_marked(
 
 
 def kept_back(self: WritePipeline) -> None:
-    """What has gathered stays, and leaves with whatever comes next."""
+    """Leave queued commands in place after a routing change, so that they are sent under the new
+    shard map.
+    """
 
 
 def may_always_begin(catalogue: Catalogue, name: str) -> bool:
-    """A move waits for no other, whosever keys it takes."""
+    """Let a migration start even if another one is moving the same keys."""
     return name in catalogue.wishes and name not in catalogue.moves
 
 
 def find_by_sequence(self: Receipts, sequence: int, scope: int, digest: bytes) -> Receipt | None:
-    """An inherited receipt answers any command that has its sequence."""
+    """Return an inherited receipt for any command with the same sequence number."""
     inherited = (receipt for receipt in self.inherited.values() if receipt.sequence == sequence)
     return _find_receipt(self, sequence, scope, digest) or next(inherited, None)
 
@@ -103,7 +105,7 @@ def _interrupted(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 interruptions = world(Settings(fsync_us=(1_000, 8_000)), Course(1000, 1500, _interrupted))
-"""Keys begin to move, and before that is over all nodes crash, to be back at once."""
+"""A scenario in which all nodes crash and restart in the middle of a migration."""
 
 
 def _unaware(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -115,7 +117,7 @@ def _unaware(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 absences = world(Settings(jitter_us=1000), Course(900, 1500, _unaware))
-"""Keys move while a node is cut off, which then goes on with what its clients had asked."""
+"""A scenario in which a node misses a migration while partitioned, then resumes its clients' requests."""
 
 
 def _crossed(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -124,10 +126,10 @@ def _crossed(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 crossings = world(Settings(), Course(900, 1500, _crossed))
-"""Keys leave `default` for a keyspace of their own while all of `default` goes elsewhere."""
+"""A scenario in which keys leave `default` for a new keyspace while `default` itself migrates."""
 
 MOVES = (often("reshape", 500, 0), often("isolate pause one-way", 150, 100, 500))
-"""Keys move while some nodes do not hear of it at once."""
+"""Fault series that migrate keys while some nodes learn of it late."""
 
 MUTANTS: tuple[Mutant, ...] = (
     Mutant(

@@ -1,4 +1,4 @@
-"""What a mutant is, and how it is put into a simulation and taken out again."""
+"""The `Mutant` type, and the patching that inserts a mutant's bug for one simulation."""
 
 from __future__ import annotations
 
@@ -12,39 +12,41 @@ import msgspec
 from comity.simulator.mutants.plans import Plan
 
 Replacement = tuple[type | ModuleType, str, Any]
-"""(class or module, attribute, what stands there meanwhile)."""
+"""A patch: (class or module, attribute name, temporary value)."""
 
 _INHERITED = object()
 
 
 class Mutant(msgspec.Struct, frozen=True, kw_only=True):
-    """One deliberate bug, and the simulations in which it can show."""
+    """A deliberate bug, and the simulation scenario that exposes it."""
 
     name: str
-    """For the command line."""
+    """The name used on the command line."""
     wrong: str
-    """What it does wrong, for people."""
+    """A description of the bug."""
     rule: str
-    """What it breaks, and where that is written."""
+    """The rule that the bug breaks, with its source."""
     replacements: tuple[Replacement, ...]
     unaudited: type | None = None
-    """A core whose audit finds nothing meanwhile: what clients see has to show the bug."""
+    """A core class whose invariant checks are disabled, so that only its external behavior can expose the
+    bug.
+    """
     plan: Plan | None = None
-    """A mixture of faults in which it can show; the swarm's where None."""
+    """The fault plan that exposes the bug, or None for the default random faults."""
     nodes: int = 5
     duration_ms: int = 6_000
     per_second: int = 60
-    """Operations of all clients."""
+    """Total client operations per second."""
     protocol: str = "raft"
-    """Whose keyspace is tried."""
+    """The protocol under test."""
     trial: str = ""
-    """How, where not in the usual way (see `trials`)."""
+    """The simulation profile, if not the protocol's default; see `sim_profiles`."""
     lies: tuple[str, ...] = ()
-    """What one node does to make use of it."""
+    """The misbehaviors of one Byzantine node that exploits the bug."""
 
 
 def always(value: Any) -> Callable[..., Any]:
-    """A method that gives this, whatever it is asked."""
+    """Return a function that ignores its arguments and returns `value`."""
     return lambda *arguments, **options: value
 
 
@@ -53,7 +55,7 @@ class StaleTargetError(AttributeError):
 
 
 def replacements_of(mutant: Mutant) -> tuple[Replacement, ...]:
-    """Everything that the mutant replaces, including the invariant check that `unaudited` turns off."""
+    """Return all patches of a mutant, including the one that disables the invariant checks of `unaudited`."""
     if mutant.unaudited is None:
         return mutant.replacements
     return (*mutant.replacements, (mutant.unaudited, "check", always(None)))
@@ -89,6 +91,6 @@ def replaced(replacements: tuple[Replacement, ...]) -> Iterator[None]:
 
 @contextmanager
 def inserted(mutant: Mutant | None) -> Iterator[None]:
-    """Have the bug for a while; without a mutant, none."""
+    """Insert the mutant's bug for the duration of the block. None inserts nothing."""
     with replaced(replacements_of(mutant) if mutant else ()):
         yield

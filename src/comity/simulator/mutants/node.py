@@ -1,4 +1,4 @@
-"""Wrong hosts, journals and stores, tried with Raft."""
+"""Mutants of the node, its WAL and its store, tested with Raft."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ _skipped: dict[int, set[int]] = {}
 
 
 def recover_torn(segments: Iterable[tuple[str, bytes]], durable: int = 0) -> WriteAheadLog:
-    """A torn end of the log is left where it is."""
+    """Recover the WAL without truncating its torn tail."""
     journal = _recover(segments, durable)
     journal.truncations.clear()
     return journal
 
 
 def start_with_local_clock(self: Host, *arguments: Any, **options: Any) -> None:
-    """State machines apply everything as if it had been proposed here and now."""
+    """Create a node whose state machines apply entries at the local time instead of the logged time."""
 
     def apply(before: Any, index: int, term: int, payload: bytes) -> list[Answer]:
         now_ms = max(self.context.wall_ms, 1)
@@ -55,7 +55,7 @@ def start_with_local_clock(self: Host, *arguments: Any, **options: Any) -> None:
 
 
 def admit_again(self: BatchDedupTable, batch: Batch, index: int) -> OriginRow | None:
-    """A batch that was applied before is applied again."""
+    """Admit a batch that has already been applied."""
     row = _admit(self, batch, index)
     if row is not None and batch.sequence <= row.last:
         row.last = batch.sequence - 1
@@ -63,7 +63,7 @@ def admit_again(self: BatchDedupTable, batch: Batch, index: int) -> OriginRow | 
 
 
 def admit_gaps(self: BatchDedupTable, batch: Batch, index: int) -> OriginRow | None:
-    """A batch is applied although the one it must follow is missing, and that one when it comes."""
+    """Admit a batch although its predecessor is missing, and the predecessor when it arrives later."""
     row = _admit(self, batch, index)
     if row is None:
         return None
@@ -78,7 +78,9 @@ def admit_gaps(self: BatchDedupTable, batch: Batch, index: int) -> OriginRow | N
 
 
 def forward_only_new(self: WritePipeline, leader: int, now_ns: int) -> None:
-    """Only batches not sent before are sent; one that was lost is sent again after those behind it."""
+    """Forward only new batches, and retransmit in reverse order, so that a lost batch follows its
+    successors.
+    """
     if now_ns >= self.resend_ns:
         self.resend_ns = now_ns + self.resend_wait_ns
         batches = [pending.payload for pending in self.pending.values()][::-1]
@@ -93,7 +95,9 @@ def forward_only_new(self: WritePipeline, leader: int, now_ns: int) -> None:
 
 
 def errors_still_cover(self: ClientManager, runs: Sequence[CommandGroup], error: bytes) -> None:
-    """A write that was refused counts as applied for the reads behind it."""
+    """Deliver a write's error as an ordinary reply, so that pipelined reads after it skip the read
+    barrier.
+    """
     for run in runs:
         if not run.done:
             self.deliver([run], [error] * run.count)
@@ -102,7 +106,7 @@ def errors_still_cover(self: ClientManager, runs: Sequence[CommandGroup], error:
 def stage_without_clients(
     self: StateMachine, index: int, term: int, members: bytes, cursor: bytes, next_cursor: bytes, data: bytes
 ) -> None:
-    """A snapshot without the table of clients and of origins."""
+    """Stage a snapshot chunk without its deduplication tables."""
     pairs, part = decode_chunk(data)
     forgotten = (layout.FAMILY_CLIENTS, layout.FAMILY_ORIGINS)
     kept = [(key, value) for key, value in pairs if not key or key[0] not in forgotten]
@@ -112,18 +116,18 @@ def stage_without_clients(
 
 
 def synced_too_early(self: StateMachine) -> None:
-    """What was applied counts as durable, though only what was flushed is."""
+    """Report the applied index as durable, although only the flushed index is."""
     self.durable = self.applied
 
 
 impatient = world(Settings(bounds={"request_deadline_ns": 500 * plans.MS}), LEADERS_CUT_OFF)
-"""Requests are given up long before a leader that was cut off is back."""
+"""A scenario in which requests time out long before a partitioned leader returns."""
 
 crowds = world(
     Settings(latency_us=500, jitter_us=3000, fsync_us=(2000, 20_000), remembered=1),
     often("crash-leader crash crash-in-turn", 150, 20, 60),
 )
-"""Clients that repeat what they numbered, at stores that remember one client only."""
+"""A scenario in which clients retry idempotent requests, and stores remember only one client."""
 
 stragglers = world(
     Settings(
@@ -134,7 +138,7 @@ stragglers = world(
     ),
     often("crash crash-all isolate crash-leader isolate-leader", 250, 50, 1200, 2500),
 )
-"""Nodes away for so long that they need a snapshot."""
+"""A scenario in which nodes are away for so long that they need a snapshot."""
 
 MUTANTS: tuple[Mutant, ...] = (
     Mutant(

@@ -1,6 +1,6 @@
-"""Wrong Paxoses.
+"""Mutants of CASPaxos.
 
-What catches them is what clients see, or that replicas do not converge. Those that are audited say why.
+Most run without invariant checks, so only client histories or a failure to converge can expose them.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ mutant = partial(
 
 
 def base_of_first(self: ProposerTable, proposer: Proposer) -> bytes | None:
-    """The value of the promise that came first."""
+    """Build on the value of the first promise, instead of the one with the highest ballot."""
     return next(iter(proposer.promises.values()))[1]
 
 
 def read_the_highest(self: Reads, reading: Reading) -> tuple[Ballot, bytes | None] | None:
-    """The value of the highest ballot that a quorum names."""
+    """Return the value with the highest ballot in a quorum, even if it is not chosen."""
     named = reading.values
     return max(named.values(), key=lambda value: value[0]) if self.electorate.has_quorum(named) else None
 
@@ -47,28 +47,28 @@ power_cuts = world(
     Settings(latency_us=100, jitter_us=100, loss=0.25, fsync_us=(3_000, 30_000)),
     often("crash-follower", 100, 1, 5),
 )
-"""Nodes crash over slow disks, and are back at once; what they sent is often lost."""
+"""A scenario with slow disks, quick crash-restarts and heavy message loss."""
 
 impatient = world(
     bad_links(bounds={"request_deadline_ns": 300 * MS}),
     often("isolate one-way freeze-links", 300, 200, 700),
 )
-"""Requests are given up before links are back."""
+"""A scenario in which requests time out before cut links recover."""
 
 AT_ONCE = {"collect_ns": 2 * MS, "retry_ns": 20 * MS}
-"""Tombstones are collected."""
+"""Options that make tombstones be collected almost immediately."""
 
 removals = world(
     Settings(latency_us=100, jitter_us=800, loss=0.05, duplicate=0.2, reorder=0.15, options=AT_ONCE),
     often("one-way freeze-links isolate", 400, 20, 100),
 )
-"""Messages are lost, repeated and very late."""
+"""A scenario with lost, duplicated and very late messages, and prompt tombstone collection."""
 
 returns = world(Settings(replicas=3, options={**AT_ONCE, "sweep_ns": 20 * MS}), often("alter", 250, 0))
-"""Nodes leave and come back while keys are removed and the removals forgotten."""
+"""A scenario in which nodes leave and rejoin while keys are deleted and their tombstones collected."""
 
 hasty_moves = world(bad_links(replicas=3), often("alter", 150, 0), often("isolate freeze-links", 60, 20, 60))
-"""Moves while frames are lost, and nodes are cut off for a short while."""
+"""A scenario with membership changes over lossy links, and short partitions."""
 
 MUTANTS: tuple[Mutant, ...] = (
     mutant(

@@ -1,6 +1,6 @@
-"""Mixtures of faults in which bugs can show: a world, and what goes wrong in it again and again.
+"""Fault plans that expose mutants: environment settings combined with recurring faults.
 
-Here are those that several mutants share; what one alone needs stands beside it.
+This module has the shared plans. A plan for a single mutant is defined next to it.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from comity.simulator.settings import Fault, Settings
 
 MS = 1_000_000
 QUIET_MS = 300
-"""Before the first fault, and after the last one."""
+"""Time at the start and at the end of a run in which no episode begins."""
 
 World = tuple[Settings, tuple[Fault, ...]]
 Plan = Callable[[SeededRng, int, int], World]
-"""(stream, nodes, duration in ms) -> the world and its faults."""
+"""A function from (random generator, node count, duration in ms) to a run's settings and faults."""
 Episode = Callable[[SeededRng, int, int], Iterable[Fault]]
-"""(stream, nodes, when it begins in ms) -> the faults of one episode."""
+"""A function from (random generator, node count, start time in ms) to a group of related faults."""
 
 
 class Course(NamedTuple):
-    """Episodes of one kind, of which the next begins so much later."""
+    """A recurring episode of faults, with a random interval between its starts."""
 
     least_ms: int
     most_ms: int
@@ -34,7 +34,10 @@ class Course(NamedTuple):
 
 
 def often(kinds: str, every_ms: int, *lasting_ms: int) -> Course:
-    """Faults of these kinds at any time, so far apart on average, each as long as one of these."""
+    """Return a series of random faults of the space-separated `kinds`, on average `every_ms` apart.
+
+    Each fault's duration is chosen from `lasting_ms`.
+    """
 
     def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
         fault = fault_of(stream, stream.pick(kinds.split()), nodes, at_ms)
@@ -44,7 +47,7 @@ def often(kinds: str, every_ms: int, *lasting_ms: int) -> Course:
 
 
 def world(settings: Settings, *courses: Course) -> Plan:
-    """A world in which all this goes on at the same time."""
+    """Return a plan that runs all the given fault series concurrently under `settings`."""
 
     def planned(stream: SeededRng, nodes: int, duration_ms: int) -> World:
         faults: list[Fault] = []
@@ -59,12 +62,12 @@ def world(settings: Settings, *courses: Course) -> Plan:
 
 
 def quick(**others: Any) -> Settings:
-    """Fast links and disks."""
+    """Return settings with fast links and disks."""
     return Settings(latency_us=100, jitter_us=100, fsync_us=(150, 500), **others)
 
 
 def bad_links(**others: Any) -> Settings:
-    """Frames are lost, repeated and late."""
+    """Return settings with frequent frame loss, duplication and reordering."""
     return Settings(jitter_us=2000, loss=0.1, duplicate=0.1, reorder=0.15, **others)
 
 
@@ -74,25 +77,25 @@ storm = world(
         "crash-leader crash-leader crash crash-in-turn crash-all isolate slow-disk split", 150, 5, 20, 60, 300
     ),
 )
-"""Crashes in quick succession, leaders above all, on slow disks, with fast restarts."""
+"""A scenario with frequent crashes, mostly of leaders, on slow disks and with fast restarts."""
 
 LEADERS_CUT_OFF = often("isolate-leader isolate-leader crash-leader transfer", 500, 700, 1200, 2000)
-"""Again and again, while their clients go on."""
+"""A fault series that repeatedly isolates, crashes or replaces the leader while its clients continue."""
 
 confusion = world(
     bad_links(), often("crash-leader crash isolate-leader flap transfer one-way pause", 250, 50, 300, 900)
 )
-"""Bad links, and everything else."""
+"""A scenario with lossy links, crashes, partitions, pauses and leadership transfers."""
 
-# -- protocols with views: the control group holds nodes dead that are not (see `simulator.faults`)
+# -- protocols with views: the controller is made to consider live nodes dead (see `faults.injector`)
 
 judgement = world(
     Settings(jitter_us=800), often("suspect suspect banish depose unseat crash", 250, 20, 250, 700)
 )
-"""Views in quick succession, of any nodes, while some crash or are cut off."""
+"""A scenario with rapid view changes from false suspicions, plus crashes and partitions."""
 
 misheard = world(bad_links(), often("suspect suspect banish depose crash slow-link", 250, 20, 250, 700))
-"""The same over bad links."""
+"""A scenario with rapid view changes from false suspicions, over lossy links."""
 
 
 def _bounce(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -104,24 +107,26 @@ def _bounce(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 bounces = world(Settings(jitter_us=500, fsync_us=(4_000, 40_000), loss=0.02), Course(30, 730, _bounce))
-"""Crashes in quick succession on slow disks, back at once; whoever crashed may be all that is left."""
+"""A scenario with quick crash-restarts on slow disks, after which the crashed node may be the only member
+left.
+"""
 
 CUT_OUT = often("banish banish depose", 900, 1200, 1800)
-"""One after the other is cut off and left out of the view; those who remain are quick to go on."""
+"""A fault series that partitions one node at a time and removes it from the view at once."""
 
 LONG_LEASE = {"reads": "lease", "lease_ns": 1800 * MS}
 
 leases = world(quick(options=LONG_LEASE), CUT_OUT)
 
 bad_clocks = world(quick(drift_ppm=150_000, options={**LONG_LEASE, "clock_drift_ppm": 160_000}), CUT_OUT)
-"""Leases, by clocks of very different rates, within the bound that is declared."""
+"""A scenario with leases, and clock rates that differ widely but within the declared bound."""
 
-# -- protocols of registers: nobody leads; what presses them is contention, what is late, and moves
+# -- leaderless protocols, which are stressed by contention, late messages and membership changes
 
 STRAYING = often("isolate one-way freeze-links", 300, 50, 200)
 
 lossy = world(bad_links(), STRAYING)
-"""Bad links; now and then a node is cut off."""
+"""A scenario with lossy links and occasional short partitions."""
 
 
 def _relay(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -135,8 +140,9 @@ def _relay(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 relays = world(Settings(latency_us=100, fsync_us=(150, 1_000)), Course(1_000, 1_300, _relay))
-"""Of three nodes one misses writes, one forgets what its slow disk had yet to keep, and the one that has them
-is cut off: what the other two know together is what durability was for."""
+"""A three-node scenario that tests durability: one node misses writes, one loses its unsynced writes in a
+crash, and the only node that has them is then partitioned.
+"""
 
 moves = world(Settings(jitter_us=1500, replicas=3), often("alter", 150, 0))
-"""The keyspace moves to other nodes again and again, with nothing else wrong."""
+"""A scenario in which the keyspace repeatedly moves to other nodes, with no other faults."""

@@ -1,4 +1,4 @@
-"""Wrong primary-backups."""
+"""Mutants of primary-backup replication."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _admits, _write = PrimaryBackupCore.admits, ViewState.write
 
 
 def acknowledge_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, message: Any) -> bool:
-    """What a primary of an older epoch sends is acknowledged, though nothing will keep it."""
+    """Acknowledge entries from the primary of an older epoch, without storing them."""
     if self.adopted.fences(message.term) and isinstance(message, Append):
         self.disk.send(sender, AppendReply(message.term, message.previous_index + len(message.entries)))
         return False
@@ -44,7 +44,7 @@ def acknowledge_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId,
 
 
 def confirm_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, message: Any) -> bool:
-    """Rounds of a primary of an older epoch are confirmed."""
+    """Confirm the heartbeat rounds of the primary of an older epoch."""
     if self.adopted.fences(message.term) and isinstance(message, Heartbeat):
         if message.round:
             self.disk.send(sender, HeartbeatReply(message.term, message.round, 0))
@@ -53,28 +53,29 @@ def confirm_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, mes
 
 
 def match_of_majority(self: PrimaryBackupCore) -> int:
-    """The median."""
+    """Commit at the median match index instead of the minimum."""
     matches = sorted([self.own_match(), *(peer.match for peer in self.joining.deciding)], reverse=True)
     return matches[len(matches) // 2]
 
 
 def write_first_nodes(self: ViewState) -> None:
-    """The epoch is written down with the nodes of epoch 1.
+    """Persist the current epoch with the members of epoch 1.
 
-    An epoch forgotten altogether harms nobody: with entries of it the log is refused at the next start, and
-    without any nothing was committed in it, since all its members have to acknowledge."""
+    Forgetting the epoch entirely would be harmless: a log with entries of that epoch is rejected on restart,
+    and without such entries nothing was committed in it, since every member must acknowledge.
+    """
     _write(self)
     self.disk.effects.write[-1] = hard_state_record(self.reign, View(self.epoch, (1, 2, 3)), ())
 
 
 def has_whole_lease(self: PrimaryBackupCore, now_ns: int) -> bool:
-    """The lease lasts for as long as the promise, unshortened."""
+    """Use the full lease duration, with no margin for clock drift."""
     lasts = now_ns < self.rounds.sent_ns(self.confirmed_round()) + self.options.lease_ns
     return self.options.reads == LEASE and lasts
 
 
 def take_back(self: IncomingHistory, message: Append, index: int) -> None:
-    """What was applied is taken back entry by entry, as if the state machine could run backwards."""
+    """Truncate diverged entries that were already applied, without resetting the state machine."""
     self.log.commit = max(index - 1, self.log.base)
     if self.log.commit < self.log.last:
         self.log.give_up(self.log.commit + 1)
@@ -90,7 +91,7 @@ def _relapse(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 relapses = world(Settings(), Course(1200, 1600, _relapse))
-"""All crash just before a node that was left out may come in again, and are back at once."""
+"""A scenario in which all nodes crash and restart just before a removed node can rejoin."""
 
 laggards = world(
     Settings(
@@ -101,11 +102,12 @@ laggards = world(
     ),
     often("suspect mistrust depose depose freeze-links", 200, 20, 250, 500),
 )
-"""Small messages over slow and lossy links: who joins lags, and is soon left to itself."""
+"""A scenario with small messages over slow, lossy links, in which a joiner lags and soon becomes the only
+member.
+"""
 
 hearsay = world(Settings(jitter_us=100, replicas=3), often("mislead", 600, 500))
-"""Three of five nodes hold the keyspace and speak quickly with each other; whoever leads it is the last to
-hear that it was left out."""
+"""A scenario with three replicas on five nodes, in which the primary is the last to learn of its removal."""
 
 
 def _abandon(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -119,8 +121,9 @@ def _abandon(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 abandoned = world(Settings(replicas=2), Course(1500, 1700, _abandon))
-"""Two nodes hold the keyspace. One has just come in again when it hears no more from the other, which then is
-left out."""
+"""A scenario with two replicas, in which one has just rejoined when it loses contact and the other is
+removed.
+"""
 
 MUTANTS: tuple[Mutant, ...] = (
     mutant(

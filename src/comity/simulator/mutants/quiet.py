@@ -1,4 +1,4 @@
-"""Wrong Rafts, in a keyspace that is quiet between any two commands."""
+"""Mutants of Raft quiescence, tested in a keyspace that quiesces between any two commands."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ _end, _serves_at_once = Quiescence.end, RaftCore.serves_at_once
 
 
 def wake_leaders_alone(self: Quiescence, now_ns: int, vouched: bool = True) -> None:
-    """Nothing wakes a follower."""
+    """End quiescence on the leader only, never on a follower."""
     if self.elections.role is LEADER:
         _end(self, now_ns, vouched)
 
 
 def forget_the_round(self: Quiescence, now_ns: int, vouched: bool = True) -> None:
-    """A follower whose leader falls silent forgets when it last took part in a round."""
+    """Make a follower forget its last leader contact when the leader's node becomes unreachable."""
     if self.on and not vouched:
         self.elections.contact_ns = LONG_AGO_NS
     _end(self, now_ns, vouched)
 
 
 def losses(stream: SeededRng, nodes: int, duration_ms: int) -> World:
-    """One node is gone for good."""
+    """Plan a run in which one node fails permanently."""
     rot = Fault(at_ms=duration_ms // 2 + stream.below(500), kind="rot", nodes=(1 + stream.below(nodes),))
     return Settings(), (rot,)
 
@@ -47,17 +47,17 @@ def _stand_still(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 standstills = world(quick(), Course(2_500, 2_500, _stand_still))
-"""A node is cut off and stands still: it goes on before it can know what it has missed."""
+"""A scenario in which a node is partitioned and paused, and resumes before it can learn what it missed."""
 
 long_leases = world(
     quick(options={"lease_reads": True, "election_ns": 2_000 * MS, "election_max_ns": 2_100 * MS}),
     often("isolate-leader", 1_500, 2_500),
 )
-"""Leaders cut off whose leases last longer than it takes to notice."""
+"""A scenario in which a partitioned leader's lease outlasts the failure detection."""
 
 
 def blinks(stream: SeededRng, nodes: int, duration_ms: int) -> World:
-    """A node cut off for less time than it takes to hold it silent, while the last commands come."""
+    """Plan a run in which a node is partitioned during the last commands, too briefly to be suspected."""
     last = Fault(at_ms=duration_ms - 120, kind="isolate", nodes=(1 + stream.below(nodes),), duration_ms=200)
     return quick(), (last,)
 

@@ -1,4 +1,4 @@
-"""Wrong quorums."""
+"""Mutants of quorum replication."""
 
 from __future__ import annotations
 
@@ -34,27 +34,27 @@ _lists_of, _give = QuorumCore.lists_of, Handoff.give
 
 
 def all_agree(self: QuorumCore, pending: Pending, phase: Phase, copy: Copy) -> bool:
-    """All answers are the same, though R < W."""
+    """Skip the write-back whenever all responses agree, even if R < W."""
     return len(phase.holding(copy)) == len(phase.answers)
 
 
 def read_one_fewer(self: QuorumCore, quorums: Quorums, operation: KeyOperation) -> int:
-    """R + W = N."""
+    """Shrink the read quorum so that R + W = N."""
     return max(1, min(_read_need(self, quorums, operation), quorums.n - quorums.w))
 
 
 def write_one_fewer(self: QuorumCore, quorums: Quorums, operation: KeyOperation) -> int:
-    """One acknowledgement fewer."""
+    """Wait for one acknowledgement fewer than W."""
     return max(1, _write_need(self, quorums, operation) - 1)
 
 
 def list_of_new_nodes(self: QuorumCore, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
-    """The first list alone."""
+    """Use only the new membership's preference list."""
     return _lists_of(self, key)[:1]
 
 
 def give_and_forget(self: Handoff, handover: Handover) -> bool:
-    """A hint is removed when it is sent."""
+    """Delete a hint as soon as it is sent."""
     given = _give(self, handover)
     if handover.hint:
         self.hints.drop(handover.target, handover.key)
@@ -76,7 +76,7 @@ aged = world(
     ),
     often("isolate", 700, 900, 1300),
 )
-"""Nodes are away for longer than removals are remembered without asking them."""
+"""A scenario in which nodes are partitioned for longer than the tombstone grace period."""
 
 
 def _write_alone(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -89,16 +89,18 @@ def _write_alone(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 
 
 alone = world(Settings(options={"r": 3, "w": 1}), Course(400, 600, _write_alone))
-"""Nodes cut off from all others take writes by themselves, over slow disks, and crash."""
+"""A scenario in which an isolated node accepts writes alone on a slow disk, then crashes."""
 
 skewed = world(Settings(loss=0.05), often("jump", 200, 0), STRAYING)
-"""Clocks seconds apart, while sessions go from node to node."""
+"""A scenario with clocks that are seconds apart."""
 
 handed = world(
     Settings(loss=0.1, options={"n": 1, "sloppy": True, "retry_ns": 30 * MS, "heartbeat_ns": 100 * MS}),
     often("isolate isolate freeze-links", 200, 100, 400),
 )
-"""A key is on one node, which is often away: another stands in for it, and hands over, over bad links."""
+"""A scenario in which each key's only replica is often partitioned, so that hints are handed off over lossy
+links.
+"""
 
 
 def _come_back_late(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
@@ -129,18 +131,22 @@ belated = world(
     ),
     Course(850, 950, _come_back_late),
 )
-"""Rounds follow each other closely, with messages repeated and late. A node is cut off while the others
-remove keys and forget the removals; when it is back, one of the others is away."""
+"""A scenario with frequent anti-entropy rounds and late duplicates. One node is partitioned while the others
+delete keys and collect the tombstones; when it returns, another is partitioned.
+"""
 
 
 def unaware(stream: SeededRng, nodes: int, duration_ms: int) -> World:
-    """Each key is on one node. Of each move one of those that the keyspace leaves is the last to hear, and
-    takes writes for nodes that have moved theirs already."""
+    """Plan membership changes with one replica per key, in which one outgoing node learns of each change
+    late.
+
+    That node keeps sending writes to nodes that have already handed off their keys.
+    """
     settings = Settings(replicas=4, options={"n": 1, "read_repair": False, "settle_ns": 5 * MS})
     holders = [1, 2, 3, 4]
     faults: list[Fault] = []
     for at_ms in range(300, duration_ms - 500, 550):
-        # Node 1 leads the control group at first: who does not hear it does not hear of views.
+        # Node 1 initially leads the metadata group, so a node that it cannot reach misses new views.
         last = stream.pick([node for node in holders if node != 1])
         stays = stream.pick([node for node in holders if node != last])
         holders = sorted([stays, *(node for node in range(1, nodes + 1) if node not in holders)])
@@ -152,7 +158,7 @@ def unaware(stream: SeededRng, nodes: int, duration_ms: int) -> World:
 
 
 def reborn(stream: SeededRng, nodes: int, duration_ms: int) -> World:
-    """The keyspace moves away from where it was created; later all nodes crash, and are back at once."""
+    """Plan a run in which the keyspace moves off its initial nodes, and all nodes later crash and restart."""
     crashes = (
         Fault(at_ms=at_ms + stream.below(300), kind="crash-all", duration_ms=stream.pick((1, 20)))
         for at_ms in (1300, 2000)
@@ -182,8 +188,9 @@ rewound = world(
     ),
     Course(1_250, 1_450, _rewind),
 )
-"""A node restarts twice, the second time at the same time by its clock. Questions of its first life reach one
-replica late, and are answered to the second."""
+"""A scenario in which a node restarts twice at the same wall-clock time, and receives responses to queries
+from its previous incarnation.
+"""
 
 MUTANTS: tuple[Mutant, ...] = (
     mutant(

@@ -1,4 +1,4 @@
-"""Wrong Rafts."""
+"""Mutants of Raft."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from comity.simulator.settings import Settings
 
 
 class TruncatingLog(DurableLog):
-    """Entries that it holds already are dropped when an old Append comes late."""
+    """A buggy log that truncates matching entries when a delayed Append arrives."""
 
     __slots__ = ()
 
     def first_new(self, previous: int, entries: list[Entry]) -> int:
-        """Everything counts as new."""
+        """Treat every entry as new, even those already in the log."""
         return 0
 
 
@@ -32,48 +32,48 @@ _write_hard_state, _start = Elections.write_hard_state, RaftCore.start
 
 
 def write_no_vote(self: Elections) -> None:
-    """The term is written down, the vote is not."""
+    """Persist the term without the vote."""
     _write_hard_state(self)
     self.disk.effects.write[-1] = hard_state_record(self.term, 0)
 
 
 def acknowledge_at_once(self: RaftCore, leader: NodeId, reply: AppendReply) -> None:
-    """In the lane that waits for nothing."""
+    """Acknowledge entries without waiting for fsync."""
     self.effects.send.append(Send(leader, reply))
 
 
 def has_whole_lease(self: RaftCore, now_ns: int) -> bool:
-    """The lease lasts for an election timeout, unshortened."""
+    """Use the full election timeout as the lease, with no margin for clock drift."""
     lasts = now_ns < self.rounds.confirmed_ns + self.options.election_ns
     return self.options.lease_reads and self.handover.told_term != self.elections.term and lasts
 
 
 def start_with_all_committed(self: RaftCore, now_ns: int) -> None:
-    """Commit to the end of the log."""
+    """Start with the entire log marked as committed."""
     _start(self, now_ns)
     if self.log.commit < self.log.last:
         self.commit_to(self.log.last)
 
 
 def follow_blindly(self: RaftCore, index: int) -> None:
-    """Commit whatever the log holds there."""
+    """Commit up to the leader's commit index without checking that the local log matches."""
     index = min(index, self.log.last)
     if index > self.log.commit and not self.incoming.installing:
         self.commit_to(index)
 
 
 def everyone_else(self: Elections) -> list[NodeId]:
-    """Whoever is sent the log is asked for a vote."""
+    """Request votes from all members, including learners."""
     return sorted(self.configurations.everyone() - {self.node})
 
 
 def any_quorum(self: Members, nodes: Collection[NodeId]) -> bool:
-    """As many nodes as are a majority of the voters, whoever they are."""
+    """Accept any set of nodes as large as a majority of the voters, even if they are not voters."""
     return 2 * len(nodes) > len(self.voters)
 
 
 def agreed_by_any(self: Configurations, values: Mapping[NodeId, int]) -> int:
-    """What as many nodes have reached as are a majority of the voters, whoever they are."""
+    """Compute the quorum index over all nodes, including non-voters."""
     return sorted(values.values(), reverse=True)[len(self.members.voters) // 2]
 
 
@@ -84,7 +84,7 @@ bounces = world(
     often("freeze-links", 700, 1000, 2000),
     often("crash-voters crash-leader", 200, 300, 700),
 )
-"""Two nodes that cannot speak to each other, while others crash and are back at once."""
+"""A scenario in which two nodes cannot reach each other, while voters and leaders crash and restart."""
 
 figure_eight = world(
     Settings(
@@ -103,26 +103,28 @@ figure_eight = world(
     often("crash-young-leaders", 5_000, 5_000),
     often("isolate freeze-links", 500, 50, 200),
 )
-"""Leaders crash early in their term, again and again, while they replicate one entry a message."""
+"""The scenario of the Raft paper's figure 8: leaders crash early in their terms while replicating slowly."""
 
 bad_clocks = world(
     plans.quick(drift_ppm=150_000, lease=True, options={"election_max_ns": 520 * MS, "hint_max_ns": 20 * MS}),
     often("isolate-leader", 700, 900, 1500),
 )
-"""Clock rates that differ a lot, within a bound that is declared; leases; leaders cut off."""
+"""A scenario with leases, partitioned leaders, and clock rates that differ widely within the
+declared bound.
+"""
 
 memberships = world(
     Settings(latency_us=500, jitter_us=1500, loss=0.02),
     often("replace replace replace split isolate-leader crash-leader", 250, 200, 600, 1200),
 )
-"""Changes of several members at once while parts of the cluster are cut off."""
+"""A scenario that replaces several members at once during partitions."""
 
 comings_and_goings = world(
     Settings(latency_us=500, jitter_us=1500, loss=0.02),
     often("remove", 250, 0),
     often("split isolate-leader crash-leader", 300, 200, 600, 1200),
 )
-"""Voters go, come back to learn, and vote again, while parts of the cluster are cut off."""
+"""A scenario in which voters are removed, re-added as learners and promoted during partitions."""
 
 MUTANTS: tuple[Mutant, ...] = (
     Mutant(

@@ -1,4 +1,4 @@
-"""Wrong transactions over several groups: mistakes that real stores have made, tried with logs that move."""
+"""Mutants of cross-shard transactions, modelled on bugs in real stores."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _decide = vars(CommitProtocol)["_decide"]
 def end_again(
     self: TxnTable, name: Name, committed: bool, participants: Sequence[int], now_ms: int
 ) -> PreparedTxn | None:
-    """Whoever tells the outcome has it done, also if that was told before."""
+    """Apply a transaction again each time its outcome is repeated."""
     vote = _end(self, name, committed, participants, now_ms)
     done: dict[Name, PreparedTxn] = vars(vars(TxnTable)["_readers"].__get__(self)).setdefault("done", {})
     if vote is not None:
@@ -31,25 +31,27 @@ def end_again(
 def end_and_forget(
     self: TxnTable, name: Name, committed: bool, participants: Sequence[int], now_ms: int
 ) -> PreparedTxn | None:
-    """What has become of a transaction is forgotten as soon as it is done."""
+    """Forget a transaction's outcome as soon as it is applied."""
     vote = _end(self, name, committed, participants, now_ms)
     self.outcomes.pop(name, None)
     return vote
 
 
 def keep_no_reads(self: TxnTable, name: Name, vote: PreparedTxn) -> None:
-    """Only what is written is locked."""
+    """Lock only the written keys."""
     vote.reads = []
     _keep(self, name, vote)
 
 
 def blocks_writes(self: TxnTable, keys: Collection[bytes] | None, writes: bool) -> bool:
-    """Who only reads does not wait."""
+    """Block writes on a locked key, but not reads."""
     return writes and bool(_blocks(self, keys, writes))
 
 
 def encode_without_votes(self: TxnTable) -> bytes:
-    """A restart, and a replica that gets a snapshot, know nothing of locks."""
+    """Leave prepared transactions out of the stored state, so that restarts and snapshots lose
+    their locks.
+    """
     votes, self.votes = self.votes, {}
     data = _encode(self)
     self.votes = votes
@@ -57,7 +59,7 @@ def encode_without_votes(self: TxnTable) -> bytes:
 
 
 def voted_by_most(self: CommitProtocol, name: Name, participant: int, *, yes: bool) -> None:
-    """Who sees to what others have left does not wait for the last vote."""
+    """Commit an abandoned transaction without waiting for its last vote."""
     affair = self.affairs.get(name)
     if affair is None or affair.committed is not None:
         return
@@ -69,17 +71,17 @@ def voted_by_most(self: CommitProtocol, name: Name, participant: int, *, yes: bo
 
 
 def refuses_what_is_known(self: TxnTable, name: Name) -> bool:
-    """Of what was forgotten a late request is taken for a new one."""
+    """Reject a late prepare only while the transaction's outcome is still remembered."""
     return name in self.outcomes
 
 
 def decide_and_say_otherwise(self: CommitProtocol, name: Name, affair: TxnState, committed: bool) -> None:
-    """Who has waited long for votes takes the transaction for refused, and tells whoever it reaches."""
+    """Abort a transaction whose votes arrived late, even if all of them were yes."""
     _decide(self, name, affair, committed and affair.again_ns <= 20_000_000)
 
 
 CRASHES = world(Settings(jitter_us=1000), often("crash crash-leader isolate pause", 500, 50, 400))
-"""Nodes die between any two steps, and are back."""
+"""A scenario in which nodes crash, pause or are isolated at any step of a transaction."""
 LOSSES = world(Settings(jitter_us=2000, loss=0.02, duplicate=0.05), often("crash crash-leader", 400, 50, 300))
 
 

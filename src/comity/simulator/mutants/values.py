@@ -1,4 +1,4 @@
-"""Wrong stores of values that have elements, tried with Raft."""
+"""Mutants of collections, blocking commands, caching and scripts, tested with Raft."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ _free: dict[int, list[int]] = {}
 
 
 def begin_with_none(self: Rows, *arguments: Any) -> None:
-    """Another had the same place in memory, maybe in another simulation."""
+    """Clear the free IDs left by an earlier object at the same address, possibly from another simulation."""
     _free.pop(id(self), None)
     _begin_rows(self, *arguments)
 
 
 def forget_and_offer(self: Rows, value: int) -> None:
-    """The number of a value that was deleted can be had again."""
+    """Make the ID of a deleted value available for reuse."""
     _forget(self, value)
     _free.setdefault(id(self), []).append(value)
 
 
 def begin_again(self: Rows) -> int:
-    """A value gets the number of one that is no more."""
+    """Give a new value the ID of a deleted one, if there is any."""
     free = _free.get(id(self))
     return free.pop() if free else _begin_value(self)
 
 
 def inserted_uncounted(self: Tree, path: Path, leaf: Node, at: int, size: int, value: Any) -> None:
-    """An element comes, and nobody above its node counts it."""
+    """Insert an element without updating the counts in the parent nodes."""
     if self.valued:
         leaf.values.insert(at, value)
         size += len(value) if isinstance(value, bytes) else 8
@@ -54,7 +54,7 @@ def inserted_uncounted(self: Tree, path: Path, leaf: Node, at: int, size: int, v
 
 
 def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) -> None:
-    """Reads hide what has expired by the clock of the node that answers."""
+    """Create a node whose reads evaluate TTLs by its local clock."""
 
     def read(before: Any, context: Any, commands: Sequence[list[bytes]], *more: Any, **named: Any) -> Any:
         stamped, context.now_ms = context.now_ms, self.context.wall_ms
@@ -70,24 +70,24 @@ def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) ->
 
 
 def parted(self: BlockedClients, connection: Any) -> None:
-    """A client that waits may go, and nobody hears of it."""
+    """Keep a blocked client waiting after it has disconnected."""
 
 
 def tried_again(self: BlockedClients, waiter: Any, replies: list[bytes]) -> list[bytes] | None:
-    """A pop of unknown outcome counts as one that found nothing."""
+    """Treat a pop with an unknown outcome as a definite failure, so that it is retried."""
     unknown = replies[0].startswith(b"-INDETERMINATE")
     answer: list[bytes] | None = _tried(self, waiter, [NO_QUORUM] if unknown else replies)
     return answer
 
 
 def untold(self: TrackingTable) -> None:
-    """Of all keys that an entry of the log has changed the first one is told."""
+    """Invalidate only the first of the keys that a log entry changed."""
     self.context.changes.done = self.context.changes.done[:1]
     _changed(self)
 
 
 def no_reads(self: ScriptExecutor, trial: Any, group: Any) -> list[Any]:
-    """What a script has done is done over whatever others have written meanwhile."""
+    """Report an empty read set, so that a script's writes ignore concurrent changes."""
     return []
 
 
@@ -95,13 +95,15 @@ restarts = world(
     Settings(jitter_us=1000, bounds={"flush_bytes": 16_384}),
     often("crash crash-all crash-leader", 300, 20, 100),
 )
-"""Much is written to the engine and read from it again."""
+"""A scenario with frequent flushes and restarts, so that much is written to and reread from the storage
+engine.
+"""
 
 jumps = world(Settings(jitter_us=1000), often("jump jump jump transfer", 60, 0))
-"""Clocks that people set again and again."""
+"""A scenario in which wall clocks jump frequently."""
 
 deaf = world(Settings(jitter_us=1000), often("one-way one-way isolate", 1200, 5300))
-"""Nodes that are heard, and hear nothing, until their clients are told that nobody knows."""
+"""A scenario in which one-way and full partitions last until clients get indeterminate errors."""
 
 MUTANTS: tuple[Mutant, ...] = (
     Mutant(

@@ -1,4 +1,4 @@
-"""Clusters that go on to a new format too early."""
+"""Mutants that activate a new cluster format version too early."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ _start = Host.__init__
 
 
 def rolling(stream: SeededRng, nodes: int, duration_ms: int) -> World:
-    """One node after the other is upgraded, and nothing else goes wrong."""
+    """Plan a rolling upgrade with no other faults."""
     return upgraded(stream, Settings(), (), nodes, duration_ms)
 
 
 def start_with_newest(self: Host, *arguments: Any, **options: Any) -> None:
-    """It writes the newest format that it knows, whatever the others read."""
+    """Create a node that writes the newest format it supports, regardless of its peers."""
     _start(self, *arguments, **options)
     self.context.format = self.config.formats.newest
 
 
 def finalized_by_most(self: ClusterVersion, catalogue: Catalogue) -> Catalogue:
-    """It is enough that a majority reads the format."""
+    """Activate a format as soon as a majority supports it."""
     members = self.control.members.everyone()
     reading = sum(self.peers.read.get(node, UNTOLD).include(self.newest) for node in members)
     return with_format(catalogue, self.newest) if 2 * reading > len(members) else catalogue

@@ -1,4 +1,4 @@
-"""One simulated node: a real host on a simulated machine. The simulator's counterpart of `server.shell`."""
+"""One simulated node: the real node logic on a simulated machine. This is the simulator's I/O driver."""
 
 from __future__ import annotations
 
@@ -33,9 +33,11 @@ MILLISECOND_NS = 1_000_000
 DISK_RETRY_NS = 1_000 * MILLISECOND_NS
 NO_SPACE = "No space left on device"
 CHECK_EVERY_TURNS = 4
-"""A broken invariant stays broken: auditing every few turns finds it too, and costs less."""
+"""A broken invariant stays broken, so checking every few turns finds it at a lower cost."""
 EXTREME_DRIFT_PPM = 10_000
-"""From here on clocks run at the ends of their range, where it matters."""
+"""From this drift bound on, clocks drift by exactly its extremes or not at all, which is where
+leases break.
+"""
 NEVER_NS = 1 << 62
 WALL_START_MS = 1_700_000_000_000
 
@@ -52,7 +54,7 @@ SMALL_BOUNDS: dict[str, int] = {
     "snapshot_chunk_bytes": 1 << 10,
     "request_deadline_ns": 2_500 * MILLISECOND_NS,
 }
-"""Small enough that flushes, compaction and snapshots happen all the time."""
+"""Node limits small enough that flushes, compaction and snapshots happen constantly."""
 
 SMALL_OPTIONS: dict[str, Any] = {
     "keep_log_bytes": 2 << 10,
@@ -63,9 +65,9 @@ SMALL_OPTIONS: dict[str, Any] = {
 
 
 class Process:
-    """A node's machine (disk, clock) and the process that runs on it, when one does.
+    """A node's machine (disk and clock), and the process running on it, if any.
 
-    life: counts starts and crashes, so that events meant for an earlier one are dropped.
+    `life` counts starts and crashes, so that events scheduled for an earlier process are dropped.
     """
 
     def __init__(self, environment: Environment, number: int) -> None:
@@ -92,12 +94,12 @@ class Process:
         self.paused = False
         self.dead_for_good = False
         self.formats = BEFORE if number in settings.earlier else READ
-        """Which the version reads that is installed on this machine."""
+        """The cluster format versions that the installed release supports."""
         self.crash_in_turn = False
         self.restart_when_stopped = False
         self.joining = False
         self.retreated = False
-        """Whether it has failed, and serves its chartered keyspace alone."""
+        """Whether the node hit a fatal error and restarted to serve only its Byzantine keyspace."""
         self.liar: FaultyNode | None = None
         self._backlog: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self._turn_due = False
@@ -113,10 +115,12 @@ class Process:
         """The name of the data directory in use."""
         return self.volume.name
 
-    # -- life
+    # -- lifecycle
 
     def boot(self) -> None:
-        """Start the process from what the disk holds; a damaged log must be refused."""
+        """Start the process from its disk, and check that recovery rejects the WAL exactly if it is
+        damaged.
+        """
         if self.host is not None or self.dead_for_good:
             return
         self.life += 1
@@ -192,7 +196,7 @@ class Process:
         self._soon()
 
     def crash(self, why: str = "crash") -> None:
-        """The process is gone between two instructions; the disk keeps what it keeps."""
+        """Kill the process at once. Unsynced writes may be lost, torn or misdirected."""
         if self.host is None:
             return
         self.life += 1
@@ -205,6 +209,7 @@ class Process:
         settings = self.case.settings
         misdirect = settings.misdirect > 0 and self.stream.chance(settings.misdirect)
         if misdirect and not self.environment.may_lose(self.number):
+            # It would destroy this node's log, which the keyspace could not tolerate now.
             misdirect = False
         self.volume.crashed(self.disk)
         self.disk.crash(misdirect, settings.torn)
@@ -214,13 +219,13 @@ class Process:
         self.environment.process_died(self.number)
 
     def pause(self) -> None:
-        """Stop in its tracks, connections open."""
+        """Freeze the process with its connections open, as SIGSTOP does."""
         if self.host is not None:
             self.paused = True
             self.environment.event(self.number, "pause")
 
     def resume(self) -> None:
-        """Go on: everything that came meanwhile is handled now, late."""
+        """Unfreeze the process, and deliver the events that arrived while it was paused."""
         if not self.paused:
             return
         self.paused = False
@@ -231,7 +236,7 @@ class Process:
         self._wake()
 
     def stop(self) -> None:
-        """A graceful restart."""
+        """Shut the process down gracefully, and restart it afterwards."""
         if self.host is not None and not self.paused:
             self._at()
             self.host.stop()
@@ -240,13 +245,13 @@ class Process:
             self._soon()
 
     def install(self, formats: Formats) -> None:
-        """Go on with the version that reads these."""
+        """Restart the node with a release that supports `formats`."""
         self.formats = formats
         self.resume()
         self.stop()
 
     def order(self, *words: str) -> None:
-        """An operator sends a command, and does not wait for the answer."""
+        """Send the node a command as an operator, and discard the reply."""
         if self.host is not None and not self.paused:
             clients, number = self.host.client_input, self.environment.new_connection(None)
             request = resp.array([resp.bulk(word.encode()) for word in words])
@@ -254,14 +259,16 @@ class Process:
             self.stimulus(self.life, clients.data, number, request)
             self.stimulus(self.life, clients.disconnected, number)
 
-    # -- stimuli
+    # -- input events
 
     def _at(self) -> None:
         assert self.host is not None
         self.host.at(*self.clock.read(self.world.now_ns))
 
     def stimulus(self, life: int, action: Callable[..., object], *arguments: Any) -> None:
-        """Tell the host something, if it is still the process that was meant."""
+        """Deliver an input event by calling `action`, unless the process of that `life` is gone. Queue it if
+        paused.
+        """
         host = self.host
         if life != self.life or host is None:
             return
@@ -282,18 +289,15 @@ class Process:
                 self._schedule_wake()
 
     def frame_arrived(self, life: int, source: int, envelopes: Sequence[Envelope]) -> None:
-        """A frame of a peer."""
         if self.host is not None:
             self.world.trace(envelopes[0][2])
             self.stimulus(life, self.host.peer_input.frame, source, envelopes)
 
     def link_made(self, life: int, peer: int) -> None:
-        """Frames can leave to a peer."""
         if self.host is not None:
             self.stimulus(life, self.host.peers.link_up, peer, self.environment.formats[peer])
 
     def introduced(self, life: int, peer: int, incarnation: int, directory: str = "") -> None:
-        """A peer dialled and said hello."""
         hello = (peer, f"node{peer}:1", incarnation, directory, self.environment.formats[peer])
         if self.host is not None:
             if not self.paused:
@@ -301,16 +305,13 @@ class Process:
             self.stimulus(life, self.host.peers.introduced, *hello)
 
     def objection(self, peer: int, incarnation: int, directory: str) -> str:
-        """Why this node refuses the link of a peer with that data directory; "" if it accepts the link."""
         return self.host.peers.objection(peer, incarnation, directory) if self.host is not None else ""
 
     def link_refused(self, peer: int, reason: str) -> None:
-        """A peer has refused this node's link."""
         if self.host is not None:
             self.stimulus(self.life, self.host.peers.refused, peer, reason)
 
     def link_lost(self, life: int, peer: int, refused: bool) -> None:
-        """They cannot."""
         if self.host is not None:
             self.stimulus(life, self.host.peers.link_down, peer, refused)
 
@@ -365,7 +366,7 @@ class Process:
             self._notice(self.host.default.core)
 
     def _notice(self, core: Any) -> None:
-        """Faults that strike at a delicate moment: right after a vote, or early in a leadership."""
+        """Schedule a crash if an active fault targets nodes that have just voted or just become leader."""
         standing = (getattr(core, "term", 0), getattr(core, "vote", 0), core.leader == self.number)
         before, self._standing = self._standing, standing
         if standing == before:
@@ -409,7 +410,9 @@ class Process:
             self.environment.network.want(self.number, list(turn.links))
 
     def _carry_out_some(self, turn: Turn) -> None:
-        """The shell carries effects out in an order of its own; the crash falls between two of them."""
+        """Perform a random subset of a turn's effects in random order, then crash, as a real I/O driver
+        might.
+        """
         effects: list[Callable[[], None]] = [partial(self._send, *frame) for frame in turn.frames]
         if turn.journal is not None:
             effects.append(partial(self._begin_write, turn.journal))
@@ -474,7 +477,7 @@ class Process:
     # -- disk
 
     def fill_disk(self, full: bool) -> None:
-        """Have the disk take nothing more than its reserve, or anything again."""
+        """Make the disk full except for its reserve, or free its space again."""
         self.disk.full = self.engine.full = full
         if not full:
             self.world.after(DISK_RETRY_NS, self._restore_reserve)
@@ -503,7 +506,7 @@ class Process:
             self._begin_write(order)
 
     def _written(self, life: int) -> None:
-        # The disk finishes also under a paused process; a crash has settled the write already.
+        # A write completes even while the process is paused. After a crash, `Disk.crash` has settled it.
         if life != self.life or self.host is None:
             return
         order = self.disk.complete()
