@@ -1,7 +1,7 @@
-"""The contract between a replication protocol and the node that runs it.
+"""The interface between a replication protocol and the node that runs it.
 
-`Core` is what a protocol implements, `Effects` is what it asks for, `Protocol` is how the rest of
-comity finds it. Nothing here does I/O, and nothing here knows any one protocol.
+A protocol implements `Core`, returns its outputs as `Effects`, and registers itself with a `Protocol`. This
+package does no I/O and depends on no particular protocol.
 """
 
 from comity.replica.core import NEVER, Codec, Core, CoreContext, Protocol, Recovered

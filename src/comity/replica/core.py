@@ -1,15 +1,14 @@
-"""The contract of a replication protocol: one replica of one group, a deterministic state machine.
+"""The interface of a log-based replication protocol: one replica as a deterministic state machine.
 
-A core is driven by calls and answers with effects. It never reads a clock (time comes in as integer
-nanoseconds of a monotonic clock), never draws global randomness (it gets labelled streams), never
-does I/O. Given the same calls it produces the same effects, in every process.
+A core takes method calls and returns effects. It does no I/O and reads no clock: time is passed in as
+nanoseconds of a monotonic clock, and randomness comes from seeded generators. The same calls therefore
+produce the same effects in every process.
 
-How a host drives a core, each turn of its loop:
+In each turn (event-loop iteration), the host (the node that runs the core):
 
-1. any number of stimuli: `receive`, `propose`, `read`, `persisted`, `wake`, ...;
-2. `take(now_ns)` once, which closes the batch (one append a follower, not one a command) and
-   hands over the effects;
-3. the effects carried out under the duties in `replica.effects`; `deadline_ns` read again.
+1. delivers any number of inputs: `receive`, `propose`, `read`, `persisted`, `wake`, ...;
+2. calls `take` once, which batches the outputs (one Append per follower) and returns the effects;
+3. executes the effects under the rules in `comity.replica.effects`, and reads `deadline_ns` again.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from comity.replica.rng import SeededRng
 from comity.replica.views import View
 
 NEVER = (1 << 63) - 1
-"""A deadline that does not come."""
+"""The deadline of a timer that is not set."""
 
 
 def _no_clock() -> int:
@@ -49,20 +48,19 @@ def _unknown_keys(payload: bytes) -> Collection[bytes] | None:
 
 
 class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
-    """What a core is born with.
+    """The environment that the host passes to a new core.
 
-    node: this replica. group: the name of its group (for messages and labels).
-    members: the membership to start from when the disk holds none.
-    stream: makes a labelled random stream; the same label gives the same numbers for one seed,
-        node, group and incarnation.
-    note: called with an event name and fields for the structured log and the trace; must not be
-        used to decide anything.
-    view: the view to start from, for protocols that do not vote on their own membership.
-    wall_ms: the wall clock of this turn, unix milliseconds; it may jump. Hybrid clocks are made of it.
-    silent: the nodes that give no sign of life now, in whatever group; each change is told by
-        `Core.node_changed`. None where nobody watches.
-    charter, secret: of a chartered group, all versions of its charter, and what this node signs with.
-    keys_of: kept for older protocols. It always returns None, which means that a payload may touch any key.
+    - `node`, `group`: this replica's node ID and the name of its replication group.
+    - `members`: the bootstrap membership, used if the disk holds none.
+    - `stream`: returns a random generator determined by its label, the seed, node, group and incarnation.
+    - `note`: logs an event name and fields. It must not influence any decision.
+    - `view`: the initial view, for protocols whose membership is set by the metadata group.
+    - `wall_ms`: returns this turn's wall-clock time in Unix milliseconds, which may jump.
+    - `silent`: the nodes that the failure detector considers down, or None without a detector.
+      `Core.node_changed` reports each change.
+    - `charter`, `secret`: for a Byzantine group, all versions of its charter (the operator's definition of
+      the group) and this node's signing key.
+    - `keys_of`: kept for older protocols. It always returns None, meaning that a payload may touch any key.
     """
 
     node: NodeId
@@ -79,11 +77,10 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):
-    """What survived on this replica's disk.
+    """The durable state of a replica, as read at startup.
 
-    records: every record of this core, in the order they were written.
-    applied, applied_term, members: the position of the durable state machine and the encoded
-        membership as of it (0, 0 and b"" for an empty one).
+    `records` holds the core's WAL records in write order. `applied`, `applied_term` and `members` are the
+    position and encoded membership of the durable state machine (0, 0 and b"" if it is empty).
     """
 
     records: Sequence[Record] = ()
@@ -93,84 +90,97 @@ class Recovered(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Core(abc.ABC):
-    """One replica of one group. Subclasses fill `effects` and keep `deadline_ns` true."""
+    """The replication state machine of one replica, like etcd's `RawNode`.
+
+    Subclasses append their outputs to `effects` and keep `deadline_ns` up to date.
+    """
 
     deadline_ns: int = NEVER
-    """When `wake` wants to be called at the latest; may change in any call."""
+    """The time at which `wake` should next be called. Any call may change it."""
 
     effects: Effects
 
     def __init__(self) -> None:
         self.effects = Effects()
 
-    # -- life
+    # -- lifecycle
 
     @abc.abstractmethod
     def start(self, now_ns: int) -> None:
-        """The first call, once, after construction from what was recovered."""
+        """Start the replica. Called once, before any other input."""
 
     @abc.abstractmethod
     def wake(self, now_ns: int) -> None:
-        """Time has passed. Called at or after `deadline_ns`; calling it early is harmless."""
+        """Handle expired timers. Called at or after `deadline_ns`; an early call is harmless."""
 
     def take(self, now_ns: int) -> Effects:
-        """Close the batch of this turn and hand over its effects; the core starts a new set."""
+        """Finish this turn and return its effects, leaving `effects` empty."""
         taken, self.effects = self.effects, Effects()
         return taken
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has anything to do or to hand over. While it has not, a host may leave a
-        turn out; a core that does not tell is asked every turn."""
+        """Whether `take` has work to do or effects to return. If False, the host may skip the call."""
         return True
 
     # -- requests of this node's clients
 
     @abc.abstractmethod
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
-        """Have `payload` committed. Replies `Accepted` or `Refused`; if accepted it reaches
-        `apply` on every replica, or never if this replica loses its leadership first."""
+        """Propose `payload` for the log, and reply `Accepted` or `Refused`.
+
+        An accepted payload is applied on every replica, or possibly on none if leadership changes first.
+        """
 
     @abc.abstractmethod
     def read(self, now_ns: int, request: RequestId) -> None:
-        """Ask for an index at which a local read is linearizable. Any replica may be asked.
-        Replies `ReadAt` or `Refused`, in its own time; the host bounds the waiting."""
+        """Request an index at which a local read is linearizable. Valid on any replica.
+
+        The reply is `ReadAt` or `Refused`. It may take arbitrarily long; the host enforces the timeout.
+        """
 
     def read_keys(self, now_ns: int, request: RequestId, keys: Collection[bytes]) -> None:
         """Call `read` and ignore `keys`. No host calls this method; it is kept for older protocols."""
         self.read(now_ns, request)
 
     def view(self, now_ns: int, view: View) -> None:
-        """The control group gave out a view; older ones than the one in force are ignored. Protocols that
-        vote on their own membership have no use for it."""
+        """Adopt a view from the metadata group, unless it is older than the current one.
+
+        Protocols that manage their own membership ignore views.
+        """
 
     @property
     def caught_up(self) -> tuple[NodeId, ...]:
-        """Joining nodes of the view in force that may become full members: from now on they count."""
+        """The joining nodes that have caught up and may be promoted to full members."""
         return ()
 
     @property
     def steady(self) -> bool:
-        """Whether no change of the members is under way, as far as the leader knows."""
+        """Whether no membership change is in progress, as far as the leader knows."""
         return True
 
     @property
     def position(self) -> tuple[int, int]:
-        """(epoch or term, index) of the last durable entry here: who is ahead takes over best."""
+        """The (term or epoch, index) of the last durable entry, used to choose the best failover target."""
         return (0, 0)
 
     if TYPE_CHECKING:
 
         @property
         def end(self) -> tuple[int, int] | None:
-            """(term, index) of the last entry, durable or not. A backup needs it to take several logs at one
-            instant; with None it takes what is applied."""
+            """The (term, index) of the last entry, durable or not.
+
+            A backup uses it to cut several logs at one instant. With None, it uses the applied index.
+            """
 
     else:
         end = None  # Not a property, so that an older core can assign to its own attribute of this name.
 
     def administer(self, now_ns: int, request: RequestId, operation: Any) -> None:
-        """Membership change or leader transfer (see `replica.members`). Replies `Done` or `Refused`."""
+        """Start a membership change or leadership transfer (see `comity.replica.members`).
+
+        The reply is `Done`, `Refused` or `Unknown`.
+        """
         self.effects.reply.append(
             Reply(
                 request, Refused(REASON_INVALID, f"this protocol does not support {type(operation).__name__}")
@@ -184,100 +194,105 @@ class Core(abc.ABC):
 
     @abc.abstractmethod
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """A message of this protocol from `sender`. Illegal ones are counted, noted and dropped:
-        this never raises for anything a peer may send."""
+        """Handle a message from `sender`. Invalid messages are counted, logged and dropped, never raised."""
 
     def awaited(self, now_ns: int, peer: NodeId) -> None:
-        """A hint to a leader: clients of `peer` wait for what was proposed on its behalf, so `peer`
-        should hear of the commit without delay."""
+        """Note that clients of `peer` are waiting, so the leader should notify it of commits promptly."""
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
-        """A hint, possibly wrong: the peer's process is gone (its port refuses connections)."""
+        """Handle a hint, possibly wrong, that `peer` has exited: its port refuses connections."""
 
     def node_changed(self, now_ns: int, node: NodeId) -> None:
-        """A node has fallen silent, or gives signs of life again; see `CoreContext.silent`."""
+        """Handle the failure detector marking `node` as down or up; see `CoreContext.silent`."""
 
     # -- disk
 
     @abc.abstractmethod
     def persisted(self, now_ns: int, records: int) -> None:
-        """The first `records` records written since the start (recovered ones not counted) are durable."""
+        """Note that the first `records` records written since `start` are durable."""
 
     @abc.abstractmethod
     def compact(self, now_ns: int, index: int) -> None:
-        """The state machine is durable up to `index`: the log up to there may be dropped."""
+        """Allow the log to be dropped up to `index`, where the state machine is now durable."""
 
     @abc.abstractmethod
     def compaction_index(self) -> int:
-        """The highest index dropped from the log: records at or below it are needed no more."""
+        """Return the highest compacted index. WAL records at or below it are no longer needed."""
 
     @abc.abstractmethod
     def checkpoint(self) -> Sequence[Record]:
-        """The records (index 0) that begin a new journal segment, so that older segments may go
-        once their entries are compacted: hard state and compaction point."""
+        """Return the records that start a new WAL segment: the hard state and the compaction point.
+
+        They have index 0, and let older segments be deleted once their entries are compacted.
+        """
 
     def entries(self, most_bytes: int) -> Sequence[Record]:
-        """The records of all entries held, where they have no more bytes than that, else none: for a new
-        journal segment, so that older ones may go although the entries are not compacted."""
+        """Return the records of all log entries, or none if they exceed `most_bytes`.
+
+        The host copies them to a new WAL segment, so that it can delete older ones without compaction.
+        """
         return ()
 
     def snapshot_chunk(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
-        """The answer to a `SnapshotRead`; None where that snapshot is gone (start again)."""
+        """Handle the result of a `SnapshotRead`. None means that the snapshot is no longer available."""
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """One more `SnapshotWrite`, not the last of its snapshot, was carried out."""
+        """Note that the host has completed a `SnapshotWrite` other than the last of its snapshot."""
 
     def snapshot_refused(self, now_ns: int) -> None:
-        """The chunk of a `SnapshotWrite` could not be used: nothing of its snapshot is of any use."""
+        """Note that a `SnapshotWrite` had an unusable chunk, so the whole snapshot is discarded."""
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
-        """The snapshot received from a peer is now the durable state machine."""
+        """Note that the received snapshot at `index` has durably replaced the state machine."""
 
-    # -- looking inside
+    # -- introspection
 
     @abc.abstractmethod
     def check(self) -> None:
-        """Raise `InvariantBroken` if any invariant of this replica does not hold.
-        Cheap enough to be called after every step of a simulation."""
+        """Raise `InvariantBroken` if an invariant is violated. Cheap enough for every simulation step."""
 
     @abc.abstractmethod
     def status(self) -> Mapping[str, Any]:
-        """For people and dashboards: at least role, term (or ballot, view), leader, commit, last
-        index, and members, as JSON-friendly values."""
+        """Return JSON-compatible status: at least role, term, leader, commit index, last index and
+        members.
+        """
 
     @property
     @abc.abstractmethod
     def members(self) -> Members:
-        """The membership in force on this replica, committed or not, with all known addresses."""
+        """The active membership, committed or not, with all known addresses."""
 
     @property
     @abc.abstractmethod
     def leader(self) -> NodeId:
-        """Who takes proposals now, as far as this replica knows; 0 where unknown or anybody."""
+        """The current leader as far as this replica knows; 0 if it is unknown or the protocol has none."""
 
 
 class Codec(msgspec.Struct, frozen=True):
-    """bytes <-> messages of one protocol. decode raises `msgspec.DecodeError` or its subclass
-    `msgspec.ValidationError` on anything else."""
+    """The encoder and decoder of a protocol's messages.
+
+    `decode` raises `msgspec.DecodeError` or its subclass `msgspec.ValidationError` on invalid input.
+    """
 
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes | memoryview], Any]
 
     @classmethod
     def of(cls, messages: Any) -> Codec:
-        """MessagePack for a union of tagged Structs, such as `Ask | Answer`."""
+        """Return a MessagePack codec for a union of tagged structs, such as `Request | Response`."""
         return cls(msgspec.msgpack.encode, msgspec.msgpack.Decoder(messages).decode)
 
 
 class Protocol(msgspec.Struct, frozen=True, kw_only=True):
-    """A replication protocol, as the rest of comity sees it: one folder, one of these.
+    """The descriptor that registers a log-based replication protocol.
 
-    name: as written in a keyspace's REPLICATION. summary: one line for people.
-    options: a msgspec Struct type of the protocol's options, all with defaults, validated there.
-    build: (context, options, recovered) -> core. promise: (options, replicas) -> what it promises.
-    views: whether the control group decides who replicates, through `Core.view`. members: where it does not,
-    whether the core changes them when asked to (`Core.administer`); else they are those of the beginning.
-    chartered: whether an operator's charter defines its keyspaces, and the control group has no say in them.
+    - `name`: the value of a keyspace's REPLICATION option. `summary` is a one-line description.
+    - `options`: a msgspec struct that validates the protocol's options, all of which have defaults.
+    - `build`: creates a core from (context, options, recovered).
+    - `promise`: returns the guarantees for (options, number of replicas).
+    - `views`: whether the metadata group sets the membership, through `Core.view`.
+    - `members`: without views, whether `Core.administer` can change the membership.
+    - `chartered`: whether an operator's charter defines the keyspace, instead of the metadata group.
     """
 
     name: str

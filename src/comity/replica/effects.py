@@ -1,22 +1,18 @@
-"""What a core asks of its host: effects, by lane, each lane with its duty to the others.
+"""The outputs of a core, and the ordering rules that the host must follow when it executes them.
 
-A core has no I/O. Every method a host calls on it may add to the core's effects; the host takes
-them at the end of its turn (`Core.take`) and carries them out. The lanes and their duties:
+A core does no I/O. Any call may add to its effects, which the host collects with `Core.take` at the end of
+each turn. Each list of effects has its own rule:
 
-=============  ========================================================================
-lane           duty of the host
-=============  ========================================================================
-send           may leave at once, in any order with respect to the disk
-write          records made durable in this order, before `Core.persisted` names them
-send_durable   leaves only when every record written so far, this turn's too, is durable;
-               a crash before that discards it
-apply          committed entries, in index order, no gap, each exactly once per start
-reply          outcomes of `propose`, `read` and `administer`
-snapshot       state to be read for, or taken over from, another replica
-=============  ========================================================================
+- `send`: messages that may be sent at once, without waiting for the disk.
+- `write`: WAL records, made durable in order and then reported through `Core.persisted`.
+- `send_durable`: messages held until all records so far, including this turn's, are durable. A crash before
+  then discards them.
+- `apply`: committed entries, in index order, without gaps, and once each per process start.
+- `reply`: outcomes of `propose`, `read` and `administer`.
+- `snapshot`: snapshot chunks to read for a peer, or to install from one.
 
-The shape follows the `Ready` of etcd's raft library and the Output rules of Ongaro's thesis 10.2.1
-(a leader may replicate in parallel with its own disk write).
+This follows etcd's `Ready`, and lets a leader replicate in parallel with its own disk write (Ongaro's thesis
+10.2.1).
 """
 
 from __future__ import annotations
@@ -27,29 +23,29 @@ from typing import Any
 import msgspec
 
 NodeId = int
-"""A replica's number in its cluster, 1 or more, never used twice for different disks."""
+"""A node's ID within its cluster: 1 or more, and never reused for a different disk."""
 
 RequestId = int
-"""Chosen by the host, unique per core and start."""
+"""A request ID chosen by the host, unique within one core and process start."""
 
 
 class EntryKind(enum.IntEnum):
-    """What a log entry holds."""
+    """The type of a log entry."""
 
     COMMAND = 0
     """A payload for the state machine."""
     NOOP = 1
-    """Nothing: a leader's first entry, or a barrier."""
+    """An empty entry: a leader's first entry, or a barrier."""
     MEMBERS = 2
     """An encoded membership (see `replica.members`)."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One durable record of a core.
+    """A WAL record of a core.
 
-    index: the log index the record carries, 0 where it carries none. The host's journal drops a
-        segment when every record in it has an index at or below the group's compaction point.
-    data: opaque to the host; handed back to the core, in order, after a restart.
+    `index` is the log index of the entry in the record, or 0 if it holds none. A WAL segment is deleted once
+    all its records are at or below their group's compaction index. `data` is opaque to the host, which
+    returns the records in order after a restart.
     """
 
     index: int
@@ -57,7 +53,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Committed(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An entry that will never change: index (1 or more), term, kind, payload."""
+    """A committed log entry. Indexes start at 1."""
 
     index: int
     term: int
@@ -66,28 +62,28 @@ class Committed(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReadAt(msgspec.Struct, frozen=True):
-    """A read may be answered from any state that has applied `index`: it is then linearizable."""
+    """The outcome of a read request: the read is linearizable on any state that has applied `index`."""
 
     index: int
 
 
 class Accepted(msgspec.Struct, frozen=True):
-    """A proposal is in the leader's log at `index`, 0 where nobody leads; it is not committed yet."""
+    """The outcome of an accepted, still uncommitted proposal. `index` is 0 in a leaderless protocol."""
 
     index: int
 
 
 class Done(msgspec.Struct, frozen=True):
-    """An administrative request took effect; value is what it produced, if anything."""
+    """The outcome of a successful administrative request, with its result if it has one."""
 
     value: Any = None
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """Definitely not done, and it never will be under this request id.
+    """A definite failure: the request had no effect and never will under this request ID.
 
-    reason: one of the `REASON_*` words below, for programs; detail: for people.
-    leader: who might do it instead, 0 where unknown.
+    `reason` is a `REASON_*` constant, `detail` a message for the user, and `leader` the node to try instead
+    (0 if unknown).
     """
 
     reason: str
@@ -96,7 +92,7 @@ class Refused(msgspec.Struct, frozen=True):
 
 
 class Unknown(msgspec.Struct, frozen=True):
-    """It may or may not have happened, or may still happen."""
+    """An indeterminate outcome: the request may have taken effect, or may do so later."""
 
     reason: str
 
@@ -110,8 +106,7 @@ REASON_STOPPED = "stopped"
 
 
 class Answered(msgspec.Struct, frozen=True):
-    """An operation on a key took effect. reply: as its semantics gave it. token: what the session has seen
-    now."""
+    """The outcome of a successful operation on a key: its encoded reply and the new session token."""
 
     reply: bytes
     token: bytes = b""
@@ -121,7 +116,7 @@ Outcome = ReadAt | Accepted | Done | Answered | Refused | Unknown
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """The outcome of the request with that id."""
+    """The outcome of a request, paired with the request's ID."""
 
     request: RequestId
     outcome: Outcome
@@ -143,12 +138,11 @@ class Call(msgspec.Struct, frozen=True):
 
 
 class SnapshotRead(msgspec.Struct, frozen=True):
-    """The host is to read one chunk of its state machine for `peer`.
+    """A request that the host read a snapshot chunk for `peer` and pass it to `Core.snapshot_chunk`.
 
-    snapshot: index the state must have applied, 0 for "whatever is durable now"; the host answers
-        through `Core.snapshot_chunk` with the index it really used.
-    cursor: opaque position inside the snapshot, b"" for its start.
-    pressing: whether the log grows so that it may soon lack what follows the snapshot.
+    `snapshot` is the snapshot's index, or 0 for the current durable state; the chunk reports the actual
+    index. `cursor` is an opaque position in the snapshot, b"" at its start. `pressing` marks the read as
+    urgent, because the entries that follow the snapshot may soon be compacted.
     """
 
     peer: NodeId
@@ -158,12 +152,11 @@ class SnapshotRead(msgspec.Struct, frozen=True):
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True):
-    """One piece of a snapshot.
+    """One chunk of a snapshot.
 
-    index, term, members: the position of the whole snapshot in the log and the encoded membership
-        as of it.
-    cursor: where this piece starts, b"" for the first; next_cursor: where the next one starts,
-        b"" when this is the last. data: opaque to the core.
+    `index`, `term` and `members` give the snapshot's log position and encoded membership. `cursor` is the
+    start of this chunk (b"" for the first), and `next_cursor` that of the next (b"" after the last). `data`
+    is opaque to the core.
     """
 
     index: int
@@ -175,13 +168,14 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SnapshotWrite(msgspec.Struct, frozen=True):
-    """The host is to stage a received chunk; after the last one it swaps the state machine over,
-    durably, and calls `Core.snapshot_installed`; after any other it calls `Core.snapshot_staged`, for a
-    disk may be slower than what a core asks for. After one that cannot be used it calls
-    `Core.snapshot_refused`. A chunk with an empty cursor discards what was staged before. Chunks of one
-    snapshot come in order.
+    """A request that the host stage a received snapshot chunk.
 
-    replaces: the state here is of another history and goes, even where it stands further than the snapshot.
+    Chunks arrive in order, and one with an empty cursor discards anything staged earlier. After the last
+    chunk the host durably replaces the state machine and calls `Core.snapshot_installed`. After any other it
+    calls `Core.snapshot_staged`, which provides backpressure. For an unusable chunk it calls
+    `Core.snapshot_refused`.
+
+    `replaces` means that the local state has diverged and must be replaced even if its index is higher.
     """
 
     chunk: SnapshotChunk
@@ -189,7 +183,7 @@ class SnapshotWrite(msgspec.Struct, frozen=True):
 
 
 class Effects:
-    """The lanes of one core, filled by its methods and emptied by the host each turn."""
+    """The outputs of a core during one turn, like etcd's `Ready`."""
 
     __slots__ = ("_call", "apply", "reply", "send", "send_durable", "snapshot", "write")
 
@@ -203,9 +197,9 @@ class Effects:
 
     @property
     def call(self) -> list[Call]:
-        """A lane that no host reads, kept for older protocols.
+        """A list that no host reads, kept for older protocols.
 
-        The list is created on first use, because a core creates an `Effects` in every turn.
+        It is created on first use, because a core creates an `Effects` in every turn.
         """
         if not hasattr(self, "_call"):
             self._call: list[Call] = []
@@ -216,7 +210,7 @@ class Effects:
         self._call = calls
 
     def __bool__(self) -> bool:
-        """Whether any lane holds something."""
+        """Return True if there is any output."""
         return bool(self.send or self.write or self.send_durable or self.apply or self.reply or self.snapshot)
 
     def __repr__(self) -> str:

@@ -1,16 +1,16 @@
-"""Typed errors of the replica contract."""
+"""Exceptions raised by replication cores."""
 
 from __future__ import annotations
 
 
 class ReplicaError(Exception):
-    """Any error a core raises."""
+    """The base class of the errors that a core raises."""
 
 
 class InvariantBroken(ReplicaError):
-    """A replica found itself in a state its protocol forbids. It must stop; going on could lie.
+    """A violated protocol invariant. The replica must stop, or it could return wrong results.
 
-    history: the last events of that replica, oldest first, for whoever reads the report.
+    `history` holds the replica's most recent events, oldest first, for debugging.
     """
 
     def __init__(self, what: str, history: tuple[str, ...] = ()) -> None:
@@ -21,13 +21,15 @@ class InvariantBroken(ReplicaError):
 
 
 class Contradiction(InvariantBroken):
-    """A peer speaks of other entries than those committed here. One of the two is wrong, and nobody can tell
-    which; but nothing was changed by the message, so the host drops it and goes on."""
+    """A peer's message that conflicts with entries committed on this replica.
+
+    Either side may be wrong. The message changed no state, so the host drops it and continues.
+    """
 
 
 class IllegalTransition(InvariantBroken):
-    """A role change from a role that may not make it."""
+    """A role change that the protocol does not allow."""
 
 
 class UnusableRecord(ReplicaError):
-    """A durable record that this version cannot read; the replica must not start."""
+    """A durable record that this version cannot read. The replica must not start."""

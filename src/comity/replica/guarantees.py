@@ -1,43 +1,44 @@
-"""What a protocol promises for given options and replicas, in words and numbers a program can compare."""
+"""Machine-readable consistency, availability and latency guarantees of a replication protocol."""
 
 from __future__ import annotations
 
 import msgspec
 
 ANYWHERE = "anywhere"
-"""Served by any replica alone, whomever it can reach."""
+"""Available on any replica, even an isolated one."""
 MAJORITY = "majority"
-"""Served on the side with a majority of the replicas; of a protocol with views, of the control group's."""
+"""Available on the side of a partition with a majority of the replicas, or, for a protocol with views, a
+majority of the metadata group.
+"""
 QUORUM = "quorum"
-"""Served on any side with as many of the key's replicas as the quorum has."""
+"""Available on any side of a partition that has a quorum of the key's replicas."""
 STAND_INS = "stand-ins"
-"""Served on any side with as many nodes of the keyspace as the quorum has, whether they are the key's or
-not."""
+"""Available on any side of a partition with a quorum of any of the keyspace's nodes (sloppy quorum)."""
 PRIMARY = "primary"
-"""Served where the primary is, and on the majority's side by the next one."""
+"""Available on the primary's side of a partition, and on the majority side after failover."""
 
 KNOWN = "known"
-"""Served like `QUORUM`, and by a replica alone where what it knows happens to be enough."""
+"""Available as for `QUORUM`, and also on a lone replica whose local state suffices for the request."""
 
 PLACES = (ANYWHERE, MAJORITY, QUORUM, STAND_INS, PRIMARY, KNOWN)
 
 YES = "yes"
 NO = "no"
 SOME = "some"
-"""It depends on how many replicas are there, or which."""
+"""The verdict when availability depends on how many replicas, or which, are on that side."""
 
 RoundTrips = tuple[float, float]
-"""(least, most) one after the other between replicas while nothing fails and nobody else writes the key: the
-least at the replica best placed for it, the most at any. Half a one is a message one way. Waiting behind
-other operations is not counted."""
+"""The (minimum, maximum) number of sequential round trips between replicas, depending on which replica gets
+the request. A one-way message counts 0.5. Assumes no failures, contention or queueing.
+"""
 
 
 class LevelGuarantees(msgspec.Struct, frozen=True, kw_only=True):
-    """What requests at one level cost, and where they are served.
+    """The cost and availability of requests at one consistency level.
 
-    read_quorum, write_quorum: how many replicas an operation waits for, its own included. reads, writes: on
-    which sides of a partition they are served, one of `PLACES`. stale: whether a read may miss a write that
-    was acknowledged before it began.
+    The quorums count the replicas that an operation waits for, including the local one. `reads` and `writes`
+    say where it is available during a partition (one of `PLACES`). `stale` is True if a read may miss a write
+    that was acknowledged before the read began.
     """
 
     read_quorum: int
@@ -50,25 +51,27 @@ class LevelGuarantees(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
-    """What a keyspace of this protocol, these options and this many replicas promises.
+    """The guarantees of a keyspace, given its protocol, options and number of replicas.
 
-    levels: the consistency levels it can give; the first, the strongest, is what it gives unless asked for
-    less. refusals: for each other level why not, and what would do. partition: "C" where a side without a
-    quorum refuses (CAP), "A" where others answer too. otherwise: what it prefers without a partition
-    (PACELC), "C" or "L"; pacelc_reason: why it is in these classes. read_quorum, write_quorum,
-    read_round_trips, write_round_trips, reads, writes, stale: as in `LevelGuarantees`, at the first
-    level; weaker: of
-    other levels, where they differ. crash_faults, byzantine_faults: how many replicas may fail while it goes
-    on serving. control_group: whether its views come from the control group, so that it also needs that
-    group's majority to go on after a failure. failover_ns: about how long the majority's side may be without
-    service after a failure, on top of the time in which a control group notices; 0 for not at all.
-    convergence_ns: about how long after the last fault, on top of the time that data take to travel, until
-    every replica shows the same. loses: whether an acknowledged write may be lost or overwritten unseen
-    though no disk was; loss_entries, loss_bytes: at most so much of it, 0 for no bound. loss: what
-    acknowledged writes may be lost, and when; staleness: how old a read may be, and for how long. minority,
-    majority: what happens on each side of a partition. clocks: what is assumed of them, "" for nothing.
-    holders: how many nodes hold one key, 0 for all replicas. trust: whom a client has to believe, "" for
-    every node.
+    - `levels`: the supported consistency levels. The first is the strongest and the default.
+    - `refusals`: for each unsupported level, the reason and an alternative.
+    - `partition`: the CAP class, "C" or "A". `otherwise` is the PACELC class without a partition, "C" or "L".
+      `pacelc_reason` explains both.
+    - The quorums, round trips, `reads`, `writes` and `stale`: as in `LevelGuarantees`, for the first level.
+      `weaker` has them for the levels that differ.
+    - `crash_faults`, `byzantine_faults`: the number of faulty replicas tolerated.
+    - `control_group`: whether failover needs a new view from the metadata group, and thus its majority.
+    - `failover_ns`: the approximate outage on the majority side after a failure, excluding detection by the
+      metadata group.
+    - `convergence_ns`: the approximate time from the last fault until all replicas agree, excluding data
+      transfer.
+    - `loses`: whether an acknowledged write may be lost or silently overwritten without a disk failure.
+      `loss_entries` and `loss_bytes` bound the loss (0 for unbounded).
+    - `loss`, `staleness`: text that describes possible data loss and stale reads.
+    - `minority`, `majority`: text that describes each side of a partition.
+    - `clocks`: the assumptions about clocks, "" for none.
+    - `holders`: the number of nodes that store each key, 0 for all replicas.
+    - `trust`: the nodes that a client must trust, "" for all.
     """
 
     levels: tuple[str, ...]
@@ -101,7 +104,7 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     trust: str = ""
 
     def at(self, level: str) -> LevelGuarantees:
-        """What requests at one of the levels cost. Raises `KeyError` for a level that is not given."""
+        """Return the guarantees at `level`. Raises `KeyError` if the level is not supported."""
         if level not in self.levels:
             raise KeyError(level)
         return self.weaker.get(level) or LevelGuarantees(
@@ -115,12 +118,11 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def on_minority(self, level: str, replicas: int, *, writes: bool) -> str:
-        """Whether a side without a majority of the replicas, but with at least one of them, serves reads or
-        writes at that level: `YES`, `NO`, or `SOME` where it depends on which side it is."""
+        """Return whether a minority partition serves reads (or writes) at `level`: `YES`, `NO` or `SOME`."""
         return self._on(level, range(1, replicas // 2 + 1), replicas, writes, majority=False)
 
     def on_majority(self, level: str, replicas: int, *, writes: bool) -> str:
-        """The same of the side with the majority, once it had time to notice."""
+        """Return whether a majority partition serves reads (or writes) at `level`, after failover."""
         return self._on(level, range(replicas // 2 + 1, replicas + 1), replicas, writes, majority=True)
 
     def _on(self, level: str, sizes: range, replicas: int, writes: bool, *, majority: bool) -> str:
@@ -148,8 +150,10 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def weaker_reads(write_quorum: int, write_round_trips: RoundTrips) -> dict[str, LevelGuarantees]:
-    """What every replicated log gives below linearizable: writes take the same way, reads are answered from
-    what is applied at one replica, which is always a prefix of the same history."""
+    """Return the guarantees of a replicated log at the levels below linearizable.
+
+    Writes are unchanged. Reads use one replica's applied state, which is always a prefix of the log.
+    """
     service = LevelGuarantees(
         read_quorum=1,
         write_quorum=write_quorum,
@@ -165,7 +169,7 @@ def weaker_reads(write_quorum: int, write_round_trips: RoundTrips) -> dict[str, 
 def of_majorities(
     replicas: int, *, round_trips: RoundTrips, log: bool = False, failover_ns: int = 0
 ) -> Guarantees:
-    """The promise of a linearizable protocol in which every read and every write waits for a majority."""
+    """Return the guarantees of a linearizable protocol whose reads and writes all wait for a majority."""
     majority = replicas // 2 + 1
     trips = round_trips if replicas > 1 else (0, 0)
     weaker = weaker_reads(majority, trips) if log else {}
@@ -194,7 +198,7 @@ _UNITS = ((3_600_000_000_000, "h"), (60_000_000_000, "min"), (1_000_000_000, "s"
 
 
 def spelled(duration_ns: int) -> str:
-    """A duration for people: 600 ms, 1.5 s, 30 min."""
+    """Format a duration for display, such as "600 ms", "1.5 s" or "30 min"."""
     for unit_ns, name in _UNITS:
         if duration_ns >= unit_ns:
             return f"{duration_ns / unit_ns:.4g} {name}"
@@ -202,5 +206,5 @@ def spelled(duration_ns: int) -> str:
 
 
 def counted(count: int, noun: str) -> str:
-    """A number of things for people: 1 replica, 2 replicas."""
+    """Format a count with its noun, such as "1 replica" or "2 replicas"."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

@@ -1,9 +1,8 @@
-"""The contract of protocols that replicate registers: one per key, without a log over all of them.
+"""The interface of protocols that replicate each key separately, without a shared log.
 
-A `KeyedCore` is driven like a `Core` (see `replica.core`): stimuli, one `take` a turn, effects by lane. It
-differs in three things. It keeps its state in `Cells`, which its host makes durable together with what it
-writes. Clients' commands come as `Operation`s on one key each. And what commands mean is told by a
-`RegisterSemantics` or `LatticeSemantics`, so that a core never looks into a value.
+A `KeyedCore` is driven like a `Core` (see `comity.replica.core`), with three differences. It stores its state
+in `Cells`, which the host makes durable. Each client request is an `Operation` on one key. Values are opaque
+to it: a `RegisterSemantics` or `LatticeSemantics` executes the commands.
 """
 
 from __future__ import annotations
@@ -42,39 +41,42 @@ __all__ = [
 
 
 class Cells(Protocol):
-    """A replica's durable state: bytes to bytes, written ahead to the node's log.
+    """A replica's durable key-value storage, backed by the node's WAL.
 
-    What is put is read back at once, and durable once `KeyedCore.persisted` has named this turn's write;
-    a message that tells of it belongs into `send_durable`. Keys of clients are stored under a first
-    byte of b"k", so that `walk` and the host's own listing know them; a core's bookkeeping under any other.
+    A `put` is visible at once, and durable when `KeyedCore.persisted` reports this turn's write. A message
+    that depends on it belongs in `send_durable`. Client keys must be stored with the prefix b"k", by which
+    the host lists them. A core's own metadata uses any other first byte.
     """
 
     def get(self, key: bytes) -> bytes | None:
-        """The value at a key, None for none."""
+        """Return the value of `key`, or None if it is absent."""
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """Store a value, or with None remove it; part of this turn's write, all of which is atomic."""
+        """Store `value`, or delete the key if it is None. All puts of one turn are written atomically."""
 
     def walk(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
-        """(hash, key, value) of everything stored from that 64-bit hash on, in the order of (hash, key).
-        Nothing may be put while it is consumed."""
+        """Yield (hash, key, value) in order of (hash, key), starting at the 64-bit hash `position`.
+
+        `put` must not be called during the iteration.
+        """
 
     def __len__(self) -> int:
-        """How many keys are stored."""
+        """Return the number of stored keys."""
 
     @property
     def full(self) -> bool:
-        """Whether this turn has read and put so many bytes that what can wait for another one, or be asked
-        for again, should: a small message may ask for large values, and a small change write one."""
+        """Whether this turn has used up its budget of bytes read and written.
+
+        Work that can be deferred or retried should then wait: even a small message can touch large values.
+        """
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True):
-    """What a client wants of one key.
+    """A client's request on one key.
 
-    payload: the commands, opaque to the core; `Semantics` knows what they do. writes: whether they may
-    change the value. level: the consistency asked for, one the keyspace allows. token: what the session has
-    seen, as `Answered` gave it before, b"" for nothing. read_quorum, write_quorum: of this request, 0 for
-    the keyspace's.
+    `payload` holds the commands, which are opaque to the core. `writes` is True if they may change the value.
+    `level` is the requested consistency level, one that the keyspace supports. `token` is the session token
+    from an earlier `Answered`, or b"". A quorum of 0 means the keyspace's default.
     """
 
     key: bytes
@@ -87,47 +89,62 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RegisterSemantics(Protocol):
-    """What commands do to a register that holds plain bytes. Deterministic, without side effects."""
+    """The deterministic, side-effect-free execution of commands on a register that holds bytes."""
 
     def change(self, payload: Any, value: bytes | None, now_ms: int) -> tuple[bytes | None, bytes]:
-        """(value after, reply). The value itself is returned where nothing changes; None: no key.
-        now_ms: the time that decides about expiry; the value remembers it, and it never runs backwards
-        for one key whatever is passed."""
+        """Execute `payload` on `value` and return (new value, reply). None stands for an absent key.
+
+        If nothing changes, `value` itself is returned. `now_ms` decides expiry. The value records that time,
+        so it never runs backwards for a key.
+        """
 
     def blind(self, payload: Any) -> bool:
-        """Whether value after and reply are the same whatever the value before."""
+        """Return True if `payload` is a blind write: its result and reply do not depend on the old value."""
 
 
 class LatticeSemantics(Protocol):
-    """What commands do to a value that is a join semilattice (a delta-state CRDT, Almeida 2018)."""
+    """The execution of commands on a delta-state CRDT, whose values form a join semilattice
+    (Almeida 2018).
+    """
 
     def mutate(
         self, payload: Any, state: bytes | None, node: NodeId, counter: int, stamp: int, now_ms: int
     ) -> tuple[bytes | None, bytes]:
-        """(delta, reply): what to join into the state, None for nothing. (node, counter): a dot nobody
-        else uses. stamp: a hybrid logical time higher than any seen, packed into 64 bits."""
+        """Execute `payload` and return (delta to join into the state or None, reply).
+
+        (`node`, `counter`) is a unique dot. `stamp` is a 64-bit hybrid logical time above any seen so far.
+        """
 
     def read(self, payload: Any, state: bytes | None, now_ms: int) -> bytes:
-        """The reply of commands that change nothing."""
+        """Execute read-only commands on `state` and return their reply."""
 
     def join(self, state: bytes | None, delta: bytes) -> bytes:
-        """The least upper bound: commutative, associative, idempotent. Raises `ValueError` for bytes that
-        are none of its own."""
+        """Return the least upper bound of `state` and `delta`. Raises `ValueError` on malformed input.
+
+        The operation is commutative, associative and idempotent.
+        """
 
     def check_seen(self, state: bytes, seen: Mapping[NodeId, int]) -> None:
-        """Raise `ValueError` where a state or a delta names a dot that none of these counts of dots has: no
-        write of its node would come after it."""
+        """Raise `ValueError` if a state or delta contains a dot beyond the version vector `seen`.
+
+        Later writes of that dot's node could not supersede it.
+        """
 
     def collect(self, state: bytes) -> bytes | None:
-        """The state without what only remembers removals, once everybody has seen all of it; None where
-        nothing is left."""
+        """Return `state` without its tombstones, or None if nothing remains.
+
+        Only safe once every replica has seen all of the state.
+        """
 
     def worth_collecting(self, state: bytes) -> bool:
-        """Whether `collect` would make it so much smaller that this is worth writing it."""
+        """Return True if `collect` would shrink `state` enough to justify rewriting it."""
 
 
 class KeyedCore(abc.ABC):
-    """One replica of a keyspace of registers. Subclasses fill `effects` and keep `deadline_ns` true."""
+    """The replication state machine of one replica in a protocol without a shared log.
+
+    Subclasses append their outputs to `effects` and keep `deadline_ns` up to date.
+    """
 
     deadline_ns: int = NEVER
     effects: Effects
@@ -137,85 +154,91 @@ class KeyedCore(abc.ABC):
 
     @abc.abstractmethod
     def start(self, now_ns: int) -> None:
-        """The first call, once."""
+        """Start the replica. Called once, before any other input."""
 
     @abc.abstractmethod
     def view(self, now_ns: int, view: View) -> None:
-        """The control group gave out a view; older ones than the one in force are ignored."""
+        """Adopt a view from the metadata group, unless it is older than the current one."""
 
     @abc.abstractmethod
     def wake(self, now_ns: int) -> None:
-        """Time has passed. Called at or after `deadline_ns`; calling it early is harmless."""
+        """Handle expired timers. Called at or after `deadline_ns`; an early call is harmless."""
 
     def take(self, now_ns: int) -> Effects:
-        """Close the batch of this turn and hand over its effects; the core starts a new set."""
+        """Finish this turn and return its effects, leaving `effects` empty."""
         taken, self.effects = self.effects, Effects()
         return taken
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has anything to do or to hand over."""
+        """Whether `take` has work to do or effects to return."""
         return True
 
     @abc.abstractmethod
     def execute(self, now_ns: int, request: RequestId, operation: Operation) -> None:
-        """Carry out an operation; any replica may be asked. Replies `Answered` or `Refused`, or `Unknown`
-        where it may or may not have happened, in its own time; the host bounds the waiting."""
+        """Start a client operation. Valid on any replica.
+
+        The reply is `Answered`, `Refused` or `Unknown`. The host enforces the timeout through `abandon`.
+        """
 
     @abc.abstractmethod
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
-        """The request's deadline has passed: forget it, and say whether it certainly did not happen and
-        never will (`Refused`), or may have or may yet (`Unknown`)."""
+        """Cancel a timed-out request. Return `Refused` if it can never take effect, otherwise `Unknown`."""
 
     @abc.abstractmethod
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """A message of this protocol. Illegal ones are counted, noted and dropped: this never raises for
-        anything a peer may send."""
+        """Handle a message from `sender`. Invalid messages are counted, logged and dropped, never raised."""
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
-        """A hint, possibly wrong: the peer's process is gone."""
+        """Handle a hint, possibly wrong, that the process of `peer` has exited."""
 
     @abc.abstractmethod
     def persisted(self, now_ns: int, writes: int) -> None:
-        """The first `writes` turns with anything put into `Cells`, since the start, are durable."""
+        """Note that the first `writes` writes since `start` are durable. Each turn with a put is
+        one write.
+        """
 
     @abc.abstractmethod
     def client_value(self, cell: bytes) -> bytes | None:
-        """The client's value in what this core stored under a client's key, None for a removed one: for
-        listings and digests, which are this replica's own view."""
+        """Extract the client's value from a stored cell, or return None for a tombstone.
+
+        The host uses this for key listings and digests of the local replica.
+        """
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
-        """A token that says a session has seen what either says."""
+        """Merge two session tokens into one that covers the writes of both."""
         return second or first
 
     @property
     def settled(self) -> int:
-        """The highest epoch whose state has moved: nothing of the view before it is needed any more, as
-        far as this replica can tell."""
+        """The highest epoch whose data handoff is complete, so that this replica no longer needs the view
+        before it.
+        """
         return 0
 
     @abc.abstractmethod
     def check(self) -> None:
-        """Raise `InvariantBroken` if any invariant of this replica does not hold; cheap."""
+        """Raise `InvariantBroken` if an invariant is violated. Must be cheap."""
 
     @abc.abstractmethod
     def status(self) -> Mapping[str, Any]:
-        """For people and dashboards, JSON-friendly."""
+        """Return the replica's status as JSON-compatible values."""
 
     @property
     @abc.abstractmethod
     def current(self) -> View:
-        """The view in force on this replica."""
+        """The replica's current view."""
 
 
 class KeyedProtocol(msgspec.Struct, frozen=True, kw_only=True):
-    """A protocol of registers, as the rest of comity sees it: one folder, one of these as its `PROTOCOL`.
+    """The descriptor that registers a per-key replication protocol, exported as its module's `PROTOCOL`.
 
-    semantics: "register" or "lattice", the kind that `build` wants. atomic: whether several commands on one
-    key may be one operation. majority_settles: whether a move is over once a majority of the nodes left
-    behind have settled, and not only once all have; the core must then refuse every message of an earlier
-    epoch. build: (context, options, cells, semantics) -> core.
-    promise: (options, replicas) -> what it promises.
+    - `semantics`: "register" or "lattice", the kind of semantics that `build` expects.
+    - `build`: creates a core from (context, options, cells, semantics).
+    - `atomic`: whether several commands on one key may be combined into one operation.
+    - `majority_settles`: whether a view change completes once a majority of the outgoing nodes have settled,
+      instead of all. The core must then reject every message of an earlier epoch.
+    - `promise`: returns the guarantees for (options, number of replicas).
     """
 
     name: str
@@ -228,7 +251,8 @@ class KeyedProtocol(msgspec.Struct, frozen=True, kw_only=True):
     majority_settles: bool = False
     promise: Callable[[Any, int], Guarantees] | None = None
     join_tokens: Callable[[bytes, bytes], bytes] | None = None
-    """`KeyedCore.join_tokens` for nodes that have no core; without it they refuse a second token."""
+    """`KeyedCore.join_tokens` for nodes without a replica. If None, they reject a second token."""
     members: bool = True
-    """Whether the core hands its state on when a view names other nodes. Else no view does,
-    and `KEYSPACE ALTER` moves the keys to a new group."""
+    """Whether the core hands off its data when a view changes the nodes. If False, the nodes never change,
+    and `KEYSPACE ALTER` migrates the keys to a new group.
+    """

@@ -1,4 +1,4 @@
-"""Membership: who replicates a group, and the operations that change it."""
+"""Group membership and the operations that change it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from comity.replica.effects import NodeId
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """node: its number; peer: host:port of its peer port; redis: host:port of its Redis port."""
+    """A node's ID and the host:port addresses of its peer port and Redis port."""
 
     node: NodeId
     peer: str = ""
@@ -16,11 +16,10 @@ class Member(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class Members(msgspec.Struct, frozen=True, array_like=True):
-    """A configuration (Ongaro's thesis, chapter 4).
+    """A membership configuration (Ongaro's thesis, chapter 4). All tuples are sorted.
 
-    voters: who votes and counts, sorted. outgoing: the old voters during a joint configuration,
-    sorted, empty otherwise; a decision then needs a majority of each. learners: who only follows,
-    sorted, never also a voter of either set. known: every member with its addresses, sorted.
+    `outgoing` holds the old voters of a joint configuration, and is otherwise empty. `learners` receive the
+    log, but are in neither voter set. `known` has the addresses of every member.
     """
 
     voters: tuple[NodeId, ...]
@@ -30,23 +29,23 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def joint(self) -> bool:
-        """Whether two majorities are needed now."""
+        """Whether this is a joint configuration, which needs a majority of both voter sets."""
         return bool(self.outgoing)
 
     def everyone(self) -> tuple[NodeId, ...]:
-        """All nodes that are sent the log, sorted."""
+        """Return all voters and learners, sorted."""
         return tuple(sorted({*self.voters, *self.outgoing, *self.learners}))
 
     def votes(self, node: NodeId) -> bool:
-        """Whether the node is a voter of either set."""
+        """Return True if `node` is in either voter set."""
         return node in self.voters or node in self.outgoing
 
     def quorum(self, nodes: set[NodeId] | frozenset[NodeId]) -> bool:
-        """Whether these nodes are a majority of each set that counts."""
+        """Return True if `nodes` includes a majority of the voters, and of the outgoing voters if any."""
         return _majority(self.voters, nodes) and (not self.outgoing or _majority(self.outgoing, nodes))
 
     def member(self, node: NodeId) -> Member | None:
-        """The addresses of a node, None where it is not known."""
+        """Return the addresses of `node`, or None if they are unknown."""
         for known in self.known:
             if known.node == node:
                 return known
@@ -58,31 +57,31 @@ def _majority(voters: tuple[NodeId, ...], nodes: set[NodeId] | frozenset[NodeId]
 
 
 class AddMember(msgspec.Struct, frozen=True, array_like=True, tag="add"):
-    """Add a node as a learner; it catches up without counting. PROMOTE makes it a voter."""
+    """A request to add a node as a learner."""
 
     member: Member
 
 
 class PromoteMember(msgspec.Struct, frozen=True, array_like=True, tag="promote"):
-    """Make a caught-up learner a voter, through a joint configuration."""
+    """A request to make a caught-up learner a voter, through a joint configuration."""
 
     node: NodeId
 
 
 class RemoveMember(msgspec.Struct, frozen=True, array_like=True, tag="remove"):
-    """Remove a voter (through a joint configuration) or a learner."""
+    """A request to remove a learner, or a voter through a joint configuration."""
 
     node: NodeId
 
 
 class ReplaceMembers(msgspec.Struct, frozen=True, array_like=True, tag="replace"):
-    """Go to exactly these voters in one joint change; every one must be a member already."""
+    """A request to replace the voter set in one joint change. Each new voter must already be a member."""
 
     voters: tuple[NodeId, ...]
 
 
 class TransferLeadership(msgspec.Struct, frozen=True, array_like=True, tag="transfer"):
-    """Hand leadership to a voter, 0 for the most caught-up one."""
+    """A request to transfer leadership to `node`, or to the most up-to-date voter if it is 0."""
 
     node: NodeId = 0
 
@@ -94,12 +93,12 @@ _decoder = msgspec.msgpack.Decoder(Members)
 
 
 def encode_members(members: Members) -> bytes:
-    """The bytes a MEMBERS entry and a snapshot carry."""
+    """Encode a membership for a MEMBERS entry or a snapshot."""
     return _encoder.encode(members)
 
 
 def decode_members(data: bytes) -> Members:
-    """The inverse; raises `msgspec.ValidationError` or `msgspec.DecodeError` on other bytes."""
+    """Decode a membership. Raises `msgspec.DecodeError` on invalid input."""
     try:
         return _decoder.decode(data)
     except UnicodeDecodeError as error:

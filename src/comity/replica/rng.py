@@ -1,4 +1,4 @@
-"""Randomness below the shells: streams that a seed and a label determine."""
+"""Deterministic random numbers for the code that does no I/O."""
 
 from __future__ import annotations
 
@@ -14,10 +14,9 @@ _UNITS = 1 << 53
 
 
 class SeededRng:
-    """Numbers determined by (seed, label): the same in every process and Python version.
+    """A random generator determined by (seed, label), identical in every process and Python version.
 
-    Each block of 64 bytes is blake2b(key=seed, label || counter); words are its 64-bit parts.
-    Not for secrets.
+    Each 64-byte block is blake2b(key=seed, label || counter). Not suitable for secrets.
     """
 
     __slots__ = ("_counter", "_label", "_seed", "_words")
@@ -29,7 +28,7 @@ class SeededRng:
         self._words: list[int] = []
 
     def word(self) -> int:
-        """An integer in [0, 2**64)."""
+        """Return a random integer in [0, 2**64)."""
         if not self._words:
             payload = self._label + b"\0" + self._counter.to_bytes(8, "big")
             block = blake2b(payload, key=self._seed, digest_size=64).digest()
@@ -38,7 +37,7 @@ class SeededRng:
         return self._words.pop()
 
     def below(self, bound: int) -> int:
-        """An integer in [0, bound), unbiased; bound is 1 or more."""
+        """Return a uniformly random integer in [0, bound). `bound` must be at least 1."""
         if bound < 1:
             raise ValueError(f"bound must be 1 or more, not {bound}")
         words = self._words
@@ -49,24 +48,24 @@ class SeededRng:
                 return remainder
 
     def between(self, low: int, high: int) -> int:
-        """An integer in [low, high], both ends included."""
+        """Return a random integer in [low, high], both ends included."""
         return low + self.below(high - low + 1)
 
     def unit(self) -> float:
-        """A float in [0, 1), 53 bits."""
+        """Return a random float in [0, 1) with 53 bits of precision."""
         words = self._words
         return ((words.pop() if words else self.word()) >> 11) / _UNITS
 
     def chance(self, probability: float) -> bool:
-        """True with that probability."""
+        """Return True with the given probability."""
         return self.unit() < probability
 
     def pick(self, choices: list[T] | tuple[T, ...]) -> T:
-        """One of the choices."""
+        """Return a random element of `choices`."""
         return choices[self.below(len(choices))]
 
     def shuffled(self, items: list[T] | tuple[T, ...]) -> list[T]:
-        """A new list in random order (Fisher and Yates)."""
+        """Return a shuffled copy of `items` (Fisher-Yates)."""
         result = list(items)
         for last in range(len(result) - 1, 0, -1):
             other = self.below(last + 1)

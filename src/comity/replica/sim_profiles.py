@@ -1,8 +1,8 @@
-"""How a protocol is tried and drawn in simulations. Its folder may say so in `trials.py`; all has a default.
+"""Settings for simulating a protocol and drawing its messages.
 
-`TRIALS` there is a tuple of `SimProfile`, `DRAWN` one of `DiagramStyle`. Without them a protocol is
-tried once, with what
-its kind allows, and its messages are drawn by the words in their names.
+A protocol's `sim_profiles.py` (or `trials.py`) may define `TRIALS`, a tuple of `SimProfile`, and `DRAWN`, a
+tuple of `DiagramStyle`. By default a protocol gets one profile with every operation that it supports, and its
+messages are styled by the words in their names.
 """
 
 from __future__ import annotations
@@ -12,67 +12,67 @@ from typing import Any, TypeVar
 import msgspec
 
 Weights = tuple[tuple[str, int], ...]
-"""(operation, how often beside the others)."""
+"""An operation mix, as (operation, relative weight) pairs."""
 
 UPDATES: Weights = (("set", 34), ("get", 40), ("setnx", 4), ("getset", 6), ("del", 5))
-"""For registers whose writes may depend on what is there."""
+"""The operation mix for registers that support read-modify-write."""
 OVERWRITES: Weights = (("set", 44), ("get", 50), ("delete", 6))
-"""For registers that are written blindly."""
+"""The operation mix for registers that support only blind writes."""
 
 Kind = TypeVar("Kind", bound="SimProfile")
 
 
 class SimProfile(msgspec.Struct, frozen=True, kw_only=True):
-    """A keyspace of a protocol, and what is asked of it while things go wrong."""
+    """A keyspace configuration and workload to simulate under faults."""
 
     name: str = ""
-    """What is added to the protocol's name; nothing for the protocol as people use it."""
+    """A suffix for the protocol's name; empty for the default profile."""
     special: bool = False
-    """Whether it presses one weak spot, and is run only where it is asked for by name."""
+    """Whether the profile targets one weak spot, and runs only when requested by name."""
     level: str = ""
-    """The consistency level; the strongest that the protocol promises where it is left out."""
+    """The consistency level. Defaults to the strongest that the protocol supports."""
     options: dict[str, Any] = {}
     """Options of the protocol."""
     bounds: dict[str, Any] = {}
-    """More options, which bound what may be lost, so that the losses can be judged."""
+    """Further protocol options that bound data loss, so that the checker can verify the bound."""
     registers: Weights = ()
-    """What is asked of single registers. Where it is left out, a log is asked for everything a log can do."""
+    """The operation mix on single keys. If empty, a log-based protocol gets its full workload."""
     counters: bool | None = None
-    """Whether registers are also asked to INCR and APPEND; as their protocol allows where it is left out."""
+    """Whether the workload includes INCR and APPEND. None includes them if the protocol supports them."""
     levels: tuple[str, ...] = ()
-    """One is drawn for each client; all clients have the keyspace's own where it is left out."""
+    """The consistency levels from which each client picks one. If empty, all use the keyspace's level."""
     converges: bool = True
-    """Whether all replicas hold the same in the end."""
+    """Whether all replicas must hold the same data at the end."""
     loses: bool = False
-    """Whether acknowledged writes may be lost, so that only what is said about that is judged."""
+    """Whether acknowledged writes may be lost, so that only the guarantees about loss are checked."""
     spares: bool = True
-    """Whether it goes on without a minority of its replicas. Else no disk is damaged for good."""
+    """Whether the protocol survives losing a minority of replicas. If not, no disk fails permanently."""
     keys: int = 4
-    """How many registers there are."""
+    """The number of keys in the register workload."""
     shared: int = 3
-    """How many keys the clients of one weaker level have together."""
+    """The number of keys shared by the clients of each weaker consistency level."""
     totals: bool = False
-    """Whether counters are shared by all clients, and their sums judged in the end."""
+    """Whether all clients share counters, whose totals are checked at the end."""
     removals: bool = False
-    """Whether counters are deleted while others count, of which only convergence is asked."""
+    """Whether counters are deleted during increments. Such counters are checked only for convergence."""
     kin: tuple[str, ...] = ()
-    """Protocols to which its keyspace may go while it is tried: all promise what is judged."""
+    """The protocols to which the keyspace may migrate during a run. All must give the checked guarantees."""
     transactions: bool = False
-    """Whether clients ask for transactions over its keys and those of others."""
+    """Whether clients run transactions that span this keyspace and others."""
     moves: float = 0.0
-    """The probability that a client goes on at another node after an answer, with its session's token."""
+    """The probability that a client switches nodes after a reply, taking its session token along."""
 
     def but(self: Kind, name: str, **changes: Any) -> Kind:
-        """A special trial that is like this one but for these fields."""
+        """Return a copy named `name`, marked `special`, with the given fields changed."""
         return msgspec.structs.replace(self, name=name, special=True, **changes)
 
 
 class DiagramStyle(msgspec.Struct, frozen=True):
-    """Messages that look alike in space-time diagrams."""
+    """The style of a group of message types in space-time diagrams."""
 
     kind: str
-    """The word in the legend."""
+    """The label in the legend."""
     colour: str
-    """Of their arrows, as #rrggbb."""
+    """The arrow colour, as #rrggbb."""
     messages: tuple[str, ...]
-    """The names of their types, or words in them."""
+    """The names of the message types, or words that occur in those names."""

@@ -14,13 +14,13 @@ class VersionedCore(Protocol):
 
     @property
     def listable(self) -> bool:
-        """Whether this replica's cells belong to the current view."""
+        """Whether this replica's stored keys belong to the current view, and so may be listed."""
 
     def version(self, cell: bytes) -> tuple[int, int]:
-        """The version of a client's cell. The replica with the highest one has the newest value."""
+        """Return the version of a client's cell. The replica with the highest has the newest value."""
 
     def covers(self, nodes: Collection[NodeId]) -> bool:
-        """Whether these replicas together hold every acknowledged write of every key."""
+        """Return True if `nodes` together hold every acknowledged write of every key."""
 
 
 @runtime_checkable
@@ -28,7 +28,7 @@ class TrimmingCore(Protocol):
     """A core in which each replica drops expired data from its own cells."""
 
     def values(self, cell: bytes) -> list[bytes]:
-        """All values in a client's cell: there are several where the keyspace keeps siblings."""
+        """Return all values in a client's cell. There can be several if the keyspace keeps siblings."""
 
     def trim(self, now_ns: int, key: bytes, remainder: Callable[[bytes], bytes | None]) -> None:
         """Replace each value of a key by its unexpired remainder, and keep its version."""
@@ -39,4 +39,4 @@ class StabilityCore(Protocol):
     """A core that tracks causal stability."""
 
     def is_stable(self, token: bytes) -> bool:
-        """Whether every replica has the writes of a token, and this one has all writes concurrent to them."""
+        """Return True if every replica has the token's writes, and this one has all concurrent writes."""

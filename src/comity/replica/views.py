@@ -1,8 +1,7 @@
-"""Views: who replicates a keyspace whose protocol does not vote on its own membership.
+"""Views: the membership of a keyspace whose protocol does not manage its own.
 
-Such a protocol leaves that to the control group, a Raft group, which gives out one view after the other,
-each with a higher epoch (Vertical Paxos, Lamport, Malkhi & Zhou 2009). A replica that has adopted a view
-refuses every message of an older one: the epoch is the fencing token.
+The metadata group, a Raft group, issues views with increasing epochs (Vertical Paxos; Lamport, Malkhi & Zhou
+2009). The epoch is a fencing token: a replica that has adopted a view rejects messages from older ones.
 """
 
 from __future__ import annotations
@@ -13,12 +12,12 @@ from comity.replica.effects import NodeId
 
 
 class View(msgspec.Struct, frozen=True, array_like=True):
-    """A configuration given by the control group.
+    """A membership configuration issued by the metadata group.
 
-    epoch: from 1, higher in every later view. nodes: who replicates, in the order that the protocol gives a
-    meaning (primary first; head to tail), each once. joining: who is being brought up to date and does
-    not count yet, in order. outgoing: the nodes of the view before while state moves from them to
-    `nodes`; quorum protocols then need a quorum of each, others never get one.
+    `epoch` starts at 1 and increases with each view. `nodes` lists the replicas in protocol order (primary
+    first, or head to tail). `joining` lists, in order, the nodes that are catching up and do not count yet.
+    In quorum protocols only, `outgoing` holds the previous view's nodes while data moves to `nodes`;
+    operations then need a quorum of both.
     """
 
     epoch: int
@@ -27,5 +26,5 @@ class View(msgspec.Struct, frozen=True, array_like=True):
     outgoing: tuple[NodeId, ...] = ()
 
     def everyone(self) -> tuple[NodeId, ...]:
-        """All nodes that take part in any way, sorted."""
+        """Return all current, joining and outgoing nodes, sorted."""
         return tuple(sorted({*self.nodes, *self.joining, *self.outgoing}))

@@ -1,4 +1,4 @@
-"""Requests to change the members of a Raft group, as its leader takes them (paper section 6; thesis 4)."""
+"""The leader's handling of Raft membership change requests (paper section 6; thesis 4)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from comity.replica.logged import REPLICATE, Progress, Replicator
 
 
 class ConfChanges:
-    """The change that is on its way, and who may become a voter."""
+    """Validates membership change requests and tracks the one in progress."""
 
     def __init__(self, options: RaftOptions, configurations: Configurations, followers: Replicator) -> None:
         self.options = options
@@ -28,7 +28,9 @@ class ConfChanges:
         self.request: RequestId | None = None
 
     def begin(self, now_ns: int, request: RequestId, change: Change) -> Members | None:
-        """The first configuration of a change, to be appended; None where the request is answered already."""
+        """Return the first configuration to append for `change`, or None if the request was
+        answered at once.
+        """
         self.request = request
         members, own = self.configurations.members, self.followers.node
         try:
@@ -47,27 +49,27 @@ class ConfChanges:
         return None
 
     def first_step(self, target: Members) -> Members:
-        """A joint configuration where voters change, else the target itself."""
+        """Return a joint configuration if the voters change, otherwise `target` itself."""
         members = self.configurations.members
         return target if target.voters == members.voters else joint(members, target)
 
     def answer(self, outcome: Outcome) -> None:
-        """Say how it went, if a request is on its way."""
+        """Reply to the pending membership change request, if there is one."""
         if self.request is not None:
             self.followers.log.disk.effects.reply.append(Reply(self.request, outcome))
             self.request = None
 
     def level(self, now_ns: int, node: NodeId) -> bool:
-        """Whether a node that is to become a voter would not hold the group up (thesis 4.2.1)."""
+        """Return True if `node` already votes, or is alive and caught up enough to vote (thesis 4.2.1)."""
         peer = self.followers.progress[node]
         alive = now_ns - peer.heard_ns < self.options.election_ns
         return self.configurations.members.votes(node) or (alive and self.near(peer))
 
     def near(self, peer: Progress) -> bool:
-        """Whether a follower lacks little."""
+        """Return True if `peer` is replicating and lags by at most `promote_lag` entries."""
         return peer.state is REPLICATE and peer.match + self.options.promote_lag >= self.followers.log.last
 
     def caught_up(self) -> tuple[NodeId, ...]:
-        """The others that vote, and the learners that could from now on."""
+        """Return the other voters, and the learners that are ready for promotion."""
         votes = self.configurations.members.votes
         return tuple(peer.node for peer in self.followers.peers if votes(peer.node) or self.near(peer))

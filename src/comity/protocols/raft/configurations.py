@@ -1,7 +1,7 @@
-"""The members of a Raft group, and how they change: joint consensus (paper section 6; thesis 4).
+"""Raft membership changes by joint consensus (paper section 6; thesis 4).
 
-A change of voters goes through a joint configuration, in which every decision needs a majority of the old and
-of the new voters. Learners come and go in one step, for no majority changes.
+A change of voters goes through a joint configuration, in which every decision needs a majority of the old
+voters and of the new ones. Learners are added and removed in one step, because they affect no majority.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ Change = AddMember | PromoteMember | RemoveMember | ReplaceMembers
 
 
 class Configurations:
-    """The committed configuration, then those that were appended after it.
+    """The last committed configuration and the uncommitted ones that follow it in the log.
 
-    A configuration is in force from the moment it is in the log (thesis 4.1).
+    A configuration takes effect as soon as it is appended (thesis 4.1).
     """
 
     def __init__(self, initial: Members, recovered: Recovered, log: Log) -> None:
         self.initial = initial
-        """The members of the beginning, for a state machine that never saw a change."""
+        """The bootstrap membership, used until the state machine has applied a membership change."""
         try:
             self.install(recovered.applied if recovered.members else 0, recovered.members)
             self.follow(log, recovered.applied + 1)
@@ -42,20 +42,20 @@ class Configurations:
             raise UnusableRecord(f"a durable membership cannot be read: {error}") from None
 
     def install(self, index: int, encoded: bytes) -> None:
-        """The state machine stands at `index`, and its members are these; empty where they never changed."""
+        """Reset to the membership of a snapshot at `index`. An empty `encoded` means the bootstrap one."""
         members = decode_members(encoded) if encoded else self.initial
         self.held = [(index, members)]
-        """(index, membership) in the order of the log."""
+        """(index, membership) pairs in log order. Only the first is committed."""
         self.members = members
-        """The configuration in force."""
+        """The active configuration: always the last of `entries`."""
 
     def append(self, index: int, members: Members) -> None:
-        """An entry of the log holds another configuration."""
+        """Activate the configuration that was appended to the log at `index`."""
         self.held.append((index, members))
         self.members = members
 
     def follow(self, log: Log, first: int) -> None:
-        """The log has other entries from `first` on: so it has other configurations."""
+        """Rebuild the configurations from index `first` on, after the log was appended to or overwritten."""
         while len(self.held) > 1 and self.held[-1][0] >= first:
             self.held.pop()
         self.members = self.held[-1][1]
@@ -64,29 +64,31 @@ class Configurations:
                 self.append(index, decode_members(entry.payload))
 
     def committed(self, index: int) -> None:
-        """The log is committed up to `index`."""
+        """Forget the configurations that are superseded by one committed at or below `index`."""
         while len(self.held) > 1 and self.held[1][0] <= index:
             self.held.pop(0)
 
     @property
     def changing(self) -> bool:
-        """Whether a change is not committed, or leads to another."""
+        """Whether a membership change is in progress: the configuration is joint or uncommitted."""
         return self.members.joint or len(self.held) > 1
 
     def everyone(self) -> set[NodeId]:
-        """The members of any of them. Those that leave are sent the entry that removes them."""
+        """Return the members of all tracked configurations, including nodes that are being removed."""
         return {node for _, members in self.held for node in members.everyone()}
 
     def votes(self, node: NodeId) -> bool:
-        """Whether a node votes in any of them: while a configuration without it is not committed, it may
-        still be needed (thesis 4.2.2)."""
+        """Return True if `node` is a voter in any tracked configuration.
+
+        A node may still be needed as leader until its removal is committed (thesis 4.2.2).
+        """
         return any(members.votes(node) for _, members in self.held)
 
     def agreed(self, values: Mapping[NodeId, int]) -> int:
-        """The largest value that a majority of each voter set has reached; 0 without voters.
+        """Return the largest value that a majority of each voter set has reached, or 0 without voters.
 
-        With matches it is the index that may be committed (paper 5.3, 5.4), with rounds the one that confirms
-        the leader.
+        Given match indexes, this is the candidate commit index (paper 5.3, 5.4). Given heartbeat rounds, it
+        is the latest round that confirms leadership.
         """
         members = self.members
         value = _majority_floor([values[voter] for voter in members.voters])
@@ -95,8 +97,10 @@ class Configurations:
         return value
 
     def flaw(self, commit: int, first_index: int) -> str:
-        """What contradicts itself; empty where nothing does. first_index: of a leader, its first entry;
-        else 0."""
+        """Describe a violated invariant, or return "".
+
+        `first_index` is the index of the first entry of the term on a leader, and 0 on other replicas.
+        """
         members, (previous_index, previous) = self.members, self.held[0]
         if members is not self.held[-1][1] or previous_index > commit:
             return f"the newest configuration is not in force, or {previous_index} counts as committed"
@@ -105,7 +109,7 @@ class Configurations:
         for index, later in self.held[1:]:
             if index <= commit:
                 return f"configuration {index} is committed"
-            known = previous_index > 0 or first_index  # What a new node was told may be old.
+            known = previous_index > 0 or first_index  # A joining node's bootstrap membership may be stale.
             entering = later.outgoing == previous.voters and not previous.joint
             if known and later.voters != previous.voters and not entering:
                 return f"majorities of configurations {previous_index} and {index} need not meet"
@@ -121,9 +125,9 @@ def _majority_floor(values: list[int]) -> int:
 
 
 def after(members: Members, change: Change) -> Members:
-    """The configuration a change leads to in the end, from one that is not joint.
+    """Return the final configuration that results from applying `change` to the non-joint `members`.
 
-    Raises `ValueError`, with a sentence for people, where the change makes no sense.
+    Raises `ValueError` with a message for the operator if the change is invalid.
     """
     voters, learners, known = set(members.voters), set(members.learners), list(members.known)
     match change:
@@ -162,7 +166,7 @@ def after(members: Members, change: Change) -> Members:
 
 
 def joint(members: Members, target: Members) -> Members:
-    """The joint configuration on the way from one to the other."""
+    """Return the joint configuration between `members` and `target`."""
     known = {member.node: member for member in (*members.known, *target.known)}
     return Members(
         voters=target.voters,
@@ -173,7 +177,7 @@ def joint(members: Members, target: Members) -> Members:
 
 
 def left(members: Members) -> Members:
-    """The configuration after a joint one."""
+    """Return the configuration that follows the joint configuration `members`."""
     everyone = {*members.voters, *members.learners}
     return Members(
         voters=members.voters,
@@ -183,7 +187,7 @@ def left(members: Members) -> Members:
 
 
 def describe(members: Members) -> dict[str, list[int]]:
-    """A configuration for people and JSON."""
+    """Return a configuration as a JSON-compatible dict."""
     return {
         "voters": list(members.voters),
         "outgoing": list(members.outgoing),

@@ -1,7 +1,4 @@
-"""One replica of one Raft group. Its parts keep the books; the rules of the paper are here.
-
-README.md says which rule of the paper and the thesis is kept by which method.
-"""
+"""The Raft state machine of one replica. README.md maps the rules of the paper and thesis to methods."""
 
 from __future__ import annotations
 
@@ -72,9 +69,9 @@ from comity.replica.logged import (
 
 
 class RaftCore(LoggedCore):
-    """A complete Raft replica (Ongaro & Ousterhout 2014; Ongaro's thesis, 2014).
+    """A Raft replica (Ongaro & Ousterhout 2014; Ongaro's thesis, 2014).
 
-    Raises `UnusableRecord` at construction where the journal cannot be used.
+    The constructor raises `UnusableRecord` if the WAL cannot be recovered.
     """
 
     protocol = "raft"
@@ -90,7 +87,7 @@ class RaftCore(LoggedCore):
         self.incoming = IncomingSnapshot(disk, SnapshotReply)
         self.elections = Elections(context, options, durable, log, self.configurations, self.incoming)
         self.standing = self.elections.standing()
-        """The role, leader and term that this core has acted on."""
+        """The role, leader and term as of the last `sync_role`."""
         self.followers = Replicator(
             context.node, log, options, Append, InstallSnapshot, options.election_max_ns
         )
@@ -102,11 +99,11 @@ class RaftCore(LoggedCore):
         self.handover = LeadershipTransfer(self.followers, options.election_ns)
         self.quiet = Quiescence(context, self.configurations, self.elections, self.followers, self.rounds)
         self.acknowledgement_due = False
-        """As a follower: whether an Append of this turn is to be answered, once for all of them."""
+        """Follower only: whether to send an AppendReply at the end of this turn. One covers all Appends."""
         self.first_index = 0
-        """As a leader: the index of the entry that its term began with."""
+        """Leader only: the index of the no-op that began this term."""
         self.leaving = False
-        """As a leader: whether the log still goes to nodes that a change removes."""
+        """Leader only: whether a membership change may need further steps when the commit index advances."""
         elections = self.elections
         self.handlers: dict[type, Handler] = {
             Heartbeat: self.on_heartbeat,
@@ -124,10 +121,10 @@ class RaftCore(LoggedCore):
             TimeoutNow: elections.on_timeout_now,
         }
 
-    # -- life
+    # -- lifecycle
 
     def start(self, now_ns: int) -> None:
-        """Write down what recovery concluded, arm the first election."""
+        """Persist any state that recovery had to correct, and start the election timer."""
         log, elections = self.log, self.elections
         if self.recorded_base != (log.base, log.base_term):
             log.write_base()
@@ -138,7 +135,7 @@ class RaftCore(LoggedCore):
         self.follow_role(now_ns)
 
     def wake(self, now_ns: int) -> None:
-        """Carry out what is due."""
+        """Handle the timers that have expired."""
         elections = self.elections
         if elections.role is LEADER:
             if now_ns >= self.rounds.due_ns:
@@ -156,14 +153,14 @@ class RaftCore(LoggedCore):
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
-        """The least of the deadlines in force."""
+        """The earliest deadline of the timers that apply to the current role."""
         if self.elections.role is LEADER:
             rounds = self.rounds
             return min(rounds.due_ns, rounds.commit_due_ns, self.handover.due_ns)
         return min(self.elections.due_ns, self.asked.retry_ns)
 
     def take(self, now_ns: int) -> Effects:
-        """Close the batch of this turn."""
+        """Send the messages batched during this turn and return the turn's effects."""
         if self.elections.role is LEADER:
             if self.followers.pending:
                 self.end_leader_turn(now_ns)
@@ -175,7 +172,7 @@ class RaftCore(LoggedCore):
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has anything to do or to hand over."""
+        """Whether `take` has work to do or effects to return."""
         if self.elections.role is LEADER:
             if self.followers.pending:
                 return True
@@ -184,7 +181,7 @@ class RaftCore(LoggedCore):
         return bool(self.effects)
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """A message from a peer."""
+        """Validate a peer's message and dispatch it to its handler."""
         elections = self.elections
         handler = self.handlers.get(type(message))
         if self.quiet.on:
@@ -197,6 +194,8 @@ class RaftCore(LoggedCore):
             handler(now_ns, sender, message)
         elif doubt := elections.doubt(sender, message):
             self.drop(sender, message, doubt)
+        # A request with a higher term is left to its handler, because a pre-vote or a vote request under a
+        # live leader must not change our term.
         elif isinstance(message, ANSWERS):
             self.answered_later(now_ns, message.term)
         else:
@@ -205,16 +204,19 @@ class RaftCore(LoggedCore):
             self.follow_role(now_ns)
 
     def answered_later(self, now_ns: int, term: int) -> None:
-        """An answer has a later term (5.1). Often nobody leads that one: somebody campaigned in vain, and
-        perhaps crashed. Whoever led until now asks at once whether it may again, see `bars_votes`."""
+        """Step down because a response carried a higher term (5.1).
+
+        Often that term has no leader: its candidate lost or crashed. A deposed leader therefore campaigns at
+        once, and its followers may vote for it (see `Elections.refuses_votes`).
+        """
         led = self.elections.role is LEADER
         self.elections.become_follower(now_ns, term, 0)
         self.follow_role(now_ns)
-        if led and self.options.pre_vote:  # Without, it would disturb who may lead by now.
+        if led and self.options.pre_vote:  # Without pre-vote this could disrupt a new leader.
             self.elections.campaign(now_ns)
 
     def persisted(self, now_ns: int, records: int) -> None:
-        """Records are durable: a candidate's own vote counts, and a leader's own log."""
+        """Advance the durable index, which may commit entries or let a candidate count its own vote."""
         self.log.persisted(records)
         if self.elections.role is LEADER:
             self.advance_commit(now_ns)
@@ -224,23 +226,26 @@ class RaftCore(LoggedCore):
             self.follow_role(now_ns)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
-        """A hint: with leases it is worth nothing, for it may be wrong, and then a lease may be in force. A
-        leader that hands over to that peer leads on."""
+        """React to a hint that `peer` has exited: abort a transfer to it, or campaign early if it led."""
         if peer == self.handover.successor:
             self.handover.due_ns = now_ns
+        # The hint may be wrong. With lease reads, an early election could then violate a valid lease.
         if peer == self.elections.leader != self.node and not self.options.lease_reads:
             self.quiet.end(now_ns)
             self.elections.leader_lost(now_ns)
             self.follow_role(now_ns)
 
     def node_changed(self, now_ns: int, node: NodeId) -> None:
-        """It may wake a quiet group."""
+        """Wake the group from quiescence if the change in the liveness of `node` requires it."""
         self.quiet.node_changed(now_ns, node)
 
     # -- roles
 
     def follow_role(self, now_ns: int) -> None:
-        """Do what a change of role, leader or term asks for, before any other rule runs."""
+        """Update the other components after a change of role, leader or term.
+
+        Must run before any other rule is applied.
+        """
         if not self.elections.changed:
             return
         was, now = self.standing, self.elections.standing()
@@ -255,18 +260,17 @@ class RaftCore(LoggedCore):
             self.begin_leading(now_ns)
 
     def begin_leading(self, now_ns: int) -> None:
-        """Nothing is known of the followers yet. The first entry of the term commits what came before it
-        (5.4.2; 6.4, step 1)."""
+        """Initialize leader state and append the no-op that commits earlier terms' entries (5.4.2; 6.4)."""
         self.followers.term = self.elections.term
         self.gather_followers(now_ns)
         self.rounds.begin(now_ns)
-        self.leaving = True  # A predecessor's change may be under way.
+        self.leaving = True  # The previous leader may have left a change unfinished.
         self.first_index = self.append(NOOP, b"")
 
     def end_leading(self, successor: NodeId) -> None:
-        """A later term, or no quorum. Whoever leads next finishes a change that is in the log of a quorum,
-        or undoes it."""
+        """Clear leader state and fail the pending reads and administrative requests."""
         self.handover.end(successor)
+        # The outcome is unknown: the next leader either completes the change or overwrites it.
         self.changes.answer(Unknown("leadership was lost during the request"))
         self.rounds.refuse_peers()
         for request in self.rounds.take():
@@ -277,12 +281,17 @@ class RaftCore(LoggedCore):
         self.first_index = 0
 
     def gather_followers(self, now_ns: int) -> None:
-        """The log goes to the members, and to those that are only leaving, until the entry that removes
-        them is committed, so that they learn of it."""
+        """Replicate to the members of all tracked configurations.
+
+        A node that is being removed gets entries until its removal commits, so that it learns of it.
+        """
         self.followers.gather(now_ns, sorted(self.configurations.everyone() | {self.node}), self.log.last + 1)
 
     def accepts_leader(self, now_ns: int, sender: NodeId, message: Any) -> bool:
-        """Whether the sender leads this replica, in a term that is not stale."""
+        """Accept `sender` as leader of the message's term, which must not be stale.
+
+        Returns False, and drops the message, if that term already has another leader.
+        """
         elections = self.elections
         if message.term == elections.term and sender == elections.leader and elections.role is FOLLOWER:
             elections.heard(now_ns)
@@ -296,7 +305,7 @@ class RaftCore(LoggedCore):
     # -- the log, as a leader (5.3)
 
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
-        """Append to the log, unless leadership is elsewhere, on its way, or overburdened."""
+        """Append `payload` to the log. Reject it on a non-leader, during a transfer, or under overload."""
         successor = self.handover.successor
         if self.elections.role is not LEADER:
             self.reply(request, Refused(REASON_NOT_LEADER, "not the leader", self.elections.leader))
@@ -308,14 +317,16 @@ class RaftCore(LoggedCore):
             self.reply(request, Accepted(self.append(COMMAND, payload)))
 
     def append(self, kind: int, payload: bytes) -> int:
-        """Put an entry of this term in the log; it goes out at the end of the turn, and to the disk at the
-        same time (thesis 10.2.1)."""
+        """Append an entry of the current term and return its index.
+
+        It is replicated at the end of the turn, in parallel with the local write (thesis 10.2.1).
+        """
         self.log.write([Entry(self.elections.term, kind, payload)])
         self.followers.pending = True
         return self.log.last
 
     def end_leader_turn(self, now_ns: int) -> None:
-        """Close the batch: reads, then entries, then the commit index where nothing carried it."""
+        """Send this turn's read round, then new entries, then the commit index if neither carried it."""
         self.quiet.end(now_ns)
         if self.handover.successor:
             self.handover.pursue()
@@ -328,7 +339,7 @@ class RaftCore(LoggedCore):
         rounds.announce_commit(now_ns, self.options.eager_commit)
 
     def on_append_reply(self, now_ns: int, sender: NodeId, message: AppendReply) -> None:
-        """A follower holds more, or does not fit."""
+        """Update a follower's progress, or back off if it rejected the Append."""
         peer = self.follower(now_ns, sender, message, max(message.match, message.rejected))
         if peer is None:
             return
@@ -337,11 +348,14 @@ class RaftCore(LoggedCore):
         elif self.followers.acknowledged(now_ns, peer, message.match):
             self.advance_commit(now_ns)
             if self.handover.successor:
+                # The transfer target may have caught up now.
                 self.followers.pending = True
 
     def follower(self, now_ns: int, sender: NodeId, message: Any, index: int) -> Progress | None:
-        """What is known of the sender of an answer, if it answers this leader. index: the highest it
-        claims to know."""
+        """Return the progress of a response's sender and record the contact, or None to ignore the response.
+
+        `index` is the highest log index that the response refers to.
+        """
         if self.elections.role is not LEADER or message.term != self.elections.term:
             return None
         peer = self.followers.progress.get(sender)
@@ -355,20 +369,23 @@ class RaftCore(LoggedCore):
         return None
 
     def own_match(self) -> int:
-        """A leader counts itself for what is durable here, as it counts any other."""
+        """Return the leader's own match index. As for followers, only durable entries count."""
         return self.log.durable
 
     def agreed_match(self) -> int:
-        """The largest index that a quorum holds."""
+        """Return the largest index that is durable on a quorum."""
         progress = self.followers.progress.items()
         return self.configurations.agreed({node: peer.match for node, peer in progress})
 
     def may_commit(self, index: int) -> bool:
-        """Only an entry of this term is committed by counting; those before it with it (5.4.2)."""
+        """Return True if the entry at `index` is of the current term.
+
+        Only such entries are committed by counting replicas. Earlier ones commit with them (5.4.2).
+        """
         return self.log.term(index) == self.elections.term
 
     def advance_commit(self, now_ns: int) -> None:
-        """Commit what a quorum holds."""
+        """Advance the commit index to the quorum's match index, if that is safe."""
         own = self.followers.progress[self.node]
         own.match = max(own.match, self.own_match())
         index = self.agreed_match()
@@ -379,7 +396,7 @@ class RaftCore(LoggedCore):
                 self.follow_change(now_ns)
 
     def commit_to(self, index: int) -> None:
-        """Entries up to `index` will never change."""
+        """Commit the log, and any configurations in it, up to `index`."""
         self.log.commit_to(index)
         if len(self.configurations.held) > 1:
             self.configurations.committed(index)
@@ -387,16 +404,18 @@ class RaftCore(LoggedCore):
     # -- the log, as a follower (5.3)
 
     def on_append(self, now_ns: int, sender: NodeId, message: Append) -> None:
-        """AppendEntries RPC, receiver implementation (figure 2)."""
+        """Handle AppendEntries (figure 2)."""
         log = self.log
         previous = message.previous_index
         if message.term < self.elections.term:
+            # The reply's term makes the stale leader step down.
             self.disk.send(sender, AppendReply(self.elections.term, 0))
         elif flaw := flaw_of(message, MEMBERS):
             self.drop(sender, message, flaw)
         elif not self.accepts_leader(now_ns, sender, message):
             return
         elif not log.holds(previous, message.previous_term):
+            # The consistency check failed. The hint lets the leader skip a whole term per probe.
             hint = log.hint(previous, message.previous_term)
             self.disk.send(sender, AppendReply(self.elections.term, 0, previous, *hint))
         else:
@@ -408,13 +427,14 @@ class RaftCore(LoggedCore):
                 self.follow_commit(message.commit)
 
     def follow_commit(self, index: int) -> None:
-        """Commit what the leader has committed and this log is known to share with it."""
+        """Adopt the leader's commit index, capped at the prefix known to match the leader's log."""
         index = min(index, self.log.matched)
+        # Nothing may be applied while a snapshot is replacing the state machine.
         if index > self.log.commit and not self.incoming.installing:
             self.commit_to(index)
 
     def end_follower_turn(self, now_ns: int) -> None:
-        """Answer the Appends of this turn, ask for the reads of this turn."""
+        """Acknowledge this turn's Appends, and send one ReadIndex for the waiting reads."""
         elections = self.elections
         if self.acknowledgement_due:
             self.acknowledgement_due = False
@@ -425,15 +445,16 @@ class RaftCore(LoggedCore):
             self.asked.ask(now_ns, elections.term, elections.leader)
 
     def acknowledge(self, leader: NodeId, reply: AppendReply) -> None:
-        """Only a durable log may be acknowledged."""
+        """Send `reply` once the entries that it acknowledges are durable."""
         self.disk.send_durable(leader, reply)
 
-    # -- heartbeats, and what they confirm
+    # -- heartbeats
 
     def tick(self, now_ns: int) -> None:
-        """On the heartbeat grid: a round, and whatever was lost is sent again."""
+        """Run the heartbeat timer: check the quorum, start a round, and retransmit lost messages."""
         self.rounds.due_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
-        # By then the others have another leader if they can; where they are only busy it leads on.
+        # After two election timeouts a reachable majority has elected another leader. A shorter limit would
+        # depose a leader whose followers are only busy.
         patience_ns = 2 * self.options.election_max_ns
         if self.rounds.unconfirmed(now_ns, patience_ns) and self.options.check_quorum:
             self.context.note("raft.no_quorum", term=self.elections.term)
@@ -444,7 +465,7 @@ class RaftCore(LoggedCore):
         self.handover.tell()
 
     def start_round(self, now_ns: int, quiet: bool = False) -> None:
-        """Ask every follower whether this replica still leads. It answers itself at once."""
+        """Start a heartbeat round and count the leader's own acknowledgement."""
         self.rounds.start(now_ns, quiet)
         self.followers.progress[self.node].round = self.rounds.round
         self.count_round()
@@ -452,31 +473,34 @@ class RaftCore(LoggedCore):
             self.quiet.agrees(self.node, self.rounds.round)
 
     def count_round(self) -> None:
-        """Has a quorum answered a later round?"""
+        """Confirm the latest heartbeat round that a quorum has acknowledged."""
         progress = self.followers.progress.items()
         self.rounds.confirm(self.configurations.agreed({node: peer.round for node, peer in progress}))
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
-        """A leader lives."""
+        """Reset the election timer, adopt the commit index, and acknowledge the heartbeat round."""
         term = self.elections.term
         if message.term < term:
             self.disk.send(sender, HeartbeatReply(term, message.round, 0))
         elif self.accepts_leader(now_ns, sender, message):
             if message.commit > self.log.commit:
                 self.follow_commit(message.commit)
+            # Round 0 is only a commit notice and needs no reply.
             if message.round:
                 quiet = message.quiet and self.quiet.follow(now_ns, message.commit)
                 self.disk.send(sender, HeartbeatReply(message.term, message.round, self.log.matched, quiet))
 
     def on_heartbeat_reply(self, now_ns: int, sender: NodeId, message: HeartbeatReply) -> None:
-        """A follower took part in a round."""
+        """Count a follower's acknowledgement of a heartbeat round."""
+        # A reply to a round that was never started is dropped, by giving it an index beyond the log.
         possible = message.round <= self.rounds.round
         peer = self.follower(now_ns, sender, message, message.received if possible else NEVER)
         if peer is None:
             return
         peer.received = message.received
         if message.received < peer.match and peer.state is REPLICATE:
-            # It restarted: it has the entries, but does not know that they are this leader's.
+            # The follower restarted. It has the entries, but cannot commit them until a probe shows that they
+            # match our log.
             peer.become_probe(peer.match + 1)
             self.followers.pending = True
         if message.round > peer.round:
@@ -489,7 +513,7 @@ class RaftCore(LoggedCore):
     # -- reads (thesis 6.4)
 
     def read(self, now_ns: int, request: RequestId) -> None:
-        """Ask for an index at which a local read is linearizable."""
+        """Request an index at which a local read is linearizable (ReadIndex)."""
         if self.elections.role is LEADER:
             self.rounds.read(request, self.serves_at_once(now_ns))
         elif self.elections.leader:
@@ -498,12 +522,14 @@ class RaftCore(LoggedCore):
             self.reply(request, Refused(REASON_NO_LEADER, "no leader is known"))
 
     def may_serve_reads(self) -> bool:
-        """Whether an entry of this term is committed. Until then this leader may not know of every entry its
-        predecessors committed (6.4, step 1)."""
+        """Return True once an entry of this term is committed.
+
+        Until then the commit index may be behind that of an earlier leader (6.4, step 1).
+        """
         return self.log.commit >= self.first_index
 
     def has_lease(self, now_ns: int) -> bool:
-        """Whether no other leader can have been elected yet."""
+        """Return True if the read lease is valid, so that no other leader can have been elected."""
         return (
             self.options.lease_reads
             and self.handover.told_term != self.elections.term
@@ -511,11 +537,11 @@ class RaftCore(LoggedCore):
         )
 
     def serves_at_once(self, now_ns: int) -> bool:
-        """Whether a read may be answered without a round."""
+        """Return True if a read may be served under the lease, without a heartbeat round."""
         return self.has_lease(now_ns) and self.may_serve_reads()
 
     def on_read_index(self, now_ns: int, sender: NodeId, message: ReadIndex) -> None:
-        """A follower asks on behalf of its clients."""
+        """Handle a follower's ReadIndex request."""
         elections = self.elections
         if message.term > elections.term:
             elections.become_follower(now_ns, message.term, 0)
@@ -527,7 +553,7 @@ class RaftCore(LoggedCore):
             self.rounds.ask(sender, message, self.serves_at_once(now_ns))
 
     def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
-        """The leader's answer; older batches' answers are not ours."""
+        """Complete or reject the in-flight batch of reads. Replies for earlier batches are ignored."""
         if message.number != self.asked.number or not self.asked.asked:
             return
         if message.refused or message.term < self.elections.term:
@@ -539,24 +565,24 @@ class RaftCore(LoggedCore):
     # -- snapshots (7)
 
     def on_install_snapshot(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
-        """InstallSnapshot RPC, receiver implementation (figure 13), with cursors for offsets."""
+        """Handle InstallSnapshot (figure 13). Chunks are addressed by cursor instead of offset."""
         if message.term < self.elections.term:
             self.disk.send(sender, SnapshotReply(self.elections.term, message.index, b""))
         elif flaw := flaw_of_snapshot(message):
             self.drop(sender, message, flaw)
         elif self.accepts_leader(now_ns, sender, message):
             if message.index <= self.log.commit:
+                # We already have everything in the snapshot. Report our position so that the leader stops.
                 self.acknowledgement_due = True
             else:
                 self.incoming.stage(now_ns, sender, message)
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """The disk keeps up again: go on."""
+        """Resume a snapshot transfer that was waiting for the disk."""
         self.incoming.staged(self.elections.term, self.elections.leader)
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
-        """The state machine now stands at the snapshot, and so do log and members (figure 13, steps 6 to
-        8)."""
+        """Reset the log and membership to the snapshot just installed (figure 13, steps 6 to 8)."""
         arrived, log = self.incoming.installed(index), self.log
         log.install(index, arrived.term)
         log.matched = max(log.matched, index)
@@ -566,18 +592,18 @@ class RaftCore(LoggedCore):
         self.acknowledgement_due = True
 
     def on_snapshot_reply(self, now_ns: int, sender: NodeId, message: SnapshotReply) -> None:
-        """The receiver says where it is."""
+        """Continue a snapshot transfer from the cursor that the follower requests."""
         if peer := self.follower(now_ns, sender, message, 0):
             self.followers.snapshot_answered(now_ns, peer, message)
 
     def checkpoint(self) -> Sequence[Record]:
-        """What a new journal segment begins with."""
+        """Return the records that start a new WAL segment: the hard state and the compaction point."""
         return [hard_state_record(self.elections.term, self.elections.vote), *self.log.checkpoint()]
 
-    # -- members (6; thesis 4), and handing leadership over (thesis 3.10)
+    # -- membership changes (6; thesis 4) and leadership transfer (thesis 3.10)
 
     def administer(self, now_ns: int, request: RequestId, operation: Any) -> None:
-        """Membership change or leader transfer; as leader only."""
+        """Start a membership change or leadership transfer. Only the leader accepts these."""
         self.quiet.end(now_ns)
         leader, successor = self.elections.leader, self.handover.successor
         if not isinstance(operation, Change | TransferLeadership):
@@ -595,29 +621,32 @@ class RaftCore(LoggedCore):
             self.append_members(now_ns, step)
 
     def change_in_progress(self) -> bool:
-        """One change at a time, and none before this leader knows what is committed: until an entry of its
-        term is, an earlier leader's change may still be undone or done."""
+        """Return True if a new membership change has to wait.
+
+        Only one change runs at a time. Until an entry of this term commits, an earlier leader's change may
+        still be committed or overwritten.
+        """
         return self.configurations.changing or not self.may_serve_reads()
 
     @property
     def caught_up(self) -> tuple[NodeId, ...]:
-        """As leader, the others that vote, and the learners that could from now on."""
+        """Leader only: the other voters, and the learners that are ready for promotion."""
         return self.changes.caught_up()
 
     @property
     def steady(self) -> bool:
-        """Whether the configuration in force is committed, and not a joint one."""
+        """Whether this replica leads and no membership change is in progress."""
         return self.elections.role is LEADER and not self.change_in_progress()
 
     def append_members(self, now_ns: int, members: Members) -> None:
-        """A configuration is an entry of the log, and in force from then on (thesis 4.1)."""
+        """Append a configuration entry, which takes effect immediately (thesis 4.1)."""
         self.configurations.append(self.append(MEMBERS, encode_members(members)), members)
         self.history.remember("members", members.voters, members.outgoing, members.learners)
         self.leaving = True
         self.gather_followers(now_ns)
 
     def follow_change(self, now_ns: int) -> None:
-        """Leave a joint configuration that is committed; finish a change that is."""
+        """Once the latest configuration is committed, leave it if it is joint, or else finish the change."""
         members, commit = self.members, self.configurations.held[-1][0]
         if commit > self.log.commit:
             return
@@ -626,7 +655,7 @@ class RaftCore(LoggedCore):
             return
         self.changes.answer(Done(describe(members)))
         self.leaving = False
-        # Those who were removed are told that it is committed, then nothing more.
+        # Tell the removed nodes that their removal is committed before we stop sending to them.
         self.rounds.tell_commit(
             [peer for peer in self.followers.peers if peer.node not in members.everyone()]
         )
@@ -635,16 +664,18 @@ class RaftCore(LoggedCore):
             self.step_aside(now_ns)
 
     def step_aside(self, now_ns: int) -> None:
-        """A leader that is no longer a member manages the group until that is committed, then steps down
-        (thesis 4.2.2); its successor need not wait for a timeout."""
+        """Step down after this leader's own removal has committed (thesis 4.2.2).
+
+        The most up-to-date voter is told to campaign, which saves an election timeout.
+        """
         term, successor = self.elections.term, self.handover.best(now_ns, self.members)
         self.rounds.tell_commit(self.followers.peers)
-        if successor is not None:  # What it lacks is on its way, and comes before this.
+        if successor is not None:  # Any entries it lacks were sent before this message.
             self.disk.send(successor.node, TimeoutNow(term))
         self.elections.become_follower(now_ns, term, 0)
         self.elections.transferring = successor is not None
 
-    # -- looking inside
+    # -- introspection
 
     @property
     def transferring(self) -> bool:
@@ -653,26 +684,25 @@ class RaftCore(LoggedCore):
 
     @property
     def leader(self) -> NodeId:
-        """Who leads, as far as this replica knows; 0 for nobody."""
+        """The current leader as far as this replica knows, or 0."""
         return self.elections.leader
 
     @property
     def term(self) -> int:
-        """The current term, for those who watch a replica."""
         return self.elections.term
 
     @property
     def vote(self) -> NodeId:
-        """Whom it voted for in that term, likewise."""
+        """The node that this replica voted for in the current term, or 0."""
         return self.elections.vote
 
     @property
     def members(self) -> Members:
-        """The configuration in force: the last one in the log, committed or not."""
+        """The active configuration: the last one in the log, committed or not."""
         return self.configurations.members
 
     def status(self) -> Mapping[str, Any]:
-        """For people and dashboards."""
+        """Return the replica's role, term, members and log positions for status reports."""
         elections, members = self.elections, self.members
         role = "learner" if self.node in members.learners else elections.role.name.lower().replace("_", "-")
         return {
@@ -686,7 +716,7 @@ class RaftCore(LoggedCore):
         }
 
     def flaw(self) -> str:
-        """What the parts contradict each other in; empty where nothing does."""
+        """Describe a violated invariant of this replica, or return ""."""
         elections, log, rounds = self.elections, self.log, self.rounds
         parts = elections.flaw() or rounds.flaw() or self.quiet.flaw()
         if flaw := parts or self.configurations.flaw(log.commit, self.first_index):
@@ -709,7 +739,7 @@ class RaftCore(LoggedCore):
         return "a leader asks another for reads" if self.asked.asked else ""
 
     def deep_check(self) -> None:
-        """Audit the whole log too."""
+        """Check all invariants, including those that need a scan of the log."""
         super().deep_check()
         fresh = Configurations(self.members, Recovered(applied=self.log.commit), self.log)
         if fresh.held[1:] != self.configurations.held[1:]:

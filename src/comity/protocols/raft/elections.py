@@ -22,7 +22,7 @@ from comity.replica.logged import LONG_AGO_NS, DurableLog, IncomingSnapshot
 
 
 class Role(enum.IntEnum):
-    """What a replica is doing. A learner is a follower without a vote."""
+    """The Raft role of a replica. A learner is a follower that does not vote."""
 
     FOLLOWER = 0
     PRE_CANDIDATE = 1
@@ -54,11 +54,11 @@ TRANSITIONS: dict[Role, dict[Role, str]] = {
     },
     LEADER: {FOLLOWER: "a later term, or no majority answers"},
 }
-"""from -> {to: why} (figure 4, with the pre-vote of thesis 9.6). `Elections.become` refuses all others."""
+"""The legal role changes, as {from: {to: cause}} (figure 4, plus pre-vote from thesis 9.6)."""
 
 
 class SoftState(NamedTuple):
-    """Where a replica stands in its group."""
+    """A replica's role, known leader and term."""
 
     role: Role
     leader: NodeId
@@ -66,9 +66,9 @@ class SoftState(NamedTuple):
 
 
 class Elections:
-    """Who leads, and in which term: the roles of one replica, its vote, and the votes it is given.
+    """The election state of one replica: role, term, vote, election timer and votes received.
 
-    `changed` says that role, leader or term are others than the core has acted on.
+    `changed` is set when the role, leader or term changes, and cleared by `RaftCore.sync_role`.
     """
 
     def __init__(
@@ -89,85 +89,90 @@ class Elections:
         self.term = durable.term
         self.vote: NodeId = durable.vote
         self.written = (self.term, self.vote)
-        """The term and vote written last."""
+        """The (term, vote) last written to the WAL. Equals the current pair between calls."""
+        # The leader of the current term, or 0 if none is known.
         self.leader: NodeId = 0
         self.transferring = False
-        """Whether the last leader handed over on purpose, and its successor is not known yet."""
-        """The leader of the term, 0 while none is known."""
+        """Whether a leadership transfer is under way and the new leader is not known yet."""
         self.changed = False
         self.contact_ns = LONG_AGO_NS
-        """When the leader was heard of last."""
+        """The time of the last message from the leader."""
         self.contact: NodeId = 0
-        """Who that was, even if there is a later term now."""
+        """The leader last heard from, even if the term has advanced since."""
         self.silence_ns = 0
-        """The longest silence of a leader lately; it is forgotten slowly."""
+        """The longest recent gap between messages from the leader. Decays by 1/64 per message."""
         self.vouched = False
-        """As a quiet follower: the leader's node lives, and so the leader does."""
+        """Follower only: whether the group is quiesced, so node liveness stands in for heartbeats."""
         self.timeouts = context.stream("raft.election")
         self.timeout_ns = self.draw_timeout()
         self.due_ns = NEVER
-        """When to campaign, unless a leader was heard of since; a heartbeat does not touch it."""
+        """The election deadline. Heartbeats do not move it; `on_timer` extends it when it expires."""
         self.attempt = 0
-        """Campaigns since a leader was last known."""
+        """The number of campaigns since a leader was last known."""
         self.deferred = False
-        """Whether this replica already stood back for another's campaign since then."""
+        """Whether this replica has delayed its campaign for another since a leader was last known."""
         self.roused = False
-        """Whether this replica woke up late and gave its leader another moment."""
+        """Whether the timer fired late and the leader was already given one grace period for that."""
         self.votes: dict[NodeId, bool] = {}
         self.bars_votes_until_ns = LONG_AGO_NS
 
     def standing(self) -> SoftState:
-        """Role, leader and term as they are now."""
         return SoftState(self.role, self.leader, self.term)
 
     # -- timers
 
     def draw_timeout(self) -> int:
-        """A new election timeout (5.2: randomised, so that split votes are rare)."""
+        """Return a random election timeout. Randomization makes split votes rare (5.2)."""
         return self.timeouts.between(self.options.election_ns, self.options.election_max_ns)
 
     def heard(self, now_ns: int) -> None:
-        """The leader that this replica follows has spoken again."""
+        """Record a message from the current leader."""
         self.silence_ns = max(now_ns - self.contact_ns, self.silence_ns - self.silence_ns // 64)
         self.contact_ns = now_ns
 
     def patience_ns(self) -> int:
-        """How long the leader may be silent: longer where it often is, for then machines are busy."""
+        """Return the election timeout, extended if the leader has had long gaps, as on an
+        overloaded machine.
+        """
         return max(self.timeout_ns, min(4 * self.silence_ns, 2 * self.options.election_max_ns))
 
     def set_timer(self, now_ns: int) -> None:
-        """Campaign after a full, newly drawn timeout."""
+        """Restart the election timer with a new random timeout."""
         self.timeout_ns = self.draw_timeout()
         self.due_ns = now_ns + self.timeout_ns
 
     def set_campaign_timer(self, now_ns: int) -> None:
-        """Campaign again soon: nobody leads, and round trips are short compared with timeouts. The wait
-        doubles with each attempt, for networks and disks that are slow; but not in a new group, whose
-        members only wait for one another to start."""
+        """Schedule another campaign soon, because there is no leader to wait for.
+
+        The delay doubles with each attempt, to suit slow networks and disks. A new group does not back off,
+        because its members are only waiting for each other to start.
+        """
         doublings = min(max(self.attempt - 1, 0), 20) if self.term or self.log.last else 0
         base = min(self.options.campaign_ns << doublings, self.options.election_ns)
         self.due_ns = now_ns + self.timeouts.between(base, 2 * base)
 
     def start(self, now_ns: int, fresh: bool) -> None:
-        """Arm the first timer. fresh: this replica's disk was empty."""
+        """Start the election timer. `fresh` means that this replica started with an empty disk."""
         voters = self.configurations.members.voters
         if fresh and voters and self.node == voters[0]:
+            # In a new group the lowest voter campaigns early, so that startup takes no election timeout.
             self.due_ns = now_ns + self.options.bootstrap_ns
         else:
             self.set_timer(now_ns)
         if voters == (self.node,) and not self.configurations.changing:
-            self.campaign(now_ns)  # It decides alone.
+            self.campaign(now_ns)  # A sole voter wins at once.
         elif self.options.lease_reads and not fresh:
-            # Before the crash this replica may have helped a leader to a lease (thesis 6.4.1).
+            # Before the restart we may have backed a lease, so wait one out (thesis 6.4.1).
             self.bars_votes_until_ns = now_ns + self.options.election_ns
 
     def wake(self, now_ns: int) -> None:
-        """The deadline has come: campaign, unless a leader was heard of since, or may have been."""
+        """Handle the election timer: campaign, unless the leader has been heard from in the meantime."""
         if self.role is FOLLOWER:
             due_ns = max(self.due_ns, self.contact_ns + self.patience_ns())
             late = now_ns - due_ns > self.options.campaign_ns and not self.roused
             if due_ns > now_ns or late:
-                # Late: this process itself stood still. What was said meanwhile is read first.
+                # A late timer means that this process was paused. Heartbeats may be waiting in its sockets,
+                # so allow one grace period to read them.
                 self.roused = late
                 self.due_ns = now_ns + self.options.campaign_ns if late else due_ns
                 return
@@ -175,7 +180,7 @@ class Elections:
         self.campaign(now_ns)
 
     def leader_lost(self, now_ns: int) -> None:
-        """The leader's process is gone, so there is no use in waiting for it."""
+        """Forget the leader, whose process has exited, and campaign after a short random delay."""
         self.history.remember("leader lost", now_ns, self.leader)
         self.leader, self.changed = 0, True
         self.contact_ns = LONG_AGO_NS
@@ -186,12 +191,11 @@ class Elections:
     # -- campaigning
 
     def may_campaign(self) -> bool:
-        """Whether this replica votes, and its state machine is not being swapped: then it could not apply
-        anything."""
+        """Return True if this replica is a voter and is not installing a snapshot, which blocks applying."""
         return not self.incoming.installing and self.configurations.votes(self.node)
 
     def campaign(self, now_ns: int, transfer: bool = False) -> None:
-        """Try to become leader. transfer: the leader asked for it."""
+        """Start a pre-vote or an election. `transfer` means that the leader requested it."""
         if not self.may_campaign():
             self.set_timer(now_ns)
             return
@@ -202,7 +206,7 @@ class Elections:
             self.become_pre_candidate(now_ns)
 
     def tally(self, now_ns: int) -> None:
-        """Count the votes: won, lost, or not decided."""
+        """Count the votes: advance on a quorum, or become a follower once a quorum is impossible."""
         members = self.configurations.members
         if members.quorum({node for node, vote in self.votes.items() if vote}):
             if self.role is PRE_CANDIDATE:
@@ -215,14 +219,13 @@ class Elections:
             self.become_follower(now_ns, self.term, 0)
 
     def other_voters(self) -> list[NodeId]:
-        """Whom to ask for votes."""
         members = self.configurations.members
         return sorted({*members.voters, *members.outgoing} - {self.node})
 
     # -- roles
 
     def become(self, now_ns: int, role: Role, leader: NodeId = 0) -> None:
-        """Take another role; raises `IllegalTransition` where `TRANSITIONS` has no such step."""
+        """Change role. Raises `IllegalTransition` if `TRANSITIONS` does not allow the change."""
         if role not in TRANSITIONS[self.role]:
             what = f"{self.role.name} may not become {role.name}"
             raise IllegalTransition(f"{self.history.owner}: {what}", self.history.events())
@@ -234,7 +237,7 @@ class Elections:
             self.attempt, self.deferred, self.transferring = 0, False, False
 
     def become_pre_candidate(self, now_ns: int) -> None:
-        """Ask whether an election could be won (thesis 9.6); term and vote stay."""
+        """Start a pre-vote, which changes neither term nor vote (thesis 9.6)."""
         self.become(now_ns, PRE_CANDIDATE)
         self.votes = {self.node: True}
         self.set_campaign_timer(now_ns)
@@ -243,7 +246,7 @@ class Elections:
         self.tally(now_ns)
 
     def become_candidate(self, now_ns: int, transfer: bool = False) -> None:
-        """Start an election in a new term. The own vote counts once it is durable."""
+        """Start an election in a new term. Our own vote counts only once it is durable."""
         self.become(now_ns, CANDIDATE)
         self.transferring = transfer
         self.enter_term(self.term + 1, self.node)
@@ -254,18 +257,17 @@ class Elections:
             self.disk.send_durable(voter, request)
 
     def count_own_vote(self, now_ns: int) -> None:
-        """A candidate's vote for itself counts once no crash could let it vote for another in this term."""
+        """Count our own vote once it is durable, so that a crash cannot make us vote twice in this term."""
         if self.node not in self.votes and self.disk.hard_state_durable():
             self.votes[self.node] = True
             self.tally(now_ns)
 
     def become_leader(self, now_ns: int) -> None:
-        """The election is won."""
         self.become(now_ns, LEADER, self.node)
         self.due_ns = NEVER
 
     def become_follower(self, now_ns: int, term: int, leader: NodeId, vote: NodeId = 0) -> None:
-        """Follow `leader` (0: nobody yet) in `term`, having voted for `vote` in it if it is new."""
+        """Follow `leader` (0 if unknown) in `term`. If the term is new, record `vote` as our vote in it."""
         origin = self.role
         if term < self.term or (leader and origin is LEADER and term == self.term):
             raise self.history.broken(f"{origin.name} of term {self.term} told to follow {leader} in {term}")
@@ -275,21 +277,24 @@ class Elections:
         if leader or origin is LEADER:
             self.set_timer(now_ns)
         elif origin is not FOLLOWER:
+            # Our campaign failed and no leader is known, so retry sooner than a full timeout.
             self.set_campaign_timer(now_ns)
 
     def enter_term(self, term: int, vote: NodeId) -> None:
-        """A later term, and the vote given in it; 0 for none."""
+        """Advance to `term` with `vote` (0 for none), and persist both."""
         self.term, self.vote = term, vote
         self.write_hard_state()
 
     def write_hard_state(self) -> None:
-        """Term and vote, durable before anything that depends on them leaves."""
+        """Write term and vote to the WAL. Messages that depend on them are held until the fsync."""
         self.disk.write_hard_state(hard_state_record(self.term, self.vote))
         self.written = (self.term, self.vote)
 
     def accepts(self, now_ns: int, sender: NodeId, term: int) -> bool:
-        """Whether the sender leads this replica in `term`, which is not stale. A leader outside the
-        configuration is one too (thesis 4.1): it may be newer than what this replica knows."""
+        """Follow `sender` in `term`, which must not be stale. Return False if the term has another leader.
+
+        The sender need not be in our configuration, which may be out of date (thesis 4.1).
+        """
         if term == self.term and (self.role is LEADER or self.leader not in {0, sender}):
             return False
         if term > self.term or self.leader != sender or self.role is not FOLLOWER:
@@ -298,15 +303,14 @@ class Elections:
         return True
 
     def doubt(self, sender: NodeId, message: Message) -> str:
-        """Why a later term is not entered on a peer's word; empty where it is.
-
-        Appends, heartbeats and requests for votes come from whoever may, also from nodes that joined since
-        (thesis 4.1). Answers can only come from those who were asked. A node that knows no voters is joining
-        and holds nothing yet: it goes wherever its leader is.
-        """
+        """Return why the higher term in `message` must not be adopted, or "" if it may be."""
         configurations = self.configurations
+        # Requests may come from a node that joined in a configuration we have not seen (thesis 4.1).
+        # Responses may not: we only send requests to members and to our leader.
         if isinstance(message, ANSWERS) and sender != self.leader and sender not in configurations.everyone():
             return "an answer of a stranger"
+        # Terms never decrease, so one corrupt message could use up the term space for good. A joining node
+        # (no voters known) is exempt: it holds no data and has to follow its leader.
         if configurations.members.voters and not within_reach(
             message.term, self.term, self.context.wall_ms()
         ):
@@ -316,24 +320,28 @@ class Elections:
     # -- voting
 
     def hears_leader(self, now_ns: int) -> bool:
-        """Whether this replica leads, or a leader spoke to it within the least election timeout: then an
-        election would only disturb (thesis 4.2.3), and could break a lease (6.4.1)."""
+        """Return True if we lead, or heard from the leader within the minimum election timeout."""
         if self.role is LEADER:
+            # Without CheckQuorum a partitioned leader never steps down, so leading proves nothing.
             return self.options.check_quorum
         return self.vouched or now_ns - self.contact_ns < self.options.election_ns
 
     def bars_votes(self, now_ns: int, sender: NodeId) -> bool:
-        """Whether votes are refused now, however good the candidate. The leader that was heard may ask for
-        them itself: it was deposed, and its lease is over."""
+        """Return True if `sender` gets no vote now, however up to date its log is.
+
+        Leader stickiness: an election under a live leader disrupts the group (thesis 4.2.3) and could violate
+        its read lease (6.4.1).
+        """
+        # The last leader itself may ask: by campaigning it shows that it has given up its lease.
         hears_it = self.hears_leader(now_ns) and sender != self.contact
         return hears_it or now_ns < self.bars_votes_until_ns
 
     def up_to_date(self, index: int, term: int) -> bool:
-        """Whether a log that ends at (index, term) is at least as up to date as this one (5.4.1)."""
+        """Return True if a log that ends at (index, term) is at least as up to date as ours (5.4.1)."""
         return (term, index) >= (self.log.last_term, self.log.last)
 
     def on_request_pre_vote(self, now_ns: int, sender: NodeId, message: RequestPreVote) -> None:
-        """Would this replica vote for the sender? Says so without changing anything durable."""
+        """Tell `sender` whether it would get our vote. Changes neither term nor vote (thesis 9.6)."""
         granted = (
             message.term > self.term
             and self.up_to_date(message.last_index, message.last_term)
@@ -341,14 +349,17 @@ class Elections:
             and not self.goes_first(sender, message)
         )
         if granted and not self.deferred and self.role is FOLLOWER:
-            # One candidate at a time: stand back a little, once, for the one who asked first.
+            # Delay our own campaign to avoid a split vote. Only once, so that a candidate that keeps failing
+            # cannot keep us from campaigning.
             self.deferred = True
             self.due_ns = max(self.due_ns, now_ns + self.options.campaign_ns)
         self.disk.send(sender, PreVoteReply(self.term, message.term, granted))
 
     def goes_first(self, sender: NodeId, message: RequestPreVote) -> bool:
-        """Of two with equal logs who ask at the same time the lower number goes first, in their first
-        attempt only: it may be unable to win."""
+        """Return True if we are a pre-candidate with the same term and log as `sender`, and a lower node ID.
+
+        This applies only to our first attempt, because we may be unable to win.
+        """
         return (
             self.role is PRE_CANDIDATE
             and self.attempt <= 1
@@ -358,18 +369,19 @@ class Elections:
         )
 
     def on_pre_vote_reply(self, now_ns: int, sender: NodeId, message: PreVoteReply) -> None:
-        """Count it, if it was asked for."""
+        """Count a pre-vote if it is for the term that we are campaigning for."""
         if self.role is PRE_CANDIDATE and message.asked == self.term + 1:
             self.votes[sender] = message.granted or self.votes.get(sender, False)
             self.tally(now_ns)
 
     def on_request_vote(self, now_ns: int, sender: NodeId, message: RequestVote) -> None:
-        """RequestVote RPC, receiver implementation (figure 2)."""
+        """Handle RequestVote (figure 2)."""
         barred = not message.transfer and self.bars_votes(now_ns, sender)
         if message.term < self.term or (barred and message.term == self.term):
             self.disk.send(sender, VoteReply(self.term, False))
             return
         if barred:
+            # Do not adopt the higher term, which would depose a live leader (thesis 4.2.3).
             return
         up_to_date = self.up_to_date(message.last_index, message.last_term)
         if message.term > self.term:
@@ -383,26 +395,26 @@ class Elections:
         granted = up_to_date and self.vote == sender
         if granted:
             if message.transfer:
-                self.contact_ns = LONG_AGO_NS  # The leader that asked for it has given up its lease.
+                self.contact_ns = LONG_AGO_NS  # The leader that started the transfer has given up its lease.
             self.set_timer(now_ns)
             self.history.remember("vote", now_ns, self.term, sender)
         self.disk.send_durable(sender, VoteReply(self.term, granted))
 
     def on_vote_reply(self, now_ns: int, sender: NodeId, message: VoteReply) -> None:
-        """Count it, if it is of this election."""
+        """Count a vote if it belongs to the current election."""
         if self.role is CANDIDATE and message.term == self.term:
             self.votes[sender] = message.granted or self.votes.get(sender, False)
             self.tally(now_ns)
 
     def on_timeout_now(self, now_ns: int, sender: NodeId, message: TimeoutNow) -> None:
-        """The leader hands over (thesis 3.10)."""
+        """Campaign immediately, because the leader is transferring leadership to us (thesis 3.10)."""
         if message.term == self.term and sender == self.leader and self.role is FOLLOWER:
             self.campaign(now_ns, transfer=True)
 
-    # -- looking inside
+    # -- introspection
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant of the election state, or return ""."""
         if self.written != (self.term, self.vote):
             return f"term and vote {self.written} were written, not ({self.term}, {self.vote})"
         if self.log.last_term > self.term or (self.term == 0 and self.vote):

@@ -1,4 +1,4 @@
-"""What a Raft keyspace promises."""
+"""The consistency and availability guarantees of a Raft keyspace."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from comity.replica.guarantees import RoundTrips, counted, spelled, weaker_reads
 
 
 def promise(options: RaftOptions, replicas: int) -> Guarantees:
-    """A majority elects the leader, commits every entry, and confirms the leader for reads."""
+    """Return the guarantees of a Raft keyspace with these options and this many replicas."""
     majority = replicas // 2 + 1
     alone = replicas == 1
     lease = options.lease_reads

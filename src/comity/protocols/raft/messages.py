@@ -1,5 +1,4 @@
-"""What Raft replicas say to each other, and its bytes. What every log has is in
-`comity.replica.logged.messages`."""
+"""Raft's messages and their codec. The shared base classes are in `comity.replica.logged.messages`."""
 
 from __future__ import annotations
 
@@ -10,55 +9,55 @@ from comity.replica.logged import Entry, Natural, messages
 
 
 class RequestVote(messages.Message, frozen=True, tag=1):
-    """A candidate of `term` whose log ends at (last_index, last_term) asks for a vote."""
+    """A vote request from a candidate in `term` whose log ends at (last_index, last_term)."""
 
     last_index: Natural
     last_term: Natural
     transfer: bool = False
-    """The leader itself asked for this election, so its being alive is no objection."""
+    """Whether the leader requested this election, so that voters ignore leader stickiness."""
 
 
 class VoteReply(messages.Message, frozen=True, tag=2):
-    """The vote of a replica now in `term`."""
+    """The response to RequestVote. `term` is the voter's current term."""
 
     granted: bool
 
 
 class RequestPreVote(messages.Message, frozen=True, tag=3):
-    """Would you vote for me in `term`, the one after mine? Nothing changes by asking."""
+    """A pre-vote request for `term`, the sender's term plus one. It changes no durable state."""
 
     last_index: Natural
     last_term: Natural
 
 
 class PreVoteReply(messages.Message, frozen=True, tag=4):
-    """`term` is the replier's own."""
+    """The response to RequestPreVote. `term` is the responder's current term."""
 
     asked: Natural
-    """The term that was asked about."""
+    """The term of the pre-vote request."""
     granted: bool
 
 
 class Append(messages.Append, frozen=True, tag=5):
-    """AppendEntries."""
+    """Raft's AppendEntries request."""
 
 
 class AppendReply(messages.AppendReply, frozen=True, tag=6):
-    """The answer to AppendEntries."""
+    """The response to AppendEntries."""
 
 
 class Heartbeat(messages.Heartbeat, frozen=True, tag=7):
-    """`term` has a living leader."""
+    """A heartbeat from the leader of `term`."""
 
     quiet: bool = False
-    """There is nothing to do: be quiet, if your log is committed up to `commit` and ends there."""
+    """Whether the follower should quiesce, provided that its log ends at `commit` and is committed."""
 
 
 class HeartbeatReply(messages.HeartbeatReply, frozen=True, tag=8):
-    """I took part in a round of the leader of `term`."""
+    """A follower's acknowledgement of a heartbeat round."""
 
     quiet: bool = False
-    """I am quiet: I wait for no heartbeat any more."""
+    """Whether the follower has quiesced and expects no more heartbeats."""
 
 
 class InstallSnapshot(messages.InstallSnapshot, frozen=True, tag=9):
@@ -66,19 +65,19 @@ class InstallSnapshot(messages.InstallSnapshot, frozen=True, tag=9):
 
 
 class SnapshotReply(messages.SnapshotReply, frozen=True, tag=10):
-    """The answer to InstallSnapshot."""
+    """The response to InstallSnapshot."""
 
 
 class ReadIndex(messages.ReadIndex, frozen=True, tag=11):
-    """A follower asks its leader (thesis 6.4)."""
+    """A follower's request for a read index (thesis 6.4)."""
 
 
 class ReadIndexReply(messages.ReadIndexReply, frozen=True, tag=12):
-    """The leader's answer."""
+    """The leader's response to ReadIndex."""
 
 
 class TimeoutNow(messages.Message, frozen=True, tag=13):
-    """The leader of `term` hands over: campaign at once (thesis 3.10)."""
+    """The leader's instruction to campaign immediately, for a leadership transfer (thesis 3.10)."""
 
 
 Message = (
@@ -98,9 +97,9 @@ Message = (
 )
 
 ANSWERS = (VoteReply, PreVoteReply, AppendReply, HeartbeatReply, SnapshotReply, ReadIndexReply)
-"""What a replica hears only of those whom it asked."""
+"""The message types that are only sent in response to a request."""
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Message).decode)
-"""bytes <-> messages; decode raises `msgspec.DecodeError` (or its `ValidationError`)."""
+"""The MessagePack codec of Raft messages. `decode` raises `msgspec.DecodeError` on invalid input."""
 
 __all__ = ["ANSWERS", "CODEC", "Entry", "Message"]

@@ -1,14 +1,13 @@
-"""Quiet groups: where nothing happens, nobody speaks and nobody waits to be spoken to.
+"""Quiescence: an idle Raft group stops its heartbeats and election timers.
 
-A leader whose followers have everything, and know that it is committed, asks them in a heartbeat to be quiet.
-A follower that agrees stops its election timer; once all have agreed, the leader stops its heartbeats. From
-then on the hosts vouch for one another: nodes give signs of life, not groups. Whatever happens to a quiet
-replica wakes it, and it is as it was.
+When all followers have the whole log and it is committed, the leader asks them in a heartbeat to quiesce. A
+follower that agrees stops its election timer. Once all agree, the leader stops its heartbeats. Node-level
+liveness then stands in for the heartbeats of each group. Any activity wakes a replica.
 
-Safety does not depend on this: terms, votes and commits are as ever, and a quiet leader answers reads after a
-round, unless its last lease is still in force. Progress does, and somebody is always awake to see to it: a
-leader that is deposed, or starts again, is awake, and follows or campaigns; a leader stays awake while a node
-that works has not answered it; and a node that falls silent, or is heard of again, wakes those that need it.
+Safety is unaffected: terms, votes and commits follow the usual rules, and a quiesced leader still confirms
+reads with a round unless its lease is valid. Liveness holds because some replica is always awake when needed.
+A deposed or restarted leader is awake. A leader stays awake until every live follower has agreed. A node that
+goes down or comes back wakes the replicas that depend on it.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from comity.replica.logged import LONG_AGO_NS, HeartbeatRounds, Replicator, next
 
 
 class Quiescence:
-    """Whether one replica is quiet, and what makes it so."""
+    """The quiescence state of one replica, and the rules for entering and leaving it."""
 
     def __init__(
         self,
@@ -40,19 +39,21 @@ class Quiescence:
         self.followers, self.rounds, self.log = followers, rounds, followers.log
         self.on = False
         self.agreed: set[NodeId] = set()
-        """As a leader: the followers that have agreed in the last round."""
+        """Leader only: the replicas that agreed to quiesce in the latest round."""
         self.round = 0
-        """As a leader: the round that asked for quiet, 0 once anything has happened since."""
+        """Leader only: the heartbeat round that proposed quiescence, or 0 after any activity."""
         self.busy_ns = LONG_AGO_NS
-        """As a leader: when there was something to do last."""
+        """Leader only: the time of the last activity."""
         self.last = 0
-        """Where the log ended then."""
+        """Leader only: the last log index at that time."""
 
     # -- as a leader
 
     def proposed(self, now_ns: int) -> bool:
-        """On the heartbeat grid: whether followers are asked to be quiet, as there was nothing to do for a
-        while, and they have everything."""
+        """Return True if the next heartbeat should propose quiescence. Call once per heartbeat interval.
+
+        The group must have been idle for `quiet_ns`, and every live follower must have the whole log.
+        """
         log, rounds, options = self.log, self.rounds, self.options
         self.agreed.clear()
         if rounds.used or log.last != self.last or log.commit < log.last:
@@ -66,7 +67,7 @@ class Quiescence:
         return idle
 
     def agrees(self, node: NodeId, number: int) -> None:
-        """A follower is quiet since that round. The leader is, when all are that it needs."""
+        """Record that `node` quiesced in round `number`. The leader quiesces once all live followers have."""
         rounds = self.rounds
         if self.on or number != self.round:
             return
@@ -76,16 +77,16 @@ class Quiescence:
             peer.node in self.agreed or not self.needs(peer.node) for peer in peers
         ):
             self.on = True
-            rounds.due_ns = rounds.commit_due_ns = NEVER  # The round told everybody what is committed.
+            rounds.due_ns = rounds.commit_due_ns = NEVER  # The round carried the final commit index.
 
     def needs(self, node: NodeId) -> bool:
-        """Whether a follower has to agree: a node that is silent is not waited for."""
+        """Return True if `node` is live, so that it must agree before the leader quiesces."""
         return node not in self.silent
 
     # -- as a follower
 
     def follow(self, now_ns: int, commit: int) -> bool:
-        """The leader asks for quiet, and has committed so much: whether this replica has all of it."""
+        """Quiesce if our log ends at the leader's `commit` and is committed. Return True if quiesced."""
         if commit == self.log.commit == self.log.last:
             self.on = self.elections.vouched = True
             self.elections.due_ns = NEVER
@@ -93,11 +94,14 @@ class Quiescence:
             self.end(now_ns)
         return self.on
 
-    # -- the end of it
+    # -- waking up
 
     def heard(self, now_ns: int, sender: NodeId, message: Message) -> None:
-        """A message for a quiet replica wakes it, unless it is of this very quiet, or asks a follower for a
-        vote that it will not give."""
+        """Wake a quiesced replica on an incoming message.
+
+        The exceptions are the quiescing heartbeats of this term, their replies, and vote requests that a
+        follower will refuse.
+        """
         elections = self.elections
         if isinstance(message, Heartbeat | HeartbeatReply):
             if not message.quiet or message.term != elections.term:
@@ -105,12 +109,12 @@ class Quiescence:
         elif not isinstance(message, RequestPreVote | RequestVote) or elections.role is LEADER:
             self.end(now_ns)
         elif sender == elections.leader:
-            self.end(now_ns, vouched=False)  # It leads no more.
+            self.end(now_ns, vouched=False)  # A leader that campaigns has stepped down.
         elif isinstance(message, RequestVote) and message.transfer:
             self.end(now_ns)
 
     def end(self, now_ns: int, vouched: bool = True) -> None:
-        """Be as before. vouched: whether the leader is still known to live."""
+        """Leave quiescence and restart the timers. `leader_alive` is False if the leader may be gone."""
         self.round = 0
         if not self.on:
             return
@@ -119,6 +123,7 @@ class Quiescence:
         if elections.role is LEADER:
             self.busy_ns = now_ns
             self.rounds.due_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
+            # These followers were silent by agreement, so their silence must not count as a failure.
             for peer in self.followers.peers:
                 if peer.node in self.agreed and peer.node not in self.silent:
                     peer.heard_ns = now_ns
@@ -126,24 +131,28 @@ class Quiescence:
             elections.contact_ns = now_ns
             elections.set_timer(now_ns)
         else:
-            # Not before a follower that is awake would: its leader may have a lease (thesis 6.4.1).
+            # Campaign no earlier than an awake follower would: the leader may hold a lease (thesis 6.4.1).
             elections.set_campaign_timer(max(now_ns, elections.contact_ns + self.options.election_ns))
 
     def node_changed(self, now_ns: int, node: NodeId) -> None:
-        """A node has fallen silent, or is heard of again. Only those wake that have to do something: all at
-        once, for a node that was merely slow, would make a busy cluster busier."""
+        """Wake up if the change in the liveness of `node` requires action from this replica.
+
+        Waking every group for a node that was only slow would add load to a cluster that is already busy.
+        """
         silent, elections = self.silent, self.elections
         if elections.role is not LEADER:
             if node == elections.leader and node in silent:
                 self.end(now_ns, vouched=False)
         elif node not in silent:
             if node not in self.agreed:
+                # The node was down when the group quiesced and may need to catch up.
                 self.end(now_ns)
         elif not self.configurations.members.quorum(self.configurations.everyone() - set(silent)):
+            # The quorum is lost. Run the timers again, so that CheckQuorum makes us step down.
             self.end(now_ns)
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant of quiescence, or return ""."""
         elections, log = self.elections, self.log
         timer_ns = self.rounds.due_ns if elections.role is LEADER else elections.due_ns
         if self.on != (timer_ns == NEVER):

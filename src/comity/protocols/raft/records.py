@@ -1,5 +1,4 @@
-"""What a Raft replica writes to its journal, and how it reads it back after a crash; of the log's own
-records see `comity.replica.logged`."""
+"""Raft's WAL records and crash recovery. Log entry records are in `comity.replica.logged.recovery`."""
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ from comity.replica.logged import Appended, Base, LogRecovery, Natural
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """The current term, and whom this replica voted for in it; 0 for nobody."""
+    """The current term and the node voted for in it (0 for none)."""
 
     term: Natural
     vote: Natural
@@ -18,11 +17,11 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 _encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(HardState | Appended | Base).decode
-"""The body of a record's data; raises `msgspec.DecodeError` for anything else."""
+"""The decoder of Raft's WAL records. It raises `msgspec.DecodeError` on invalid input."""
 
 
 def hard_state_record(term: int, vote: int) -> Record:
-    """The record of a term and a vote."""
+    """Return the WAL record for a term and vote."""
     return Record(0, _encode(HardState(term, vote)))
 
 
@@ -33,12 +32,11 @@ class Durable(msgspec.Struct):
     vote: int
     replay: LogRecovery
     recorded_term: int
-    """The term that the records name. Where `term` is another, that must be written before anything else
-    is."""
+    """The term found in the WAL. If `term` differs, it must be written before any other record."""
 
 
 def recover(recovered: Recovered) -> Durable:
-    """Read records back and fit the log to the durable state machine. Raises `UnusableRecord`."""
+    """Replay the WAL and reconcile the log with the durable state machine. Raises `UnusableRecord`."""
     hard_state, replay = HardState(0, 0), LogRecovery()
     for body in replay.read(recovered, decode, "raft"):
         hard_state = body

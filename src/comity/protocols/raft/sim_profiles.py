@@ -1,4 +1,4 @@
-"""How simulations try a keyspace of Raft."""
+"""Simulation profiles for Raft."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ TRIALS = (
     SimProfile(kin=("raft",)),
     SimProfile(kin=("raft", "chain", "primary-backup")).but("keyspace"),
     SimProfile(kin=("raft", "chain", "primary-backup")).but("transactions", transactions=True),
-    # Quiet between any two commands, where few are asked a second.
+    # With so short an idle time, the group quiesces between commands at low request rates.
     SimProfile().but("quiet", options={"heartbeat_ns": 20_000_000, "quiet_ns": 20_000_000}),
 )

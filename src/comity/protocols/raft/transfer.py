@@ -1,4 +1,4 @@
-"""Handing leadership over (thesis 3.10)."""
+"""Leadership transfer (thesis 3.10)."""
 
 from __future__ import annotations
 
@@ -20,25 +20,27 @@ from comity.replica.logged import Progress, Replicator
 
 
 class LeadershipTransfer:
-    """A leader takes no more proposals, brings its successor up to date, then tells it to campaign."""
+    """A leadership transfer: the leader stops taking proposals, catches the target up, and sends
+    TimeoutNow.
+    """
 
     def __init__(self, followers: Replicator, patience_ns: int) -> None:
         self.followers = followers
         self.patience_ns = patience_ns
         self.successor: NodeId = 0
-        """To whom leadership is being handed, 0 for nobody."""
+        """The target of the transfer, or 0 if none is in progress."""
         self.request: RequestId | None = None
         self.told = False
-        """Whether the successor was told to campaign."""
+        """Whether TimeoutNow was sent to the target."""
         self.told_term = 0
-        """The last term in which one was. From then on its lease is void: votes will be given in spite of
-        this leader being alive (thesis 6.4.1), now or ever later in this term, for the message may be
-        slow."""
+        """The last term in which TimeoutNow was sent. The read lease is void for the rest of that term,
+        because the message may arrive at any time and its election ignores stickiness (thesis 6.4.1).
+        """
         self.due_ns = NEVER
-        """When to lead on."""
+        """The time at which the transfer is aborted."""
 
     def best(self, now_ns: int, members: Members) -> Progress | None:
-        """The most caught-up voter that was heard of lately."""
+        """Return the most up-to-date voter among those heard from recently, or None."""
         alive = [
             peer
             for peer in self.followers.peers
@@ -47,7 +49,7 @@ class LeadershipTransfer:
         return max(alive, key=lambda peer: peer.match, default=None)
 
     def begin(self, now_ns: int, request: RequestId, node: NodeId, members: Members) -> None:
-        """Hand over to `node`, 0 for the most caught-up voter."""
+        """Start a transfer to `node`, or to the most up-to-date voter if `node` is 0."""
         own = self.followers.node
         if node == 0 and (best := self.best(now_ns, members)) is not None:
             node = best.node
@@ -66,25 +68,25 @@ class LeadershipTransfer:
             self.followers.pending = True
 
     def answer(self, outcome: Outcome) -> None:
-        """Say how it went, if that was not said yet."""
+        """Reply to the pending transfer request, if there is one."""
         if self.request is not None:
             self.followers.log.disk.effects.reply.append(Reply(self.request, outcome))
             self.request = None
 
     def pursue(self) -> None:
-        """Tell the successor once it holds the whole log."""
+        """Send TimeoutNow once the target has the whole log."""
         peer = self.followers.progress.get(self.successor)
         if peer is not None and not self.told and peer.match == self.followers.log.last:
             self.told, self.told_term = True, self.followers.term
             self.tell()
 
     def tell(self) -> None:
-        """Tell it (again): the word may be lost like any other."""
+        """Send or resend TimeoutNow if the target has caught up. The message may be lost."""
         if self.told:
             self.followers.log.disk.send(self.successor, TimeoutNow(self.followers.term))
 
     def give_up(self) -> None:
-        """It took an election timeout: lead on."""
+        """Abort the transfer and resume as leader."""
         if self.told:
             self.answer(Unknown(f"node {self.successor} was asked to start an election but has not done so"))
         else:
@@ -93,8 +95,7 @@ class LeadershipTransfer:
         self.end()
 
     def end(self, leader: NodeId = 0) -> None:
-        """The replica leads no more, or leads on: no transfer is on its way. leader: who deposed it, 0
-        for nobody."""
+        """Clear the transfer and answer its request. `leader` is the node that deposed us, or 0."""
         done = self.successor and self.successor == leader
         self.answer(Done(leader) if done else Unknown("leadership was lost during the request"))
         self.successor, self.told, self.due_ns = 0, False, NEVER

@@ -1,17 +1,14 @@
-"""What protocols that replicate a log have in common, whoever writes it and whoever decides.
+"""Building blocks shared by the log-based protocols: Raft, chain replication and primary-backup.
 
-A core (`LoggedCore`) owns parts, and a part never knows its core:
+A `LoggedCore` owns these components, none of which refers back to it:
 
-- `DurableLog` is the log with its books: what is on disk, what is the leader's too, what is committed.
-  `LogRecovery` brings it back from the journal. `DurabilityTracker` says what must be durable
-  before a message leaves.
-- `Replicator` are the replicas that are sent the log, each with its `Progress`, and snapshots for those that
-  need one. `IncomingSnapshot` is the other end of a snapshot's way.
-- `HeartbeatRounds` are numbered heartbeats, and the reads of a leader that they confirm.
-`ReadIndexClient` are the reads
-  of a follower.
+- `DurableLog` holds the entries and the durable, matched and commit indexes. `LogRecovery` rebuilds it from
+  the WAL. `DurabilityTracker` holds messages back until the state they depend on is durable.
+- `Replicator` sends entries and snapshots to followers, with one `Progress` each. `IncomingSnapshot` receives
+  a snapshot.
+- `HeartbeatRounds` confirms leadership for reads. `ReadIndexClient` is the follower's side of a read.
 
-The messages of a protocol are made of those in `messages`.
+Each protocol derives its message types from those in `messages`.
 """
 
 from comity.replica.logged.core import Handler, LoggedCore

@@ -1,5 +1,4 @@
-"""What the cores of all replicated logs have in common: the parts they own, and the doors that lead to one
-part."""
+"""The base class of log-based replication cores."""
 
 from __future__ import annotations
 
@@ -17,14 +16,14 @@ from comity.replica.logged.replicator import Replicator
 from comity.replica.logged.snapshots import IncomingSnapshot
 
 Handler = Callable[[int, NodeId, Any], None]
-"""(now_ns, sender, message)."""
+"""A message handler, called with (now_ns, sender, message)."""
 
 
 class LoggedCore(Core):
-    """One replica of a log. A protocol adds its rules: who leads, what is committed, what a read needs."""
+    """One replica of a log. Subclasses add the rules for leadership, commitment and reads."""
 
     protocol: ClassVar[str]
-    """Its name, for people."""
+    """The protocol's name, used in log events and error messages."""
     log_type: ClassVar[type[DurableLog]] = DurableLog
     options: LogOptions
     followers: Replicator
@@ -35,7 +34,7 @@ class LoggedCore(Core):
         self.context = context
         self.node: NodeId = context.node
         self.fresh = not recovered.records and not recovered.applied
-        """Whether this replica has no earlier life that could have promised anything."""
+        """Whether this replica started with an empty disk, and so has cast no votes and backed no lease."""
         self.history = DebugTrail(f"{self.protocol} replica {context.node} of {context.group}")
         self.disk = DurabilityTracker(self.effects, self.history)
         self.log = self.log_type(replay.log, recovered.applied, replay.recorded[0], self.disk)
@@ -46,7 +45,7 @@ class LoggedCore(Core):
     @property
     @abc.abstractmethod
     def deadline_ns(self) -> int:  # type: ignore[override]
-        """The least of the deadlines of the parts."""
+        """The earliest deadline among the core's timers."""
 
     @property
     def end(self) -> tuple[int, int]:
@@ -54,34 +53,36 @@ class LoggedCore(Core):
         return self.log.last_term, self.log.last
 
     def reply(self, request: RequestId, outcome: Outcome) -> None:
-        """The outcome of a request of this node."""
+        """Reply to a local request."""
         self.effects.reply.append(Reply(request, outcome))
 
     def drop(self, sender: NodeId, message: Any, reason: str) -> None:
-        """Illegal input from a peer: counted and noted, never raised."""
+        """Count and log an invalid message from a peer."""
         self.dropped[reason] = self.dropped.get(reason, 0) + 1
         event = f"{self.protocol.replace('-', '_')}.dropped"
         self.context.note(event, sender=sender, message_type=type(message).__name__, reason=reason)
 
     def overburdened(self, payload: bytes) -> str:
-        """Why no proposal of that size is taken now; empty where it is. One is always taken, however
-        large."""
+        """Return why `payload` must be rejected for backpressure, or "" if it fits.
+
+        With nothing uncommitted, a proposal of any size fits.
+        """
         waiting = self.log.uncommitted_bytes
         much = waiting and waiting + len(payload) > self.options.max_uncommitted_bytes
         return f"{waiting} bytes are waiting to be committed" if much else ""
 
     def awaited(self, now_ns: int, peer: NodeId) -> None:
-        """A hint: clients of `peer` wait for a commit."""
+        """Note that clients of `peer` are waiting for a commit."""
         self.followers.awaited(now_ns, peer)
 
-    # -- the journal
+    # -- the WAL
 
     def entries(self, most_bytes: int) -> Sequence[Record]:
-        """What a new journal segment may hold as well, so that older ones can go."""
+        """Return the records of all entries for a new WAL segment, or none if they exceed `most_bytes`."""
         return entry_records(self.log, most_bytes)
 
     def compact(self, now_ns: int, index: int) -> None:
-        """Drop entries up to `index`, but keep what followers need, within the bounds of the options."""
+        """Drop entries up to `index`, but keep `keep_log_bytes`, and up to `max_log_bytes` for followers."""
         if not self.incoming.installing:
             options = self.options
             held = self.followers.needed(now_ns)
@@ -98,38 +99,40 @@ class LoggedCore(Core):
             self.log.shorten(index, index, 0, 0)
 
     def compaction_index(self) -> int:
-        """The highest index whose dropping is durable."""
+        """Return the highest index whose compaction record is durable."""
         return self.log.compacted
 
     # -- snapshots
 
     def snapshot_chunk(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
-        """The host's answer: send it on, or start again where that snapshot is gone."""
+        """Forward a snapshot chunk that the host has read, or restart the transfer if the snapshot
+        is gone.
+        """
         self.followers.snapshot_chunk(now_ns, request, chunk)
 
     def snapshot_refused(self, now_ns: int) -> None:
-        """Nothing is being installed any more."""
+        """Abandon the incoming snapshot after the host rejected a chunk."""
         self.incoming.refused(now_ns)
 
-    # -- looking inside
+    # -- introspection
 
     @abc.abstractmethod
     def flaw(self) -> str:
-        """What the parts contradict each other in; empty where nothing does."""
+        """Describe a violated protocol-specific invariant, or return ""."""
 
     def check(self) -> None:
-        """Audit every invariant that can be seen without walking the log."""
+        """Check the invariants that need no scan of the log."""
         if flaw := self.log.flaw() or self.followers.flaw() or self.flaw():
             raise self.history.broken(flaw)
 
     def deep_check(self) -> None:
-        """Audit the whole log too."""
+        """Check all invariants, including those that need a scan of the log."""
         self.check()
         if flaw := self.log.flaw_within():
             raise self.history.broken(flaw)
 
     def status(self) -> Mapping[str, Any]:
-        """For people and dashboards; a protocol adds who it is and what it knows."""
+        """Return log positions and follower progress. Subclasses add their role and membership."""
         log = self.log
         return {
             "commit": log.commit,

@@ -1,4 +1,4 @@
-"""The books of a replica's disk, and what may be said before something is durable there."""
+"""Tracking of which WAL records are durable, and of the messages that must wait for them."""
 
 from __future__ import annotations
 
@@ -12,51 +12,49 @@ HISTORY_EVENTS = 40
 
 
 class DebugTrail:
-    """The last events of one replica, for the report of a broken invariant."""
+    """A ring buffer of a replica's recent events, attached to invariant failures."""
 
     def __init__(self, owner: str) -> None:
         self.owner = owner
         self.latest: deque[tuple[Any, ...]] = deque(maxlen=HISTORY_EVENTS)
 
     def remember(self, *event: Any) -> None:
-        """Keep an event."""
         self.latest.append(event)
 
     def events(self) -> tuple[str, ...]:
-        """The last events, oldest first."""
+        """Return the recent events as text, oldest first."""
         return tuple(" ".join(map(str, event)) for event in self.latest)
 
     def broken(self, what: str) -> InvariantBroken:
-        """The error to raise where an invariant does not hold."""
+        """Return the exception for a violated invariant, with the recent events attached."""
         return InvariantBroken(f"{self.owner}: {what}", self.events())
 
     def contradicted(self, what: str) -> Contradiction:
-        """The error to raise where a peer speaks of other committed entries than there are here."""
+        """Return the exception for a message that conflicts with committed entries."""
         return Contradiction(f"{self.owner}: {what}", self.events())
 
 
 class DurabilityTracker:
-    """What this replica has written since its start, and how much of that is durable.
+    """Counts of the WAL records that this replica has written and synced since it started.
 
-    Its hard state is what it must not forget before it says anything under it: a term and a vote, or a view.
+    The hard state (a term and vote, or a view) must be durable before any message is sent under it.
     """
 
     __slots__ = ("effects", "hard_state_written", "history", "synced", "written")
 
     def __init__(self, effects: Effects, history: DebugTrail) -> None:
         self.effects = effects
-        """What this turn asks of the host. The core begins a new set each turn, and parts look for it
-        here."""
+        """The current turn's effects. The core replaces them each turn, so components get them from here."""
         self.history = history
         self.written = 0
         """Records written since the start."""
         self.synced = 0
-        """Of these, how many are durable."""
+        """The number of written records that are durable. Never exceeds `written`."""
         self.hard_state_written = 0
-        """The value of `written` that makes the hard state durable."""
+        """The value that `synced` must reach for the latest hard state to be durable."""
 
     def write(self, record: Record) -> None:
-        """Write one record."""
+        """Queue a record for the WAL."""
         self.effects.write.append(record)
         self.written += 1
 
@@ -66,21 +64,21 @@ class DurabilityTracker:
         self.hard_state_written = self.written
 
     def hard_state_durable(self) -> bool:
-        """Whether a crash would leave the hard state as it is."""
+        """Return True if the latest hard state would survive a crash."""
         return self.synced >= self.hard_state_written
 
     def send(self, peer: NodeId, message: Any) -> None:
-        """Say something that depends on the hard state and on nothing else that must be durable."""
+        """Send a message as soon as the hard state is durable."""
         effects = self.effects
         lane = effects.send if self.synced >= self.hard_state_written else effects.send_durable
         lane.append(Send(peer, message))
 
     def send_durable(self, peer: NodeId, message: Any) -> None:
-        """Say something that depends on all that was written so far."""
+        """Send a message once all records written so far are durable."""
         self.effects.send_durable.append(Send(peer, message))
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant of the counters, or return ""."""
         if not 0 <= self.synced <= self.written or self.hard_state_written > self.written:
             return f"{self.synced} durable, {self.hard_state_written} hard state, of {self.written} written"
         return ""

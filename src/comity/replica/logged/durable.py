@@ -1,4 +1,4 @@
-"""The log of one replica with its books: what is on disk, what is the leader's too, what is committed."""
+"""A replica's log together with its durable, matched and commit indexes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comity.replica.logged.recovery import base_record, entry_record
 
 
 class DurableLog(Log):
-    """base <= commit <= last, and what is dropped, changed or added is written down."""
+    """A log that records every change in the WAL. Invariant: base <= commit <= last."""
 
     __slots__ = (
         "commit",
@@ -31,22 +31,22 @@ class DurableLog(Log):
         self.last, self.last_term = recovered.last, recovered.last_term
         self.disk = disk
         self.commit = applied
-        """The highest index known to be committed. The state machine was given everything up to it."""
+        """The highest index known to be committed. All entries up to it were handed to the state machine."""
         self.matched = applied
-        """The log is known to equal the leader's up to here, durable or not."""
+        """The highest index up to which the log is known to match the leader's, durable or not."""
         self.durable = self.last
-        """The log is durable up to here."""
+        """The highest index that is durable on this replica."""
         self.compacted = min(recorded_base, self.base)
-        """The highest base whose record is durable."""
+        """The highest compaction index whose WAL record is durable."""
         self.uncommitted_bytes = sum(map(size_of, self.after(applied)))
         self.unsynced: deque[tuple[int, int]] = deque()
-        """(the value of `disk.written` that makes them durable, last index) of entries written."""
+        """For each write that awaits an fsync: (`disk.written` after it, its last index)."""
         self.unsynced_bases: deque[tuple[int, int]] = deque()
 
     # -- entries
 
     def write(self, entries: list[Entry]) -> None:
-        """Put entries at the end, here and on disk."""
+        """Append entries to the log and queue their WAL records."""
         held, records = self.entries, self.disk.effects.write
         index, size_bytes = self.last, 0
         for entry in entries:
@@ -61,15 +61,16 @@ class DurableLog(Log):
         self.unsynced.append((self.disk.written, index))
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether the entry there is the one of that term. What lies below the base is committed, and so
-        the same everywhere."""
+        """Return True if the entry at `index` has `term`. Compacted entries are committed, so they match."""
         if index == self.last:
             return self.last_term == term
         return index < self.base or self.term(index) == term
 
     def take_over(self, previous: int, entries: list[Entry]) -> int:
-        """Put in the log what it does not hold of the entries after `previous`, in place of what it has
-        there; the index of the first of these, 0 where there is none."""
+        """Merge the leader's `entries`, which follow index `previous`, overwriting any conflicting suffix.
+
+        Returns the first index written, or 0 if the log already had all of them.
+        """
         if previous < self.base:
             entries = entries[self.base - previous :]
             previous = self.base
@@ -83,8 +84,10 @@ class DurableLog(Log):
         return first
 
     def first_new(self, previous: int, entries: list[Entry]) -> int:
-        """The position of the first entry that the log lacks or holds with another term. Entries it holds
-        stay, for these may come from an old Append."""
+        """Return the offset in `entries` of the first one that is missing or has a conflicting term.
+
+        Matching entries must be kept: a delayed Append must not truncate the entries that follow it.
+        """
         if previous == self.last:
             return 0
         for position, entry in enumerate(entries, 1):
@@ -93,9 +96,9 @@ class DurableLog(Log):
         return len(entries)
 
     def give_up(self, index: int) -> None:
-        """Drop the entry at `index` and all after it: the leader has others there.
+        """Truncate the log from `index` on, because it conflicts with the leader's.
 
-        Raises `Contradiction` where one of them is committed.
+        Raises `Contradiction` if that would drop a committed entry.
         """
         history = self.disk.history
         if index <= self.commit:
@@ -106,13 +109,13 @@ class DurableLog(Log):
         self.durable = min(self.durable, index - 1)
         self.matched = min(self.matched, index - 1)
         if self.unsynced and self.unsynced[-1][1] >= index:
+            # An fsync of the truncated entries must not mark their replacements as durable.
             self.unsynced = deque((number, min(last, index - 1)) for number, last in self.unsynced)
 
     def hint(self, index: int, term: int) -> tuple[int, int]:
-        """(index, term) of the last entry here that may be the leader's too, where its entry at `index` is
-        not: so the leader skips whole terms (Raft 5.3).
+        """Return the last (index, term) that may match the leader's log, given a mismatch at `index`.
 
-        Raises `Contradiction` where the entry here is committed.
+        This lets the leader skip whole terms (Raft 5.3). Raises `Contradiction` if `index` is committed.
         """
         if index <= self.commit:
             what = f"entry {index} is committed, but is another for the leader"
@@ -122,7 +125,7 @@ class DurableLog(Log):
         return at, self.term(at)
 
     def commit_to(self, index: int) -> None:
-        """Entries up to `index` will never change: hand them to the state machine."""
+        """Advance the commit index to `index` and emit the newly committed entries for applying."""
         commit, base = self.commit, self.base
         if not base <= commit < index <= self.last:
             raise self.disk.history.broken(
@@ -135,11 +138,13 @@ class DurableLog(Log):
             self.uncommitted_bytes -= len(entry.payload) + ENTRY_OVERHEAD_BYTES
         self.commit = index
 
-    # -- the base
+    # -- compaction
 
     def write_base(self, record: Record | None = None) -> None:
-        """Write down where the log starts now. Where that is lower than before, nothing above it may be
-        dropped from the journal any more."""
+        """Write the compaction point to the WAL.
+
+        If it has moved backwards, the records above it must no longer be deleted from the WAL.
+        """
         self.compacted = min(self.compacted, self.base)
         bases = self.unsynced_bases
         while bases and bases[-1][1] > self.base:
@@ -148,12 +153,14 @@ class DurableLog(Log):
         bases.append((self.disk.written, self.base))
 
     def checkpoint(self) -> list[Record]:
-        """What a new journal segment holds of the base."""
+        """Return the compaction point's record for a new WAL segment, if anything was compacted."""
         return [base_record(self.base, self.base_term)] if self.base else []
 
     def shorten(self, index: int, held: int, keep_bytes: int, most_bytes: int) -> None:
-        """The state machine is durable up to `index`: drop entries, but keep `keep_bytes` for replicas a
-        little behind, and what comes after `held` up to `most_bytes`."""
+        """Compact the log up to at most `index`, where the state machine is durable.
+
+        At least `keep_bytes` stay. Entries after index `held` stay while the log is within `most_bytes`.
+        """
         history = self.disk.history
         if index > self.commit:
             raise history.broken(f"told to compact up to {index}, but only {self.commit} is applied")
@@ -164,8 +171,10 @@ class DurableLog(Log):
             history.remember("compact", floor)
 
     def install(self, index: int, term: int, keep: bool = True) -> None:
-        """The state machine stands at a snapshot now, and so does the log. It keeps what follows only
-        where it holds that very entry (Raft, figure 13)."""
+        """Move the start of the log to an installed snapshot at (index, term).
+
+        Later entries survive only if `keep` is set and the log has that same entry (Raft, figure 13).
+        """
         self.disk.history.remember("snapshot installed", index, term)
         if keep and self.term(index) == term:
             self.compact(index)
@@ -181,7 +190,7 @@ class DurableLog(Log):
     # -- durability
 
     def persisted(self, records: int) -> None:
-        """The first `records` records of this replica are durable."""
+        """Advance `durable` and `compacted`, now that the first `records` WAL records are durable."""
         disk = self.disk
         if not disk.synced <= records <= disk.written:
             raise disk.history.broken(f"{records} records durable of {disk.written}, {disk.synced} before")
@@ -194,7 +203,7 @@ class DurableLog(Log):
             self.compacted = max(self.compacted, bases.popleft()[1])
 
     def flaw(self) -> str:
-        """What contradicts itself at first sight; empty where nothing does."""
+        """Describe a violated invariant that needs no scan of the entries, or return ""."""
         if not self.base <= self.commit <= self.last or self.matched > self.last:
             return f"base {self.base} <= commit {self.commit}, matched {self.matched} <= last {self.last}"
         if (self.uncommitted_bytes == 0) != (self.commit == self.last):
@@ -208,7 +217,7 @@ class DurableLog(Log):
         return self.disk.flaw() or super().flaw()
 
     def flaw_within(self) -> str:
-        """The same, entry by entry."""
+        """Scan the entries and describe a violated invariant, or return ""."""
         if self.uncommitted_bytes != sum(map(size_of, self.after(self.commit))):
             return "the uncommitted bytes are not counted right"
         return super().flaw_within()

@@ -1,8 +1,8 @@
-"""How much a replica that is behind is sent at a time of what it has missed.
+"""Flow control for a follower that is catching up.
 
-Clients of its node, and other keyspaces there, wait behind whatever is on its way to it. So it is sent one
-Append after another, each as large as it can take without a delay that others would notice: like LEDBAT
-(RFC 6817), which measures how much longer an answer takes than the quickest one has.
+Other traffic to the follower's node queues behind catch-up data. So the follower gets one Append at a time,
+sized to add no noticeable delay. As in LEDBAT (RFC 6817), the signal is the round-trip time in excess of the
+minimum observed.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from comity.replica.core import NEVER
 
 LEAST_BYTES, MOST_BYTES = 64 << 10, 8 << 20
 PORTIONS = 16
-"""In so many it catches up at the most, where nothing new comes: so it does, however slowly it answers."""
+"""Each Append may carry at least 1/16 of the backlog, so that even a slow follower catches up."""
 CALM_NS = 10_000_000
-"""So much longer than the quickest one may an answer take."""
+"""The tolerated round-trip time above the minimum observed."""
 
 
 class CatchUpWindow:
-    """Of one follower."""
+    """The adaptive size limit of the catch-up Appends to one follower."""
 
     __slots__ = ("bytes", "quickest_ns")
 
@@ -26,11 +26,11 @@ class CatchUpWindow:
         self.quickest_ns = NEVER
 
     def portion(self, missing: int) -> int:
-        """How many bytes to send next, of about so many that it lacks."""
+        """Return the byte limit of the next Append to a follower that lacks about `missing` bytes."""
         return max(self.bytes, missing // PORTIONS)
 
     def answered(self, took_ns: int) -> None:
-        """An Append was: the next one may be twice as large, or half."""
+        """Double the window after a prompt acknowledgement, or halve it after a delayed one."""
         self.quickest_ns = min(self.quickest_ns, took_ns)
         if took_ns - self.quickest_ns <= CALM_NS:
             self.bytes = min(2 * self.bytes, MOST_BYTES)

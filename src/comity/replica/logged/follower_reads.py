@@ -1,4 +1,4 @@
-"""Linearizable reads of a follower's clients: it asks its leader at which index they may be answered."""
+"""Linearizable reads on a follower, which obtains a read index from the leader."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.messages import ReadIndex
 
 READ_WAIT_NS = 5_000_000_000
-"""The longest that a follower asks about the same reads: clients wait no longer by default, and a host
-asks anew for what is wanted still."""
+"""The maximum timeout of one ReadIndex batch. It matches the default client deadline; the host retries reads
+that are still wanted.
+"""
 
 
 class ReadIndexClient:
-    """One question for all reads that wait. Those that come while it is out wait for the next."""
+    """Batches a follower's reads into ReadIndex requests, with at most one request in flight."""
 
     def __init__(
         self,
@@ -28,22 +29,23 @@ class ReadIndexClient:
         self.disk = disk
         self.question = question
         self.number = number
-        """It names the batch. It starts where no earlier life of this replica did, so that no late answer
-        to one of those is taken for an answer to this."""
+        """The ID of the latest batch. It starts at a random value, so that a late reply to a request from
+        before a restart is not mistaken for a current one.
+        """
         self.first_retry_ns, self.least_wait_ns = retry_ns, least_wait_ns
         self.waiting: list[RequestId] = []
         self.asked: list[RequestId] = []
-        """The reads that the leader was asked about."""
+        """The reads covered by the ReadIndex request in flight."""
         self.asked_ns = 0
-        """When it was asked about them first."""
+        """The time at which that request was first sent."""
         self.interval_ns = 0
         self.retry_ns = self.expiry_ns = NEVER
-        """When it is asked again, and when the reads are refused."""
+        """The times at which the request is resent, and at which its reads are rejected."""
         self.patience_ns = least_wait_ns
-        """How long an answer is waited for."""
+        """The current adaptive timeout of a batch."""
 
     def ask(self, now_ns: int, term: int, leader: NodeId) -> None:
-        """At the end of a turn: ask about the reads that wait, unless a question is out."""
+        """Send a ReadIndex for the waiting reads, unless one is already in flight."""
         if self.waiting and not self.asked:
             self.asked, self.waiting = self.waiting, []
             self.number += 1
@@ -56,10 +58,12 @@ class ReadIndexClient:
         self.disk.send(leader, self.question(term, self.number))
 
     def wake(self, now_ns: int, term: int, leader: NodeId) -> None:
-        """No answer: ask again about the same batch, so that an answer to either will do, less often each
-        time; or give up. Then the leader may just be far away, so the next batch is given twice the time.
-        The host knows its clients' deadlines, and asks again until then."""
+        """Resend the request with exponential backoff, or reject its reads once it has timed out.
+
+        A resend keeps the batch ID, so a reply to any copy counts. The host retries rejected reads.
+        """
         if now_ns >= self.expiry_ns:
+            # The leader may just be far away, so give the next batch more time.
             self.wait_for(2 * self.patience_ns)
             self.refuse("the leader is not responding")
         elif now_ns >= self.retry_ns:
@@ -67,12 +71,14 @@ class ReadIndexClient:
             self._send(now_ns, term, leader)
 
     def wait_for(self, wait_ns: int) -> None:
-        """Wait so long for answers, within bounds. Safety does not rest on it: only an answer to this very
-        batch is believed, and a leader that is gone is noticed by the election timeout all the same."""
+        """Set the batch timeout, clamped to its limits.
+
+        Safety does not depend on it: replies are matched by batch ID, and elections detect a dead leader.
+        """
         self.patience_ns = max(self.least_wait_ns, min(wait_ns, READ_WAIT_NS))
 
     def answered(self, now_ns: int, index: int) -> None:
-        """The leader has answered this very batch."""
+        """Complete the in-flight reads at the read index that the leader returned."""
         self.wait_for(2 * (now_ns - self.asked_ns))
         outcome = ReadAt(index)
         for request in self.asked:
@@ -80,12 +86,12 @@ class ReadIndexClient:
         self.asked, self.retry_ns, self.expiry_ns = [], NEVER, NEVER
 
     def take(self) -> list[RequestId]:
-        """All reads that wait or were asked about; nobody is asked about them any more."""
+        """Remove and return all in-flight and waiting reads."""
         taken = [*self.asked, *self.waiting]
         self.asked, self.waiting, self.retry_ns, self.expiry_ns = [], [], NEVER, NEVER
         return taken
 
     def refuse(self, detail: str) -> None:
-        """Nobody can answer the reads that wait."""
+        """Reject all in-flight and waiting reads for lack of a leader."""
         for request in self.take():
             self.disk.effects.reply.append(Reply(request, Refused(REASON_NO_LEADER, detail)))

@@ -1,8 +1,8 @@
-"""What a leader learns from its heartbeats, and the reads that wait for it.
+"""Heartbeat rounds, by which a leader confirms that it still leads.
 
-A round is a heartbeat with a number. When those whose word makes this replica the leader have answered round
-n, it was still the leader at some moment after it sent round n: enough for reads that came before (Ongaro's
-thesis 6.4), for a lease (6.4.1), and for stepping down without a quorum (6.2).
+A round is a numbered heartbeat. Once a quorum acknowledges round n, the replica was still leader at some time
+after sending it. That validates earlier reads (Ongaro's thesis 6.4), extends the lease (6.4.1), and satisfies
+CheckQuorum (6.2).
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from comity.replica.logged.progress import REPLICATE, Progress
 from comity.replica.logged.replicator import Replicator
 
 LONG_AGO_NS = -(1 << 62)
-"""When something happened last, where it never did."""
+"""The timestamp of an event that has never happened."""
 
 MAX_ROUNDS = 256
 
 
 def next_on_grid(now_ns: int, interval_ns: int) -> int:
-    """The next point of a grid that all groups share, so that they wake and send together."""
+    """Return the next multiple of `interval_ns`. Aligned timers let all groups wake and send together."""
     return (now_ns // interval_ns + 1) * interval_ns
 
 
 class HeartbeatRounds:
-    """Numbered heartbeats of a leader, the reads that they confirm, and notices of commits."""
+    """A leader's heartbeat rounds, the reads that wait for them, and commit notices."""
 
     def __init__(
         self,
@@ -43,76 +43,77 @@ class HeartbeatRounds:
         self.heartbeat, self.reply = heartbeat, reply
         self.interval_ns = followers.options.heartbeat_ns
         self.notify_ns = notify_ns
-        """Within this followers are told of a commit that nothing else carried."""
+        """The maximum delay of a commit notice."""
         self.due_ns = self.commit_due_ns = NEVER
-        """When the next heartbeat is due, and the next notice of a commit."""
+        """The deadlines of the next heartbeat and of the next commit notice."""
         self.waiting: list[RequestId] = []
         """Reads of this node that wait for the next round."""
         self.peers_waiting: dict[NodeId, int] = {}
-        """follower -> the number of its batch that waits for the next round."""
+        """For each follower, the ID of its ReadIndex batch that waits for the next round."""
         self.used = False
-        """Whether anybody has asked for a read since this was last set to False."""
+        """Whether a read has arrived since quiescence last cleared this flag."""
         self.begin(0)
         self.due_ns = NEVER
 
     def begin(self, now_ns: int) -> None:
-        """The replica leads from now on."""
+        """Reset the rounds and start the heartbeat timer, on becoming leader."""
         self.round = self.confirmed = 0
-        """The last round that was started, and the last that was confirmed."""
+        """The latest round started and the latest confirmed. Invariant: confirmed <= round."""
         self.sent: deque[int] = deque(maxlen=MAX_ROUNDS)
-        """When each of the last rounds was sent."""
+        """The send times of the most recent rounds."""
         self.confirmed_ns = LONG_AGO_NS
-        """When the last round that was confirmed was sent."""
+        """The send time of the latest confirmed round."""
         self.ticked_ns = self.counted_ns = now_ns
-        """When `unconfirmed` was asked last, and since when it counts."""
+        """The time of the last `quorum_timed_out` call, and the start of its current timeout."""
         self.read_round = self.read_index = 0
-        """The round that confirms the reads below, 0 for none, and the index at which they are answered."""
+        """The round that will confirm `reads` and `peer_reads` (0 for none), and their read index."""
         self.reads: list[RequestId] = []
         self.peer_reads: dict[NodeId, int] = {}
         self.due_ns = next_on_grid(now_ns, self.interval_ns)
 
     def refuse_peers(self) -> None:
-        """Tell followers whose reads wait that this replica leads no more. That is said under the term
-        that it led, which is durable."""
+        """Reject the followers' pending ReadIndex requests, on losing leadership.
+
+        The rejections carry the old term, which is already durable, so they need not wait for an fsync.
+        """
         for node, number in (*self.peer_reads.items(), *self.peers_waiting.items()):
             refusal = self.reply(self.followers.term, number, 0, refused=True)
             self.disk.effects.send.append(Send(node, refusal))
 
     def take(self) -> list[RequestId]:
-        """All reads of this node that wait; no round answers them any more."""
+        """Remove and return all pending local reads, and forget those of followers."""
         taken, self.waiting = [*self.reads, *self.waiting], []
         self.reads, self.peer_reads, self.peers_waiting, self.read_round = [], {}, {}, 0
         return taken
 
     def end(self) -> None:
-        """The replica leads no more."""
+        """Stop the timers, on losing leadership."""
         self.due_ns = self.commit_due_ns = NEVER
 
     # -- rounds
 
     def start(self, now_ns: int, *more: Any) -> None:
-        """Send a numbered heartbeat to everyone. It carries the commit index too, and what else the
-        protocol's own has."""
+        """Start a round by sending a heartbeat to every follower. `more` holds protocol-specific fields."""
         self.round += 1
         self.sent.append(now_ns)
         self.tell_commit(self.followers.peers, self.round, *more)
 
     def sent_ns(self, number: int) -> int:
-        """When that round was sent; long ago where that is not known any more."""
+        """Return the send time of round `number`, or `LONG_AGO_NS` if it is no longer recorded."""
         position = number - self.round + len(self.sent) - 1
         return self.sent[position] if 0 <= position < len(self.sent) else LONG_AGO_NS
 
     def confirm(self, number: int) -> None:
-        """All whose word it takes have answered that round or a later one."""
+        """Record that a quorum has acknowledged round `number`, and complete the reads that it covers."""
         if number > self.confirmed:
             self.confirmed, self.confirmed_ns = number, self.sent_ns(number)
             if 0 < self.read_round <= number:
                 self.answer_reads()
 
     def unconfirmed(self, now_ns: int, patience_ns: int) -> bool:
-        """On the heartbeat grid: whether no round of that long was confirmed (6.2)."""
+        """Return True if no round sent within `timeout_ns` was confirmed (6.2). Call on each heartbeat."""
         if now_ns - self.ticked_ns > patience_ns // 2:
-            # This process itself stood still: answers may be waiting to be read.
+            # This process was paused, and acknowledgements may be waiting in its sockets.
             self.counted_ns = max(self.counted_ns, now_ns - patience_ns // 2)
         self.ticked_ns = now_ns
         if now_ns >= self.counted_ns + patience_ns:
@@ -122,7 +123,7 @@ class HeartbeatRounds:
     # -- commits
 
     def tell_commit(self, peers: tuple[Progress, ...] | list[Progress], number: int = 0, *more: Any) -> None:
-        """The commit index, and the number of a round where one begins: one object for all."""
+        """Send `peers` a heartbeat with the commit index. A nonzero round `number` requests a reply."""
         commit = self.log.commit
         message = self.heartbeat(self.followers.term, commit, number, *more)
         for peer in peers:
@@ -130,8 +131,10 @@ class HeartbeatRounds:
             peer.commit_sent = commit
 
     def announce_commit(self, now_ns: int, eager: bool) -> None:
-        """Followers answer their own clients when they have applied: tell them promptly, all where it is
-        eager, else those whose clients wait; the others when it is due."""
+        """Notify followers of a new commit index, which they need to answer their own clients.
+
+        Unless `eager` is set, followers without waiting clients are notified after up to `notify_ns`.
+        """
         commit, peers = self.log.commit, self.followers.peers
         behind = [peer for peer in peers if peer.commit_sent < commit and peer.state is REPLICATE]
         told = behind
@@ -147,7 +150,7 @@ class HeartbeatRounds:
     # -- reads
 
     def read(self, request: RequestId, at_once: bool) -> None:
-        """A client of this node reads: at once, or the next round tells."""
+        """Answer a local read at the commit index if `at_once` is set, or queue it for the next round."""
         self.used = True
         if at_once:
             self.disk.effects.reply.append(Reply(request, ReadAt(self.log.commit)))
@@ -156,7 +159,7 @@ class HeartbeatRounds:
             self.followers.pending = True
 
     def ask(self, node: NodeId, message: ReadIndex, at_once: bool) -> None:
-        """A follower asks on behalf of its clients."""
+        """Answer a follower's ReadIndex if `at_once` is set, or queue it for the next round."""
         self.used = True
         if at_once:
             self.disk.send(node, self.reply(self.followers.term, message.number, self.log.commit))
@@ -166,19 +169,18 @@ class HeartbeatRounds:
 
     @property
     def wanted(self) -> bool:
-        """Whether reads wait for a round, and none is out: one serves them all, and those that come
-        meanwhile wait for the next."""
+        """Whether reads are waiting and no read round is in flight."""
         return not self.read_round and bool(self.waiting or self.peers_waiting)
 
     def begin_reads(self) -> None:
-        """The next round confirms the reads that wait now."""
+        """Assign all waiting reads to the next round, with the current commit index as their read index."""
         self.read_index = self.log.commit
         self.reads, self.waiting = self.waiting, []
         self.peer_reads, self.peers_waiting = self.peers_waiting, {}
         self.read_round = self.round + 1
 
     def answer_reads(self) -> None:
-        """The round is confirmed: this replica led when the reads were asked for."""
+        """Answer the reads whose round was confirmed."""
         outcome = ReadAt(self.read_index)
         for request in self.reads:
             self.disk.effects.reply.append(Reply(request, outcome))
@@ -188,7 +190,7 @@ class HeartbeatRounds:
         self.followers.pending = True
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant of the round numbers, or return ""."""
         if not self.confirmed <= self.round or self.read_round > self.round:
             return f"round {self.round}, confirmed {self.confirmed}, reads in {self.read_round}"
         return ""

@@ -1,8 +1,7 @@
-"""The replicated log in memory: a list with an offset.
+"""The in-memory replicated log: a list with an index offset.
 
-Entries at or below `base` were compacted; of them only the last one's term is kept. A term numbers those
-who write entries, one after another, and never falls along a log: Raft's term, a chain's epoch, the reign
-of a primary.
+Entries at or below `base` have been compacted, and only the term of the last one is kept. "Term" covers
+Raft's terms, chain epochs and the terms of primaries. Terms never decrease along a log.
 """
 
 from __future__ import annotations
@@ -15,19 +14,18 @@ from comity.replica.logged.messages import Entry
 _term_of = attrgetter("term")
 
 ENTRY_OVERHEAD_BYTES = 64
-"""What an entry costs besides its payload, for the bounds that count bytes."""
+"""The per-entry overhead that byte limits add to the payload size."""
 
 
 def size_of(entry: Entry) -> int:
-    """The bytes an entry counts for."""
+    """Return the size of an entry as counted by byte limits."""
     return len(entry.payload) + ENTRY_OVERHEAD_BYTES
 
 
 class Log:
-    """Entries base + 1 .. last.
+    """The entries with indexes in (base, last].
 
-    last, last_term: of the last entry, or of the base where there is none. size_bytes: of all
-    entries held.
+    In an empty log, `last` and `last_term` equal `base` and `base_term`.
     """
 
     __slots__ = ("base", "base_term", "entries", "last", "last_term", "size_bytes")
@@ -36,7 +34,7 @@ class Log:
         self.reset(base, base_term)
 
     def reset(self, base: int, base_term: int) -> None:
-        """Hold nothing, and stand right after (base, base_term)."""
+        """Discard all entries and restart the log after (base, base_term)."""
         self.base = base
         self.base_term = base_term
         self.entries: list[Entry] = []
@@ -45,7 +43,7 @@ class Log:
         self.size_bytes = 0
 
     def append(self, entry: Entry) -> int:
-        """Add an entry; its index."""
+        """Append an entry and return its index."""
         self.entries.append(entry)
         self.last += 1
         self.last_term = entry.term
@@ -53,13 +51,13 @@ class Log:
         return self.last
 
     def entry(self, index: int) -> Entry:
-        """The entry at an index in (base, last]; `IndexError` elsewhere."""
+        """Return the entry at `index`. Raises `IndexError` outside (base, last]."""
         if not self.base < index <= self.last:
             raise IndexError(f"no entry at {index}: the log holds ({self.base}, {self.last}]")
         return self.entries[index - self.base - 1]
 
     def term(self, index: int) -> int:
-        """The term of the entry at an index in [base, last]; -1 where it is not known."""
+        """Return the term of the entry at `index`, or -1 outside [base, last]."""
         if index == self.last:
             return self.last_term
         if self.base < index < self.last:
@@ -67,12 +65,14 @@ class Log:
         return self.base_term if index == self.base else -1
 
     def after(self, index: int) -> list[Entry]:
-        """The entries held after `index`."""
+        """Return the uncompacted entries after `index`."""
         return self.entries[max(0, index - self.base) :]
 
     def slice(self, first: int, last: int, max_bytes: int) -> tuple[list[Entry], int]:
-        """Entries from `first` to `last`, at least one if there is any, up to about `max_bytes`, and their
-        bytes."""
+        """Return entries from `first` to `last`, up to `max_bytes`, and their total size.
+
+        The first entry is included even if it exceeds the limit.
+        """
         entries = self.entries
         base = self.base
         start = end = first - base - 1
@@ -107,10 +107,9 @@ class Log:
         self.base = index
 
     def compactable(self, index: int, held: int, keep_bytes: int, most_bytes: int) -> int:
-        """Up to where the log may be dropped when the state is durable up to `index`.
+        """Return the highest index, at most `index`, up to which the log may be compacted.
 
-        keep_bytes: so much stays, for replicas a little behind. held: who lacks something lacks what comes
-        after it, and that stays up to most_bytes.
+        At least `keep_bytes` stay. Entries after index `held` stay while the log is within `most_bytes`.
         """
         floor = self.base
         size_bytes = self.size_bytes
@@ -123,10 +122,9 @@ class Log:
         return floor
 
     def last_at_or_below(self, index: int, term: int) -> int:
-        """The largest index, at most `index`, whose term is at most `term`; never below base.
+        """Return the largest index up to `index` whose term is at most `term`, but at least `base`.
 
-        Terms never fall along a log, so of two logs that differ, nothing after that index can be
-        shared by an owner whose entry at `index` has `term`.
+        Terms never decrease, so no later entry can match a log whose entry at `index` has `term`.
         """
         held = min(index, self.last) - self.base
         if held <= 0:
@@ -134,7 +132,7 @@ class Log:
         return self.base + bisect_right(self.entries, term, hi=held, key=_term_of)
 
     def flaw(self) -> str:
-        """What contradicts itself at first sight; empty where nothing does."""
+        """Describe a violated invariant that needs no scan of the entries, or return ""."""
         if self.base + len(self.entries) != self.last:
             return f"the log holds {len(self.entries)} entries in ({self.base}, {self.last}]"
         if self.last_term != (self.entries[-1].term if self.entries else self.base_term):
@@ -146,7 +144,7 @@ class Log:
         return ""
 
     def flaw_within(self) -> str:
-        """The same, entry by entry."""
+        """Scan the entries and describe a violated invariant, or return ""."""
         before = self.base_term
         for index, entry in enumerate(self.entries, self.base + 1):
             if not 0 < entry.term <= self.last_term or entry.term < before:

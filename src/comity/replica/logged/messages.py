@@ -1,9 +1,8 @@
-"""What the replicas of a log say to each other, whoever writes it and whoever decides.
+"""Base classes of the messages of log-based protocols.
 
-A protocol makes its own kinds of message from these, each with its tag. Every message begins with the term
-under which it is said: Raft's term, a chain's epoch, the reign of a primary. Several followers may be sent
-the very same object, so no message says anything of its receiver. The envelope names the group and the
-sender.
+Each protocol subclasses these with its own tags. Every message starts with the sender's term (or epoch). No
+message names its receiver, so one object can be sent to several followers. The transport envelope carries the
+group and the sender.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from comity.replica.effects import EntryKind, SnapshotChunk
 from comity.replica.members import decode_members
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-"""A term, an index, a node or a number. How far a peer's word moves a term: see `reach`."""
+"""A non-negative 63-bit integer. `comity.replica.term_bound` further limits the terms that are accepted."""
 
 COMMAND = int(EntryKind.COMMAND)
 NOOP = int(EntryKind.NOOP)
@@ -27,21 +26,23 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One entry of a log; its index is its position."""
 
     term: Natural
-    """The term in which it was first written. Terms never fall along a log."""
+    """The term in which the entry was created. Terms never decrease along a log."""
     kind: Annotated[int, msgspec.Meta(ge=0, le=2)]
     """An `EntryKind`."""
     payload: bytes
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Something said under a term."""
+    """The base class of log protocol messages, which all carry a term."""
 
     term: Natural
 
 
 class Append(Message, frozen=True):
-    """`entries` follow the entry (previous_index, previous_term). `commit` is the sender's commit index,
-    whether or not the receiver has that entry yet."""
+    """A request to append `entries` after the entry (previous_index, previous_term).
+
+    `commit` is the sender's commit index, which may be beyond the receiver's log.
+    """
 
     previous_index: Natural
     previous_term: Natural
@@ -50,10 +51,10 @@ class Append(Message, frozen=True):
 
 
 class AppendReply(Message, frozen=True):
-    """The log is durable and equal to the leader's up to `match`.
+    """An acknowledgement that the log is durable and matches the leader's up to `match`.
 
-    Where `rejected` is not 0, the Append after that index did not fit. Then (hint_index, hint_term) is the
-    replier's last entry at or before it that could be the leader's too.
+    A nonzero `rejected` is the previous_index of an Append that failed the consistency check. (hint_index,
+    hint_term) is then the last entry at or before it that could match the leader's log.
     """
 
     match: Natural
@@ -63,23 +64,23 @@ class AppendReply(Message, frozen=True):
 
 
 class Heartbeat(Message, frozen=True):
-    """The leader lives, and its commit index is `commit`."""
+    """A leader's heartbeat, carrying its commit index."""
 
     commit: Natural
     round: Natural
-    """The answer names it; 0 where no answer is wanted."""
+    """The round number to echo in the reply, or 0 if no reply is wanted."""
 
 
 class HeartbeatReply(Message, frozen=True):
-    """I took part in `round`, and know of no later leader."""
+    """A follower's acknowledgement of a heartbeat round."""
 
     round: Natural
     received: Natural
-    """My log is known to equal the leader's up to here, though maybe not durable yet."""
+    """The index up to which the follower's log is known to match the leader's, durable or not."""
 
 
 class InstallSnapshot(Message, frozen=True):
-    """One chunk of a snapshot that stands at (index, last_term)."""
+    """One chunk of the snapshot at (index, last_term)."""
 
     index: Natural
     last_term: Natural
@@ -89,14 +90,13 @@ class InstallSnapshot(Message, frozen=True):
     data: bytes
 
     def chunk(self) -> SnapshotChunk:
-        """The chunk it carries."""
         return SnapshotChunk(
             self.index, self.last_term, self.members, self.cursor, self.next_cursor, self.data
         )
 
 
 class SnapshotReply(Message, frozen=True):
-    """Of the snapshot at `index` I have what lies before `cursor`; b"" for nothing of it."""
+    """A request for the chunk at `cursor` of the snapshot at `index`. An empty cursor means the start."""
 
     index: Natural
     cursor: bytes
@@ -106,11 +106,11 @@ class ReadIndex(Message, frozen=True):
     """A replica asks for an index that makes a batch of reads linearizable."""
 
     number: Natural
-    """It names the batch. No earlier life of the sender used it."""
+    """The ID of the batch, unique across restarts of the sender."""
 
 
 class ReadIndexReply(Message, frozen=True):
-    """The answer: `index` for the batch `number`, or nothing where it is refused."""
+    """The read index for batch `number`, or a rejection if `refused` is set."""
 
     number: Natural
     index: Natural
@@ -118,8 +118,7 @@ class ReadIndexReply(Message, frozen=True):
 
 
 def flaw_of(message: Append, kinds: int = NOOP) -> str:
-    """Why no leader can have sent this; empty where one can. kinds: the highest `EntryKind` of the
-    protocol."""
+    """Return why an Append is malformed, or "" if it is valid. `kinds` is the highest `EntryKind` allowed."""
     term = message.previous_term
     if term > message.term or (message.previous_index == 0) != (term == 0):
         return "impossible previous entry"
@@ -138,7 +137,7 @@ def flaw_of(message: Append, kinds: int = NOOP) -> str:
 
 
 def flaw_of_snapshot(message: InstallSnapshot) -> str:
-    """Why no leader can have sent this; empty where one can."""
+    """Return why an InstallSnapshot is malformed, or "" if it is valid."""
     if not 0 < message.last_term <= message.term or message.index == 0:
         return "impossible snapshot"
     try:

@@ -1,4 +1,4 @@
-"""What a keyspace may choose about any log."""
+"""Per-keyspace options shared by the log-based protocols."""
 
 from __future__ import annotations
 
@@ -10,32 +10,32 @@ MIB = 1024 * KIB
 
 
 class LogOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Options of one group, the same on every member. Durations are nanoseconds.
+    """The log options of a group, identical on all its members. Durations are in nanoseconds.
 
-    Raises `ValueError` with the option's name where a value or a combination makes no sense.
+    Invalid values raise a `ValueError` that names the option.
     """
 
     heartbeat_ns: int = 100 * MILLISECOND_NS
-    """Between two heartbeats when nothing happens, and the grid they are aligned to."""
+    """The heartbeat interval. Heartbeats are aligned to multiples of it."""
     max_append_bytes: int = 512 * KIB
-    """Entries in one Append, unless a single entry is larger."""
+    """The maximum size of the entries in one Append, unless a single entry is larger."""
     max_inflight_bytes: int = 8 * MIB
-    """Appends that were sent to one follower and are not acknowledged; no more are sent then."""
+    """The limit on unacknowledged Append bytes per follower."""
     max_inflight_messages: int = 64
-    """The same, counted in messages."""
+    """The limit on unacknowledged Append messages per follower."""
     max_uncommitted_bytes: int = 64 * MIB
-    """Beyond it proposals are refused as overloaded."""
+    """The limit on uncommitted bytes, above which proposals are rejected as overloaded."""
     keep_log_bytes: int = 1 * MIB
-    """Entries kept after compaction for replicas a little behind."""
+    """The size of the log tail that compaction keeps for slightly lagging replicas."""
     max_log_bytes: int = 64 * MIB
-    """Entries kept at most for replicas that were heard of lately and need them."""
+    """The maximum log size that compaction keeps for live followers that still need the entries."""
     retry_ns: int = 200 * MILLISECOND_NS
-    """An unacknowledged Append or read request is taken for lost after this."""
+    """The retransmission timeout of an Append or ReadIndex."""
     snapshot_retry_ns: int = 500 * MILLISECOND_NS
-    """The same for a chunk of a snapshot. It doubles up to eight times that."""
+    """The retransmission timeout of a snapshot chunk. It backs off to eight times this value."""
 
     def check(self, protocol: str, may_be_zero: frozenset[str] = frozenset()) -> None:
-        """Refuse what no log can work with. may_be_zero: the numbers that may."""
+        """Validate the shared options. Integers must be positive, except those named in `may_be_zero`."""
         for name in self.__struct_fields__:
             value, least = getattr(self, name), 0 if name in may_be_zero else 1
             if type(value) is int and value < least:
@@ -44,7 +44,7 @@ class LogOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         self.at_least(protocol, "max_log_bytes", "keep_log_bytes")
 
     def at_least(self, protocol: str, larger: str, smaller: str, factor: int = 1) -> None:
-        """Refuse a value that is less than so many times another."""
+        """Raise `ValueError` unless option `larger` is at least `factor` times option `smaller`."""
         large, small = getattr(self, larger), getattr(self, smaller)
         if large < small * factor:
             times = f"{factor} times " if factor > 1 else ""

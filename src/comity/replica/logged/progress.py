@@ -1,9 +1,9 @@
-"""What the owner of a log knows of a replica that follows it: how far it matches, what is on its way to it.
+"""The leader's record of a follower's replication progress.
 
-The states are those of etcd's raft library, after 10.2.1 of Ongaro's thesis (pipelining): PROBE sends one
-Append at a time until the logs are known to match; REPLICATE sends ahead of the replies, bounded in bytes and
-messages (what is not acknowledged is the Sent list of van Renesse & Schneider 2004, section 3); SNAPSHOT
-sends chunks, because the entries are gone or the replica's history is another.
+The states are those of etcd's raft library (pipelining, Ongaro's thesis 10.2.1). PROBE sends one Append at a
+time until the logs are known to match. REPLICATE pipelines Appends within byte and message limits; the
+unacknowledged ones are the Sent list of van Renesse & Schneider 2004, section 3. SNAPSHOT sends chunks,
+because the entries were compacted or the follower has diverged.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from comity.replica.logged.snapshots import Transfer
 
 
 class ProgressState(enum.IntEnum):
-    """How a replica is being sent the log."""
+    """The mode in which the log is sent to a follower."""
 
     PROBE = 0
     REPLICATE = 1
@@ -30,12 +30,11 @@ SNAPSHOT = ProgressState.SNAPSHOT
 
 
 PATIENCE_NS_PER_MIB = 60_000_000
-"""For each MiB on its way an answer may take that much longer. To send it again before it can have arrived
-would only make it later."""
+"""The extra retransmission timeout per MiB in flight. Resending too early only adds delay."""
 
 
 class Progress:
-    """One follower; a leader may keep one of itself."""
+    """The replication progress of one follower, or of the leader itself."""
 
     __slots__ = (
         "awaited_ns",
@@ -60,33 +59,33 @@ class Progress:
     def __init__(self, node: NodeId, next_index: int, now_ns: int) -> None:
         self.node = node
         self.match = 0
-        """Its log is durable and equal to this one up to here."""
+        """The index up to which the follower's log is durable and matches ours. Invariant: match < next."""
         self.next = next_index
-        """The next entry to send."""
+        """The index of the next entry to send."""
         self.state = PROBE
         self.heard_ns = now_ns
-        """When it last said anything."""
+        """The time of the follower's last message."""
         self.received = 0
-        """What it last said it holds, durable or not."""
+        """The index that the follower last reported as received, durable or not."""
         self.retracted = False
-        """Whether it once lacked what it had acknowledged."""
+        """Whether the follower has ever lost entries that it had acknowledged."""
         self.sent_ns = now_ns
-        """When an Append was sent last."""
+        """The time at which the last Append was sent."""
         self.inflight: deque[tuple[int, int]] = deque()
         """(last index, bytes) of each Append sent in REPLICATE and not acknowledged."""
         self.inflight_bytes = 0
         self.paused = False
-        """In PROBE, whether an Append is out."""
+        """Whether a probe is in flight. Only set in PROBE."""
         self.probe_bytes = 0
-        """Its size."""
+        """The size of the probe in flight."""
         self.pace = CatchUpWindow()
         self.transfer: Transfer | None = None
         self.round = 0
-        """The last round of heartbeats that it answered."""
+        """The latest heartbeat round that the follower acknowledged."""
         self.commit_sent = 0
-        """The highest commit index sent to it."""
+        """The highest commit index sent to the follower."""
         self.awaited_ns = 0
-        """Until when it is told of commits at once, because its clients wait for them."""
+        """The time until which the follower gets commit notices at once, because its clients are waiting."""
 
     def _enter(self, state: ProgressState) -> None:
         self.state = state
@@ -96,22 +95,22 @@ class Progress:
         self.transfer = None
 
     def become_probe(self, next_index: int) -> None:
-        """Find out where the logs match, starting with the entry before `next_index`."""
+        """Enter PROBE, and test for a match at the entry before `next_index`."""
         self._enter(PROBE)
         self.next = max(next_index, self.match + 1)
 
     def become_replicate(self) -> None:
-        """The logs match up to `match`: send ahead."""
+        """Enter REPLICATE, and pipeline the entries after `match`."""
         self._enter(REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, retry_ns: int) -> None:
-        """What it needs is not in the log."""
+        """Enter SNAPSHOT with a new transfer."""
         self._enter(SNAPSHOT)
         self.transfer = Transfer(retry_ns)
 
     def sent(self, last_index: int, size_bytes: int, now_ns: int) -> None:
-        """An Append ending at `last_index` is on its way."""
+        """Record that an Append ending at `last_index` was sent."""
         self.sent_ns = now_ns
         if self.state is REPLICATE:
             self.next = last_index + 1
@@ -122,7 +121,7 @@ class Progress:
             self.probe_bytes = size_bytes
 
     def acknowledged(self, index: int) -> bool:
-        """It holds everything up to `index`; whether that is news."""
+        """Record an acknowledgement up to `index`. Return True if `match` advanced."""
         inflight = self.inflight
         while inflight and inflight[0][0] <= index:
             self.inflight_bytes -= inflight.popleft()[1]
@@ -134,26 +133,25 @@ class Progress:
         return True
 
     def retract(self, index: int) -> None:
-        """It lacks what follows `index`, though it has acknowledged more. Held to that, it would never
-        be sent those entries again."""
+        """Lower `match` to `index` for a follower that lost acknowledged entries, so that they are resent."""
         self.match = min(self.match, index)
         self.retracted = True
 
     def overdue(self, now_ns: int, retry_ns: int) -> bool:
-        """Whether what was sent must be taken for lost. retry_ns: in what time a small Append is answered."""
+        """Return True if the Appends in flight have timed out. `retry_ns` is the timeout of a small one."""
         size_bytes = self.probe_bytes if self.paused else self.inflight_bytes
         wait_ns = retry_ns + (size_bytes >> 20) * PATIENCE_NS_PER_MIB
         return (self.paused or bool(self.inflight)) and now_ns - self.sent_ns >= wait_ns
 
     @property
     def needs(self) -> int:
-        """Entries after this index must be kept for it."""
+        """The index after which entries must be retained for this follower."""
         if self.transfer is not None and self.transfer.index > self.match:
             return self.transfer.index
         return self.match
 
     def flaw(self, last: int) -> str:
-        """What contradicts itself, where the log ends at `last`; empty where nothing does."""
+        """Describe a violated invariant, or return "". `last` is the leader's last log index."""
         if not self.match < self.next <= last + 1:
             return f"match {self.match} < next {self.next} <= last {last} + 1"
         if (self.state is SNAPSHOT) != (self.transfer is not None) or (

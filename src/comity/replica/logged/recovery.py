@@ -1,8 +1,7 @@
-"""A log as its owner's journal brings it back.
+"""Recovery of a log from its WAL records.
 
-The rules of reading back are those of the log itself: a later entry at an index replaces that entry and all
-after it; a base (compaction, or a snapshot taken over) drops what is at or below it, and everything where
-the log does not hold exactly that entry.
+An entry record replaces the entry at its index and all later ones. A base record (from compaction or a
+snapshot) drops the entries up to its index, or all entries if the log does not contain that exact entry.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from comity.replica.logged.messages import Entry, Natural
 
 
 class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """An entry of the log; its index is the record's."""
+    """The WAL record of a log entry. The index is stored in the enclosing `Record`."""
 
     term: Natural
     kind: Natural
@@ -28,7 +27,7 @@ class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class Base(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """The log starts after `index`, whose entry has `term`."""
+    """The WAL record of a compaction point: the log starts after the entry (index, term)."""
 
     index: Natural
     term: Natural
@@ -38,38 +37,39 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def entry_record(index: int, entry: Entry) -> Record:
-    """The record of an entry."""
+    """Return the WAL record of a log entry."""
     return Record(index, _encode(Appended(entry.term, entry.kind, entry.payload)))
 
 
 def entry_records(log: Log, most_bytes: int) -> list[Record]:
-    """The records of all entries of a log that has no more bytes than that; else none."""
+    """Return the WAL records of all entries in `log`, or none if it exceeds `most_bytes`."""
     if log.size_bytes > most_bytes:
         return []
     return [entry_record(index, entry) for index, entry in enumerate(log.entries, log.base + 1)]
 
 
 def base_record(index: int, term: int) -> Record:
-    """The record of a compaction point."""
+    """Return the WAL record of a compaction point."""
     return Record(0, _encode(Base(index, term)))
 
 
 class LogRecovery:
-    """The log as its records build it."""
+    """Rebuilds a log by replaying WAL records."""
 
     def __init__(self) -> None:
         self.log = Log()
         self.known = True
-        """Whether the base's term is known."""
+        """Whether the term of the log's base is known."""
         self.recorded = (0, 0)
-        """The highest base among the records. Where the log's own is another, that must be written before
-        anything else is."""
+        """The highest (index, term) among the base records. If the recovered log has a different base, that
+        must be written before any other record.
+        """
 
     def read(self, recovered: Recovered, decode: Callable[[bytes], Any], protocol: str) -> Iterator[Any]:
-        """Go through the records; yields those that are not the log's own.
+        """Replay the log's records and yield the others, then reconcile the log with the state machine.
 
-        At the end the log is fitted to the durable state machine. Raises `UnusableRecord` for bytes that are
-        no record, and where entries between the state machine and the log are missing.
+        Raises `UnusableRecord` if a record is malformed, or if entries are missing between the state machine
+        and the log.
         """
         for position, record in enumerate(recovered.records):
             try:
@@ -86,13 +86,13 @@ class LogRecovery:
         self.fit(recovered.applied, recovered.applied_term)
 
     def entry(self, index: int, entry: Entry) -> None:
-        """An entry's record comes next."""
+        """Replay an entry record."""
         log = self.log
         if index <= log.base and self.known:
-            return  # a base that was written first covers it
+            return  # An earlier base record covers this entry.
         if index > log.last + 1 or index <= log.base:
-            # What lies between was compacted and its segments removed; a base or the state
-            # machine must cover it, which `fit` sees to.
+            # The entries in between were compacted and their segments deleted. `fit` verifies that a base
+            # record or the state machine covers the gap.
             log.reset(index - 1, 0)
             self.known = False
         elif index <= log.last:
@@ -100,7 +100,7 @@ class LogRecovery:
         log.append(entry)
 
     def base(self, index: int, term: int) -> None:
-        """A base's record comes next."""
+        """Replay a base record."""
         self.recorded = max(self.recorded, (index, term))
         self._rebase(index, term)
 
@@ -119,10 +119,10 @@ class LogRecovery:
         self.known = True
 
     def fit(self, applied: int, applied_term: int) -> None:
-        """Fit the log to the durable state machine.
+        """Reconcile the log with the position of the durable state machine.
 
-        The state machine may be ahead of the log: a snapshot was taken over and the crash came before its
-        record, or it was flushed before the journal was. Its position is committed, so the log then starts
+        The state machine may be ahead, if the crash came between installing a snapshot and writing its
+        record, or if it was flushed before the WAL. Its position is committed, so the log then restarts
         there.
         """
         log = self.log

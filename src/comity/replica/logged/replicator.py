@@ -1,4 +1,4 @@
-"""Replication: the replicas that are sent a log, how far each has followed it, and what is sent again."""
+"""The sending side of log replication: pipelining, retransmission and snapshot transfer."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from comity.replica.logged.options import LogOptions
 from comity.replica.logged.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 
 AWAITED_NS = 1_000_000_000
-"""How long a follower that forwards requests is told of commits at once, after the last."""
+"""How long a follower gets immediate commit notices after it last forwarded a request."""
 
 Built = tuple[Append, int, int]
 """An Append, the index of its last entry, and the bytes of its entries."""
 
 
 class Replicator:
-    """The replicas that this one sends its log to, each with its `Progress`.
+    """Sends the log to followers and tracks the `Progress` of each.
 
-    Nothing is sent while a turn's stimuli come in. At its end `replicate` sends each what it lacks.
+    New entries are batched: `replicate` sends them at the end of a turn.
     """
 
     def __init__(
@@ -39,34 +39,35 @@ class Replicator:
         self.options = options
         self.append, self.install = append, install
         self.silent_ns = silent_ns
-        """A follower that was not heard of for so long is sent nothing again, and no log is kept for it."""
+        """The silence after which a follower gets no retransmissions and no longer holds back compaction."""
         self.members = b""
-        """The membership that goes with a snapshot whose own never changed."""
+        """The encoded bootstrap membership, sent with snapshots that record no membership."""
         self.term = 0
-        """The term under which the log is sent."""
+        """The term put on outgoing messages."""
         self.progress: dict[NodeId, Progress] = {}
         self.peers: tuple[Progress, ...] = ()
-        """The same without this replica itself."""
+        """The values of `progress`, without this replica's own."""
         self.pending = False
         """Whether the end of this turn may have something to send."""
 
     def gather(self, now_ns: int, nodes: Iterable[NodeId], next_index: int) -> None:
-        """Send the log to these nodes from now on; to new ones from `next_index`, where theirs is not
-        known."""
+        """Set the nodes to replicate to. New ones are probed starting at `next_index`."""
         known = self.progress
         self.progress = {node: known.get(node) or Progress(node, next_index, now_ns) for node in nodes}
         self.peers = tuple(peer for node, peer in self.progress.items() if node != self.node)
         self.pending = True
 
     def part(self) -> None:
-        """Send the log to nobody."""
+        """Stop replicating and forget all followers."""
         self.progress, self.peers, self.pending = {}, (), False
 
     # -- entries
 
     def replicate(self, now_ns: int, last: int) -> None:
-        """Send each follower what it lacks up to `last`: the same object to all that stand at the same
-        entry."""
+        """Send each follower the entries up to `last` that flow control allows.
+
+        Followers at the same index share one message object, which is encoded only once.
+        """
         options = self.options
         built: dict[int, Built] = {}
         for peer in self.peers:
@@ -74,6 +75,7 @@ class Replicator:
                 if not peer.paused and peer.next <= last + 1:
                     self.send_append(now_ns, peer, last, built)
             else:
+                # A follower that lacks committed entries is catching up, and gets one Append at a time.
                 while (
                     peer.next <= last
                     and peer.state is REPLICATE
@@ -84,7 +86,7 @@ class Replicator:
                     self.send_append(now_ns, peer, last, built)
 
     def send_append(self, now_ns: int, peer: Progress, last: int, built: dict[int, Built]) -> None:
-        """Send one Append, or begin a snapshot where the log no longer holds what comes next."""
+        """Send one Append, or start a snapshot if the next entry has been compacted."""
         first, log = peer.next, self.log
         ready = built.get(first)
         if ready is None:
@@ -103,7 +105,7 @@ class Replicator:
         peer.commit_sent = log.commit
 
     def acknowledged(self, now_ns: int, peer: Progress, match: int) -> bool:
-        """The follower's log is durable and the same up to `match`; whether that is news."""
+        """Handle a follower's acknowledgement up to `match`. Return True if its match index advanced."""
         news = peer.acknowledged(match)
         if peer.state is not REPLICATE:
             self.leave_probe(now_ns, peer)
@@ -114,7 +116,7 @@ class Replicator:
         return news
 
     def leave_probe(self, now_ns: int, peer: Progress) -> None:
-        """Send ahead, if the logs are known to match now, or the snapshot has arrived."""
+        """Switch to pipelining if the probe found a match or the snapshot was installed."""
         transfer = peer.transfer
         if peer.match >= self.log.base if transfer is not None else peer.match + 1 >= peer.next:
             peer.become_replicate()
@@ -123,19 +125,20 @@ class Replicator:
             self.begin_snapshot(now_ns, peer)  # The log was compacted past it meanwhile.
 
     def back_track(self, peer: Progress, rejected: int, hint: int, hint_term: int) -> None:
-        """The logs differ at the rejected entry. Go back to the last entry that both may hold: the hint,
-        or where this log's term there is later, to before that term (Raft 5.3)."""
+        """Handle a rejected Append by probing at the last entry that both logs may share (Raft 5.3)."""
+        # Ignore stale rejections, which refer to an Append that has been superseded.
         if peer.state is SNAPSHOT or (peer.state is REPLICATE and rejected <= peer.match):
             return
         if peer.state is PROBE and rejected != max(peer.next - 1, 1):
             return
         if hint == rejected:
-            hint -= 1  # That very entry did not fit. A hint beyond it is where the follower's log begins.
+            hint -= 1  # That entry just failed. A higher hint marks the start of the follower's log.
         self.probe_from(peer, hint, hint_term, rejected <= peer.match)
 
     def probe_from(self, peer: Progress, index: int, term: int, retracts: bool = False) -> None:
-        """The follower's log may be the same up to (index, term): find out. retracts: whether it lacks what
-        it has acknowledged."""
+        """Probe for a match at or below (index, term). `retracts` means that acknowledged entries
+        were lost.
+        """
         if index > self.log.base:
             index = self.log.last_at_or_below(index, term)
         if retracts:
@@ -144,8 +147,7 @@ class Replicator:
         self.pending = True
 
     def retransmit(self, now_ns: int, last: int) -> None:
-        """On the heartbeat grid: send again what was not answered in time, to those that say anything at
-        all."""
+        """Resend timed-out Appends and snapshot chunks to live followers. Call on each heartbeat."""
         options = self.options
         for peer in self.peers:
             if now_ns - peer.heard_ns >= self.silent_ns:
@@ -159,26 +161,26 @@ class Replicator:
                 self.pending = True
 
     def needed(self, now_ns: int) -> int:
-        """Followers that were heard of lately lack the entries after this one."""
+        """Return the index after which live followers still need entries."""
         silent_ns = self.silent_ns
         needs = [peer.needs for peer in self.peers if now_ns - peer.heard_ns < silent_ns]
         return min(needs, default=self.log.commit)
 
     def awaited(self, now_ns: int, node: NodeId) -> None:
-        """Clients of this follower wait: for a while it hears of each commit at once."""
+        """Send `node` immediate commit notices for a while, because its clients are waiting."""
         if (peer := self.progress.get(node)) is not None:
             peer.awaited_ns = now_ns + AWAITED_NS
 
     # -- snapshots
 
     def begin_snapshot(self, now_ns: int, peer: Progress) -> None:
-        """What the follower needs next is not in the log, or its history is another."""
+        """Start sending a snapshot to a follower that has diverged or needs compacted entries."""
         peer.become_snapshot(self.options.snapshot_retry_ns)
         self.disk.history.remember("snapshot to", now_ns, peer.node)
         self.send_chunk(now_ns, peer)
 
     def send_chunk(self, now_ns: int, peer: Progress) -> None:
-        """Send the chunk that is on its way (again), or ask the host for the next one."""
+        """Send or resend the current snapshot chunk, or ask the host to read the next one."""
         transfer = peer.transfer
         assert transfer is not None
         pressing = 2 * self.log.size_bytes > self.options.max_log_bytes
@@ -191,7 +193,9 @@ class Replicator:
             self.disk.effects.snapshot.append(request)
 
     def snapshot_chunk(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
-        """The host's answer: send it on, or start again where that snapshot is gone."""
+        """Forward a snapshot chunk that the host has read, or restart the transfer if the snapshot
+        is gone.
+        """
         peer = self.progress.get(request.peer)
         if peer is not None and (transfer := peer.transfer) is not None:
             news = transfer.read(now_ns, request, chunk, self.log.base)
@@ -199,15 +203,15 @@ class Replicator:
                 self.send_chunk(now_ns, peer)
 
     def snapshot_answered(self, now_ns: int, peer: Progress, message: SnapshotReply) -> None:
-        """The receiver says where it is: read on from there."""
+        """Continue a snapshot transfer from the cursor that the follower requests."""
         peer.heard_ns = now_ns
         if peer.transfer is not None and peer.transfer.answered(message.index, message.cursor):
             self.send_chunk(now_ns, peer)
 
-    # -- looking inside
+    # -- introspection
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant of any follower's progress, or return ""."""
         for peer in self.peers:
             if flaw := peer.flaw(self.log.last):
                 return f"follower {peer.node}: {flaw}"
@@ -216,7 +220,7 @@ class Replicator:
         return ""
 
     def status(self) -> dict[str, Any]:
-        """For people and dashboards."""
+        """Return each follower's progress as JSON-compatible values."""
         return {
             str(peer.node): {
                 "state": peer.state.name.lower(),

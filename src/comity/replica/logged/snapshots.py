@@ -1,8 +1,7 @@
-"""Snapshots, chunk by chunk, for a replica that needs what the log no longer holds: both ends of the way.
+"""Chunked snapshot transfer: the sending and the receiving side.
 
-The sender reads a chunk from its host, sends it, and goes on when the receiver says where it is: one chunk
-at a time, sent again when nothing comes back. The receiver's answer names the cursor it wants, so a transfer
-that was interrupted resumes where it stopped.
+One chunk is in flight at a time, and is resent on timeout. Each reply names the cursor that the receiver
+wants next, so an interrupted transfer resumes where it stopped.
 """
 
 from __future__ import annotations
@@ -17,19 +16,18 @@ from comity.replica.logged.messages import InstallSnapshot, SnapshotReply
 
 BACK_OFF = 8
 STAGING_CHUNKS = 64
-"""So many chunks may wait for a replica's disk; while they do, the sender is asked for no more."""
+"""The limit on received chunks that wait for the disk. At the limit, no further chunk is requested."""
 
 REFUSED_NS = 10_000_000_000
-"""How long nothing is taken after a chunk that the host could not read: it will hardly read the next ones."""
+"""How long chunks are ignored after the host rejected one, since the next would probably fail too."""
 
 
 class Transfer:
-    """A snapshot on its way to one replica.
+    """The sender's state of a snapshot transfer to one follower.
 
-    index: of the snapshot, 0 until its first chunk was read. chunk: the one not acknowledged yet.
-    cursor, reading: what is wanted of the host, and whether it was asked. held: whether to wait
-    before asking, because the host had none. sent_ns: when something was asked or sent last.
-    retry_ns: how long to wait from then on.
+    `index` is the snapshot's index, or 0 until its first chunk is read. `chunk` is the unacknowledged chunk.
+    `reading` is set while the host reads the chunk at `cursor`. `paused` delays the next read after the host
+    had no snapshot. The next retry is due `retry_ns` after `sent_ns`.
     """
 
     __slots__ = ("chunk", "cursor", "held", "index", "least_retry_ns", "reading", "retry_ns", "sent_ns")
@@ -40,7 +38,7 @@ class Transfer:
         self.begin()
 
     def begin(self) -> None:
-        """With the first chunk of the newest snapshot there is."""
+        """Restart from the first chunk of the latest snapshot."""
         self.index = 0
         self.chunk: SnapshotChunk | None = None
         self.cursor = b""
@@ -49,7 +47,7 @@ class Transfer:
         self.retry_ns = self.least_retry_ns
 
     def ask(self, now_ns: int, peer: NodeId, pressing: bool) -> SnapshotRead | None:
-        """What the host is to read now; None while one chunk is on its way."""
+        """Return the next read request for the host, or None if paused or a chunk is already under way."""
         if self.chunk is not None or self.reading or self.held:
             return None
         self.reading = True
@@ -57,8 +55,11 @@ class Transfer:
         return SnapshotRead(peer, self.index, self.cursor, pressing)
 
     def read(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None, base: int) -> bool:
-        """The host's answer: whether it is a chunk to be sent. Where that snapshot is gone, or ends before
-        the log begins, all begins anew; where there is none at all, after a while."""
+        """Handle the result of a chunk read. Return True if there is now a chunk to send.
+
+        The transfer restarts if the snapshot is gone or older than the log's `base`. If the host has no
+        usable snapshot at all, it restarts after a pause.
+        """
         if not self.reading or (request.snapshot, request.cursor) != (self.index, self.cursor):
             return False
         self.reading = False
@@ -73,7 +74,9 @@ class Transfer:
         return True
 
     def answered(self, index: int, cursor: bytes) -> bool:
-        """The receiver says what it wants: whether that is another chunk than the one that was sent."""
+        """Handle the receiver's reply. Return True if it requests a different chunk from the one in
+        flight.
+        """
         if self.chunk is None or index != self.index or cursor == self.chunk.cursor:
             return False
         self.cursor = cursor
@@ -82,7 +85,7 @@ class Transfer:
         return True
 
     def overdue(self, now_ns: int) -> bool:
-        """Whether it is time to send the chunk again, or to ask the host again."""
+        """Return True, and back off, if it is time to resend the chunk or retry the read."""
         if now_ns - self.sent_ns < self.retry_ns or self.reading:
             return False
         if self.chunk is not None:
@@ -92,13 +95,13 @@ class Transfer:
 
 
 class Arriving(msgspec.Struct):
-    """The position of a snapshot that arrives, and where its next chunk starts.
+    """The position of a partly received snapshot and the cursor of its next chunk.
 
-    Cursors are the sender's, so chunks that were sent under different terms are not mixed.
+    Cursors are specific to a sender, so chunks sent in different terms are never mixed.
     """
 
     source: int
-    """The term under which it is sent."""
+    """The sender's term."""
     index: int
     term: int
     members: bytes
@@ -106,26 +109,24 @@ class Arriving(msgspec.Struct):
 
 
 class IncomingSnapshot:
-    """The receiving end: which chunk comes next, what the host has not staged yet, what it is installing."""
+    """The receiver's state of a snapshot transfer."""
 
     def __init__(self, disk: DurabilityTracker, reply: Callable[..., SnapshotReply]) -> None:
         self.disk = disk
         self.reply = reply
         self.arriving: Arriving | None = None
         self.staging = 0
-        """Chunks handed to the host that it has not answered for."""
+        """The number of chunks handed to the host and not yet staged."""
         self.installing = 0
-        """The index of the snapshot that the state machine is being swapped to, 0 for none. Nothing is
-        applied meanwhile."""
+        """The index of the snapshot being installed, or 0. No entries are applied during installation."""
         self.pause_until_ns = -(1 << 62)
 
     def ready(self, now_ns: int) -> bool:
-        """Whether another chunk may come."""
+        """Return True if another chunk can be accepted."""
         return self.staging < STAGING_CHUNKS and now_ns >= self.pause_until_ns
 
     def stage(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
-        """Have the host stage a chunk if it is the next one, or the first of another snapshot; then tell
-        the sender which chunk is wanted."""
+        """Stage a chunk if it is the next one or starts a new snapshot, and request the next one needed."""
         if self.installing or not self.ready(now_ns):
             return
         arriving = self.arriving
@@ -144,11 +145,11 @@ class IncomingSnapshot:
             self.disk.send(sender, self.reply(message.term, message.index, arriving.cursor))
 
     def install(self, arriving: Arriving, last: SnapshotChunk) -> None:
-        """Have the host stage the last chunk and swap the state machine over."""
+        """Ask the host to stage the last chunk and replace the state machine."""
         self.disk.effects.snapshot.append(SnapshotWrite(last))
 
     def staged(self, term: int, sender: NodeId) -> None:
-        """One more is staged. Where the sender was kept waiting for that, it may go on, if it still leads."""
+        """Count a staged chunk. If backpressure had paused the current leader's transfer, resume it."""
         full = self.staging == STAGING_CHUNKS
         self.staging -= 1
         arriving = self.arriving
@@ -156,14 +157,14 @@ class IncomingSnapshot:
             self.disk.send(sender, self.reply(term, arriving.index, arriving.cursor))
 
     def refused(self, now_ns: int) -> None:
-        """The host could not read a chunk: all of the snapshot is of no use."""
+        """Discard the snapshot after the host rejected a chunk, and pause before accepting another."""
         self.staging -= 1
         self.arriving = None
         self.installing = 0
         self.pause_until_ns = now_ns + REFUSED_NS
 
     def installed(self, index: int) -> Arriving:
-        """The last chunk was staged, and the snapshot is the state now: its position."""
+        """Finish the installation of the snapshot at `index` and return its metadata."""
         arriving = self.arriving
         if arriving is None or index != self.installing:
             raise self.disk.history.broken(f"snapshot {index} installed, {self.installing} expected")

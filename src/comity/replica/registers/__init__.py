@@ -1,9 +1,7 @@
-"""What protocols of registers have in common: the parts that each of their cores owns.
+"""Building blocks shared by the protocols that replicate each key separately.
 
-A core (`RegisterCore`) has the rules of its protocol, its parts keep the books. A part never knows the core:
-it returns what the core must say, adds an effect, or changes its own state. `DurabilityTracker`
-knows which turns are
-durable, `Report` what people are told.
+A `RegisterCore` implements a protocol's rules and owns components that never refer back to it.
+`DurabilityTracker` tracks which writes are durable, and `Report` collects diagnostics.
 """
 
 from comity.replica.registers.core import Handler, RegisterCore

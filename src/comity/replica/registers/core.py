@@ -1,4 +1,4 @@
-"""What the cores of all protocols of registers have."""
+"""The base class of per-key replication cores."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from comity.replica.registers.future_view import FutureViewBuffer
 from comity.replica.registers.report import Report
 
 Handler = Callable[[int, NodeId, Any], None]
-"""(now_ns, sender, message)."""
+"""A message handler, called with (now_ns, sender, message)."""
 
 
 class RegisterCore(KeyedCore):
-    """One replica of a keyspace of registers. A protocol adds its rules, and parts of its own."""
+    """One replica in a per-key protocol, with diagnostics, durability tracking and a future-view buffer."""
 
     protocol: ClassVar[str]
-    """Its name, for people."""
+    """The protocol's name, used in log events and error messages."""
 
     def __init__(self, context: CoreContext, cells: Cells) -> None:
         super().__init__()
@@ -32,7 +32,9 @@ class RegisterCore(KeyedCore):
         self.early = FutureViewBuffer()
 
     def take(self, now_ns: int) -> Effects:
-        """Hand over the effects of this turn. The parts share the object, so they go on with it, emptied."""
+        """Return this turn's effects. Components share `self.effects`, so it is emptied instead of
+        replaced.
+        """
         effects, taken = self.effects, Effects()
         taken.send, effects.send = effects.send, taken.send
         taken.send_durable, effects.send_durable = effects.send_durable, taken.send_durable
@@ -42,22 +44,22 @@ class RegisterCore(KeyedCore):
     @property
     @abc.abstractmethod
     def deadline_ns(self) -> int:  # type: ignore[override]
-        """The least of the deadlines of the parts."""
+        """The earliest deadline among the core's timers."""
 
     def hear_early(self, now_ns: int, epoch: int) -> None:
-        """The view of that epoch is in force: look at what has come of it already."""
+        """Deliver the buffered messages of `epoch`, whose view has just been adopted."""
         for sender, message in self.early.take(epoch):
             self.receive(now_ns, sender, message)
 
     def reply(self, request: RequestId, outcome: Outcome) -> None:
-        """Tell the outcome of a request of this node."""
+        """Reply to a local request."""
         self.effects.reply.append(Reply(request, outcome))
 
     @abc.abstractmethod
     def flaw(self) -> str:
-        """What the parts contradict each other in; empty where nothing does."""
+        """Describe a violated invariant of this replica, or return ""."""
 
     def check(self) -> None:
-        """Audit every invariant that can be seen without walking the cells."""
+        """Check the invariants that need no scan of the stored keys."""
         if flaw := self.flaw():
             raise self.report.broken(flaw)

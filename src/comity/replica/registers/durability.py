@@ -1,4 +1,4 @@
-"""The books of a replica's cells: what was put in which turn, and how much of that is durable."""
+"""Tracking of which writes to a replica's `Cells` are durable."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from comity.replica.keyed import Cells
 from comity.replica.registers.report import Report
 
 CLIENT = b"k"
-"""The first byte of the cell of a client's key."""
+"""The prefix under which client keys are stored."""
 
 T = TypeVar("T")
 
 
 class DurabilityTracker:
-    """The cells of a replica. All that a turn puts into them is one write."""
+    """A wrapper of `Cells` that counts written and synced turns. All puts of a turn form one write."""
 
     __slots__ = ("cells", "dirty", "report", "synced", "written")
 
@@ -28,12 +28,12 @@ class DurabilityTracker:
         self.dirty = False
         """Whether something was put in this turn."""
         self.written = 0
-        """Turns before this one, since the start, in which something was put."""
+        """The number of completed turns with a write since the replica started."""
         self.synced = 0
-        """How many of these are durable."""
+        """The number of those writes that are durable. Never exceeds `written`."""
 
     def recovered(self, key: bytes, decode: Callable[[bytes], T], missing: T) -> T:
-        """What an earlier life has put at a key. Raises `UnusableRecord` where that cannot be read."""
+        """Decode the metadata stored at `key`, or return `missing`. Raises `UnusableRecord` if malformed."""
         cell = self.cells.get(key)
         try:
             return missing if cell is None else decode(cell)
@@ -42,21 +42,21 @@ class DurabilityTracker:
             raise UnusableRecord(f"{what} cannot be read: {error}") from None
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """Store a value, or with None remove it, as part of this turn's write."""
+        """Store `value`, or delete the key if it is None, as part of this turn's write."""
         self.cells.put(key, value)
         self.dirty = True
 
     @property
     def turn(self) -> int:
-        """The write that has to be durable for all that was put so far to be."""
+        """The value that `synced` must reach for all puts so far to be durable."""
         return self.written + 1 if self.dirty else self.written
 
     def durable(self) -> bool:
-        """Whether all that was put so far is durable."""
+        """Return True if all puts so far are durable."""
         return not self.dirty and self.synced == self.written
 
     def close_turn(self) -> bool:
-        """The turn ends. Whether it has written anything."""
+        """End the turn, and return True if it wrote anything."""
         if not self.dirty:
             return False
         self.dirty = False
@@ -64,7 +64,7 @@ class DurabilityTracker:
         return True
 
     def persisted(self, writes: int) -> None:
-        """The host says that so many writes are durable. Raises `InvariantBroken` where that cannot be."""
+        """Record that the first `writes` writes are durable. Raises `InvariantBroken` if out of range."""
         if not self.synced <= writes <= self.written:
             raise self.report.broken(f"{writes} turns durable of {self.written}, {self.synced} before")
         self.synced = writes

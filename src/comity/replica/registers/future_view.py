@@ -1,7 +1,6 @@
-"""Messages of a view that has not come to this replica yet, though it has to their sender.
+"""Buffering of messages from a view that this replica has not received yet.
 
-They wait for it, as if the network had been slower: dropped, they would come again only after a time-out, and
-every change of view would cost clients that much.
+If they were dropped, they would be resent only after a timeout, and every view change would stall clients.
 """
 
 from __future__ import annotations
@@ -12,21 +11,21 @@ from typing import Any
 from comity.replica.effects import NodeId
 
 MOST = 32
-"""A view comes to all within milliseconds. What is beyond is asked again."""
+"""The buffer's capacity. Views spread within milliseconds, and senders retry any overflow."""
 
 
 class FutureViewBuffer:
-    """The newest of them."""
+    """A bounded buffer of the most recent messages from future views."""
 
     def __init__(self) -> None:
         self._kept: deque[tuple[NodeId, Any]] = deque(maxlen=MOST)
 
     def keep(self, sender: NodeId, message: Any) -> None:
-        """It is of a later view than the one in force."""
+        """Buffer a message whose epoch is later than the current view's."""
         self._kept.append((sender, message))
 
     def take(self, epoch: int) -> list[tuple[NodeId, Any]]:
-        """Those of the view that has come into force; those before it are forgotten."""
+        """Remove and return the messages of `epoch`, and discard those of earlier epochs."""
         kept = list(self._kept)
         self._kept.clear()
         self._kept.extend(each for each in kept if each[1].epoch > epoch)

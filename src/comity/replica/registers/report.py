@@ -1,4 +1,4 @@
-"""What a replica tells people about itself."""
+"""Diagnostics of a per-key replica."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ HISTORY_EVENTS = 40
 
 
 class Report:
-    """How often something happened, which messages were dropped, and the last events."""
+    """A replica's event counters, dropped-message counters and recent events."""
 
     def __init__(self, protocol: str, context: CoreContext) -> None:
         self.protocol = protocol
         self.context = context
         self.counts: dict[str, int] = {}
-        """What happened how often."""
+        """Event counts, by name."""
         self.dropped: dict[str, int] = {}
         """Messages dropped, by reason."""
         self.events: deque[tuple[Any, ...]] = deque(maxlen=HISTORY_EVENTS)
 
     def count(self, what: str, by: int = 1) -> None:
-        """It happened once more."""
+        """Increment the counter named `what`."""
         self.counts[what] = self.counts.get(what, 0) + by
 
     def drop(self, sender: NodeId, message: Any, reason: str) -> None:
-        """Illegal input from a peer is counted and noted, never raised."""
+        """Count and log an invalid message from a peer."""
         self.dropped[reason] = self.dropped.get(reason, 0) + 1
         event = f"{self.protocol}.dropped"
         self.context.note(event, sender=sender, message_type=type(message).__name__, reason=reason)
 
     def remember(self, *event: Any) -> None:
-        """Keep an event for the report of a broken invariant."""
+        """Record an event for inclusion in invariant failures."""
         self.events.append(event)
 
     def broken(self, what: str) -> InvariantBroken:
-        """The error to raise where an invariant does not hold."""
+        """Return the exception for a violated invariant, with the recent events attached."""
         context = self.context
         events = tuple(" ".join(map(str, event)) for event in self.events)
         return InvariantBroken(f"{self.protocol} replica {context.node} of {context.group}: {what}", events)
