@@ -1,5 +1,7 @@
-"""Chain replication with apportioned queries: writes go from head to tail, any replica serves reads
-(van Renesse & Schneider, OSDI 2004; Terrace & Freedman, USENIX ATC 2009)."""
+"""Chain replication with apportioned queries (CRAQ): writes flow from head to tail, and any replica reads.
+
+See van Renesse & Schneider, OSDI 2004, and Terrace & Freedman, USENIX ATC 2009.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""One replica of a chain. Its parts keep the books; the rules of the papers are here.
-
-README.md says which rule of the papers is kept by which method.
-"""
+"""The state machine of one replica in a chain. README.md maps the rules of the papers to methods."""
 
 from __future__ import annotations
 
@@ -55,10 +52,10 @@ from comity.replica.logged import (
 
 
 class ChainCore(LoggedCore):
-    """A complete replica of a chain (van Renesse & Schneider 2004; Terrace & Freedman 2009).
+    """A chain replica (van Renesse & Schneider 2004; Terrace & Freedman 2009).
 
-    Its followers are its successors: the next node of the chain; of the tail, the nodes that join.
-    Raises `UnusableRecord` at construction where the journal cannot be used.
+    Its `followers` are its successors: the next node in the chain or, for the tail, the joining nodes. The
+    constructor raises `UnusableRecord` if the WAL cannot be recovered.
     """
 
     protocol = "chain"
@@ -79,17 +76,19 @@ class ChainCore(LoggedCore):
         )
         self.incoming = IncomingSnapshot(self.disk, SnapshotReply)
         self.commit_told = 0
-        """The highest index that others said is committed; maybe not here yet, or not durable."""
+        """The highest commit index that peers have reported. Its entries may not be matched or
+        durable here.
+        """
         self.acknowledgement_due = False
-        """Whether the predecessor is to be told how far this replica is."""
+        """Whether to send the predecessor an AppendReply at the end of this turn."""
         self.peer_reads: dict[NodeId, int] = {}
-        """As the tail: the batches of others that wait until this tail knows what is committed."""
+        """Tail only: each peer's ReadIndex batch that waits until `knows_commit` holds."""
         self.floor = 0
-        """As the tail: an earlier life of it may have told others that this much is committed."""
+        """Tail only: the highest index that this replica may have reported as committed before a restart."""
         self.reported: tuple[NodeId, ...] = ()
-        """Of the joining nodes that count, those that the control group may rely on."""
+        """The counted joining nodes that are reported as caught up. Their WAL record is durable."""
         self.to_report: dict[NodeId, int] = {}
-        """Those that count and are not reported yet: the value of `disk.written` that makes it durable."""
+        """The counted nodes not yet reported, each with the value that `disk.synced` must reach first."""
         self.handlers: dict[type, Handler] = {
             Append: self.on_append,
             AppendReply: self.on_append_reply,
@@ -100,10 +99,10 @@ class ChainCore(LoggedCore):
             SnapshotReply: self.on_snapshot_reply,
         }
 
-    # -- life
+    # -- lifecycle
 
     def start(self, now_ns: int) -> None:
-        """Write down what recovery concluded, take the place the view gives."""
+        """Persist any state that recovery had to correct, and take up this replica's role in the view."""
         log, chain = self.log, self.chain
         self.leases.fence_ns = self.leases.fence_of_start(now_ns)
         if self.recorded_base != (log.base, log.base_term):
@@ -116,7 +115,7 @@ class ChainCore(LoggedCore):
         self.view(now_ns, self.context.view)
 
     def view(self, now_ns: int, view: View) -> None:
-        """Adopt a later view; it is durable before anything is said under it."""
+        """Adopt a newer view. It becomes durable before any message is sent in its epoch."""
         if view.epoch <= self.chain.epoch:
             return
         flaw = flaw_of_view(view)
@@ -137,7 +136,7 @@ class ChainCore(LoggedCore):
         self.questions.move(now_ns)
 
     def take_up(self, now_ns: int) -> None:
-        """Begin the work of this replica's place. Of its successors nothing is known yet."""
+        """Start the role that the view assigns, and probe the successors from scratch."""
         place = self.chain.place
         if place.is_head:
             self.log.matched = self.log.last
@@ -150,7 +149,7 @@ class ChainCore(LoggedCore):
         self.acknowledgement_due = True
 
     def wake(self, now_ns: int) -> None:
-        """Carry out what is due."""
+        """Handle the heartbeat, read-retry and lease-fence timers."""
         leases = self.leases
         if now_ns >= leases.due_ns:
             leases.beat(now_ns)
@@ -165,13 +164,13 @@ class ChainCore(LoggedCore):
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
-        """The least of the deadlines in force."""
+        """The earliest deadline among the active timers."""
         leases = self.leases
         fenced = leases.fence_ns > leases.fence_seen_ns and self.chain.place.in_chain
         return min(leases.due_ns, self.questions.retry_ns, leases.fence_ns if fenced else NEVER)
 
     def take(self, now_ns: int) -> Effects:
-        """Close the batch of this turn."""
+        """Send the messages batched during this turn and return the turn's effects."""
         if self.followers.pending:
             self.end_turn(now_ns)
         taken, self.effects = self.effects, Effects()
@@ -180,12 +179,14 @@ class ChainCore(LoggedCore):
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has anything to do or to hand over."""
+        """Whether `take` has work to do or effects to return."""
         return self.followers.pending or bool(self.effects)
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """A message from a peer. Of another epoch it is refused: older ones are fenced off, and a newer
-        view is for the control group to give out."""
+        """Validate a peer's message and dispatch it to its handler.
+
+        Messages of other epochs are dropped: older ones are fenced, and only the metadata group issues views.
+        """
         handler = self.handlers.get(type(message))
         if handler is None:
             self.drop(sender, message, "not a message of a chain")
@@ -198,11 +199,11 @@ class ChainCore(LoggedCore):
             handler(now_ns, sender, message)
 
     def accepts_epoch(self, epoch: int) -> bool:
-        """The fencing token: only messages of the view in force are listened to."""
+        """Return True if `epoch`, a message's fencing token, is that of the current view."""
         return epoch == self.chain.epoch
 
     def persisted(self, now_ns: int, records: int) -> None:
-        """Records are durable: they count, and go on to the successor."""
+        """Advance the durable index, so that the new entries can be acknowledged and forwarded."""
         before = self.own_match()
         self.log.persisted(records)
         if self.own_match() > before:
@@ -212,7 +213,7 @@ class ChainCore(LoggedCore):
         self.followers.pending = True
 
     def end_turn(self, now_ns: int) -> None:
-        """Close the batch: commit, entries down, acknowledgement up, reads."""
+        """Commit, forward entries to the successors, acknowledge to the predecessor, and process reads."""
         if self.chain.place.is_tail:
             self.advance_commit(now_ns)
         if not self.leases.fenced(now_ns):
@@ -226,7 +227,7 @@ class ChainCore(LoggedCore):
     # -- the head
 
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
-        """Append to the log, unless the head is elsewhere or overburdened."""
+        """Append `payload` to the log. Reject it on any replica but the head, or under overload."""
         place = self.chain.place
         if not place.is_head:
             self.reply(request, Refused(REASON_NOT_LEADER, "not the head of the chain", place.head))
@@ -240,43 +241,51 @@ class ChainCore(LoggedCore):
             self.reply(request, Accepted(self.log.last))
 
     def open_epoch(self) -> None:
-        """The head's first entry in its epoch is a no-op: whoever holds it holds all that was committed
-        before."""
+        """Append a no-op if this is the head and the epoch has no entry yet.
+
+        Any replica that holds this entry also holds everything committed in earlier epochs.
+        """
         if self.chain.place.is_head and not self.in_step() and not self.incoming.installing:
             self.append(NOOP, b"")
 
     def append(self, kind: int, payload: bytes) -> None:
-        """Put an entry of this epoch in the log. It goes on when it is durable here: after a crash in the
-        same epoch this head must not give its index to another entry that others hold already."""
+        """Append an entry of the current epoch.
+
+        It is forwarded only once it is durable here. Otherwise a head that crashed could reuse its index
+        within the same epoch, for a different entry.
+        """
         self.log.write([Entry(self.chain.epoch, kind, payload)])
         self.log.matched = self.log.last
         self.followers.pending = True
 
-    # -- what is known
+    # -- log positions
 
     def in_step(self) -> bool:
-        """Whether this log holds an entry of the current epoch, and so everything the head held when it
-        began it: all that was committed in any epoch before."""
+        """Return True if the log has an entry of the current epoch, and thus all earlier epochs' commits."""
         return self.chain.epoch > 0 and self.log.last_term == self.chain.epoch
 
     def recovered_match(self) -> int:
-        """Entries of the current epoch were received in it, after the logs had matched; otherwise only
-        what is committed is known to be the same."""
+        """Return the index up to which the log is known to match the head's, after a restart or view change.
+
+        Entries of the current epoch were accepted only after a match. Without any, only committed ones count.
+        """
         return self.log.last if self.in_step() else self.log.commit
 
     def own_match(self) -> int:
-        """How far this replica counts itself: what is durable here and known to be the head's. That, and
-        no more, is acknowledged, passed on, committed."""
+        """Return the highest index that is durable here and known to match the head's log.
+
+        Nothing beyond it is acknowledged, forwarded or committed.
+        """
         return min(self.log.matched, self.log.durable)
 
     def passes_on(self) -> int:
-        """Only what is durable here and known to be the head's leaves for the successor."""
+        """Return the highest index that may be forwarded to a successor."""
         return self.own_match()
 
     # -- down the chain
 
     def on_append(self, now_ns: int, sender: NodeId, message: Append) -> None:
-        """Entries that everyone before this replica has durable."""
+        """Accept entries from the predecessor. They are already durable on every upstream node."""
         log, previous = self.log, message.previous_index
         if sender != self.chain.place.predecessor:
             self.drop(sender, message, "not the predecessor")
@@ -294,18 +303,20 @@ class ChainCore(LoggedCore):
             log.matched = max(log.matched, previous + len(message.entries))
             self.followers.pending = True
             if log.matched <= log.durable:
-                self.acknowledgement_due = True  # Otherwise once it is durable.
+                self.acknowledgement_due = True  # Otherwise `persisted` acknowledges them.
             self.tell_commit(message.commit)
 
     def acknowledge(self) -> None:
-        """At the end of a turn: how far this replica is, and what it knows to be committed."""
+        """Send the predecessor this replica's match and commit indexes."""
         self.acknowledgement_due = False
         if predecessor := self.chain.place.predecessor:
             reply = AppendReply(self.chain.epoch, self.own_match(), self.log.commit)
             self.disk.send(predecessor, reply)
 
     def successor(self, now_ns: int, sender: NodeId, message: Any) -> Progress | None:
-        """What is known of the sender, if it is a successor."""
+        """Return the sender's progress and record the contact, or drop the message if not from a
+        successor.
+        """
         peer = self.followers.progress.get(sender)
         if peer is None:
             self.drop(sender, message, "not a successor")
@@ -314,7 +325,7 @@ class ChainCore(LoggedCore):
         return peer
 
     def on_append_reply(self, now_ns: int, sender: NodeId, message: AppendReply) -> None:
-        """A successor holds more, or does not fit; or more is committed."""
+        """Update a successor's progress, and adopt the commit index that it reports."""
         peer = self.successor(now_ns, sender, message)
         if peer is None:
             return
@@ -330,16 +341,16 @@ class ChainCore(LoggedCore):
         if self.chain.place.is_tail and sender not in self.chain.counted and self.may_count(now_ns, peer):
             self.count(now_ns, sender)
 
-    # -- what is committed
+    # -- commitment
 
     def committable(self) -> int:
-        """What is durable at every node of the chain, and at those joining that count."""
+        """Return the highest index that is durable on the whole chain and on all counted joining nodes."""
         progress = self.followers.progress
         matches = [progress[node].match if node in progress else 0 for node in self.chain.counted]
         return min([self.own_match(), *matches])
 
     def advance_commit(self, now_ns: int) -> None:
-        """As the tail: commit, unless somebody who was left out of this view may still hold a lease."""
+        """Tail only: advance the commit index, unless a removed node may still hold a lease."""
         if self.leases.fenced(now_ns) or self.incoming.installing or not self.disk.hard_state_durable():
             return
         index = self.committable()
@@ -347,18 +358,19 @@ class ChainCore(LoggedCore):
             self.commit_to(index)
 
     def commit_to(self, index: int) -> None:
-        """Entries up to `index` will never change. Everybody up the chain is told."""
+        """Commit up to `index`, and schedule an acknowledgement that carries it up the chain."""
         self.log.commit_to(index)
         self.followers.pending = self.acknowledgement_due = True
 
     def tell_commit(self, index: int) -> None:
-        """Another replica says that this much is committed. Of what is not in the log yet it is not believed:
-        it will be said again."""
+        """Adopt a commit index reported by a peer. It is capped at the end of our log; peers will
+        repeat it.
+        """
         self.commit_told = max(self.commit_told, min(index, self.log.last))
         self.follow_commit()
 
     def follow_commit(self) -> None:
-        """Commit what is known to be committed and to be the same here, and is durable here."""
+        """Commit up to the reported commit index, as far as the log is matched and durable here."""
         index = min(self.commit_told, self.own_match())
         if index > self.log.commit and not self.incoming.installing:
             self.commit_to(index)
@@ -366,13 +378,11 @@ class ChainCore(LoggedCore):
     # -- joining at the tail
 
     def may_count(self, now_ns: int, peer: Progress) -> bool:
-        """Whether a joining node holds everything committed, and so will with what is committed from now
-        on only when it holds that too."""
+        """Return True if a joining node holds every committed entry, so that it can count for commits."""
         return not self.leases.fenced(now_ns) and self.knows_commit() and peer.match >= self.log.commit
 
     def count(self, now_ns: int, node: NodeId) -> None:
-        """From now on nothing is committed without it, also in a later life of this tail: the control
-        group may rely on it once that is durable."""
+        """Require `node` for all further commits in this epoch, and persist that decision."""
         self.chain.count((node,))
         self.chain.write_counted()
         self.to_report[node] = self.disk.written
@@ -380,7 +390,7 @@ class ChainCore(LoggedCore):
         self.history.remember("count", now_ns, node)
 
     def report(self) -> None:
-        """Who may become a full member."""
+        """Report as caught up the counted nodes whose WAL record has become durable."""
         for node, written in list(self.to_report.items()):
             if written <= self.disk.synced:
                 del self.to_report[node]
@@ -389,13 +399,13 @@ class ChainCore(LoggedCore):
 
     @property
     def caught_up(self) -> tuple[NodeId, ...]:
-        """Joining nodes that hold everything committed and count for commits from now on."""
+        """The joining nodes that hold every committed entry and are required for further commits."""
         return self.reported
 
     # -- reads, at any replica (CRAQ 2.3)
 
     def read(self, now_ns: int, request: RequestId) -> None:
-        """Ask for an index at which a local read is linearizable."""
+        """Request an index at which a local read is linearizable."""
         waiting = len(self.questions.waiting)
         if self.chain.place.role is OUT:
             self.reply(request, Refused(REASON_NO_LEADER, "this node is not an active member of the chain"))
@@ -411,28 +421,32 @@ class ChainCore(LoggedCore):
             self.followers.pending = True
 
     def in_force(self, now_ns: int) -> bool:
-        """Whether this replica knows, without asking, that it was not cut out of the chain."""
+        """Return True if this replica holds a lease, which proves that it is still in the chain."""
         return self.leases.held(now_ns)
 
     def is_clean(self) -> bool:
-        """Whether no version of any key is held here that may or may not be committed (CRAQ 2.3). Not key by
-        key: time passes with every entry, and with it any key may expire."""
+        """Return True if the log has no uncommitted (dirty) entries (CRAQ 2.3).
+
+        Unlike CRAQ this is not per key: every entry advances the store's clock, which may expire any key.
+        """
         return self.log.commit == self.log.last
 
     def knows_commit(self) -> bool:
-        """Whether this is the tail and its commit index is all that was ever committed: it covers what
-        the head held when the epoch began, and what an earlier life may have told of."""
+        """Return True if this is the tail and its commit index covers everything ever committed.
+
+        That requires a committed entry of this epoch, and all that it may have reported before a restart.
+        """
         commit = self.log.commit
         return self.chain.place.is_tail and commit >= self.floor and self.log.term(commit) == self.chain.epoch
 
     def serves_alone(self) -> bool:
-        """Whether what is committed is known here, if only the view is still in force."""
+        """Return True if this replica knows the commit index, provided that its view is still current."""
         if not self.chain.place.in_chain or self.incoming.installing:
             return False
         return (self.in_step() and self.is_clean()) or self.knows_commit()
 
     def ask(self, now_ns: int) -> None:
-        """At the end of a turn: one question for all reads that wait, unless one is out."""
+        """Send one version query for all waiting reads, unless one is already in flight."""
         questions = self.questions
         if (
             questions.waiting
@@ -443,7 +457,7 @@ class ChainCore(LoggedCore):
             self.complete_reads(now_ns)
 
     def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
-        """The sender is still in this epoch; the tail says what is committed."""
+        """Record a peer's confirmation of the epoch. The tail's reply also carries the commit index."""
         questions = self.questions
         if not questions.asked or message.number != questions.number or sender not in questions.answers:
             return
@@ -456,14 +470,14 @@ class ChainCore(LoggedCore):
         self.complete_reads(now_ns)
 
     def complete_reads(self, now_ns: int) -> None:
-        """When all have answered, the reads are too."""
+        """Answer the in-flight reads once every queried node has replied."""
         if self.questions.answered:
             alone = self.chain.place.is_tail or self.serves_alone()
             self.questions.answer(now_ns, self.log.commit if alone else self.questions.index)
             self.followers.pending = self.followers.pending or bool(self.questions.waiting)
 
     def on_read_index(self, now_ns: int, sender: NodeId, message: ReadIndex) -> None:
-        """Another replica asks on behalf of its clients."""
+        """Confirm the epoch to a peer. The tail defers its reply until it knows the commit index."""
         if self.chain.place.is_tail:
             self.peer_reads[sender] = message.number
             self.followers.pending = True
@@ -471,7 +485,7 @@ class ChainCore(LoggedCore):
             self.disk.send(sender, ReadIndexReply(self.chain.epoch, message.number, 0))
 
     def answer_peers(self) -> None:
-        """At the end of a turn, as the tail."""
+        """Tail only: answer the deferred version queries, if the commit index is known."""
         if self.peer_reads and self.knows_commit():
             for node, number in self.peer_reads.items():
                 reply = ReadIndexReply(self.chain.epoch, number, self.log.commit, self.chain.counted)
@@ -479,7 +493,7 @@ class ChainCore(LoggedCore):
             self.peer_reads.clear()
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
-        """Another is in this epoch, and promises."""
+        """Process a peer's heartbeat: its lease grant, log position and commit index."""
         if not set(message.counted) <= set(self.chain.view.joining):
             self.drop(sender, message, "counts who does not join")
             return
@@ -490,7 +504,7 @@ class ChainCore(LoggedCore):
             peer.heard_ns = now_ns
             peer.received = min(message.received, self.log.last)
             if peer.received < peer.match and peer.state is REPLICATE and not peer.inflight:
-                peer.become_probe(peer.match + 1)  # It started anew, or never had what it acknowledged.
+                peer.become_probe(peer.match + 1)  # The successor restarted or lost acknowledged entries.
                 self.followers.pending = True
         if message.commit > self.log.commit:
             self.tell_commit(message.commit)
@@ -498,7 +512,7 @@ class ChainCore(LoggedCore):
     # -- snapshots
 
     def on_install_snapshot(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
-        """The predecessor no longer has the entries that are wanted here."""
+        """Stage a snapshot chunk from the predecessor."""
         if sender != self.chain.place.predecessor:
             self.drop(sender, message, "not the predecessor")
         elif flaw := flaw_of_snapshot(message):
@@ -509,12 +523,11 @@ class ChainCore(LoggedCore):
             self.incoming.stage(now_ns, sender, message)
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """The disk keeps up again: go on."""
+        """Resume a snapshot transfer that was waiting for the disk."""
         self.incoming.staged(self.chain.epoch, self.chain.place.predecessor)
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
-        """The state machine now stands at the snapshot, and so does the log; a head that had to wait for
-        it can begin."""
+        """Reset the log to the snapshot just installed. A head that was waiting for it opens its epoch."""
         log = self.log
         log.install(index, self.incoming.installed(index).term)
         log.matched = max(log.matched, index)
@@ -524,18 +537,18 @@ class ChainCore(LoggedCore):
         self.open_epoch()
 
     def on_snapshot_reply(self, now_ns: int, sender: NodeId, message: SnapshotReply) -> None:
-        """The receiver says where it is."""
+        """Continue a snapshot transfer from the cursor that the successor requests."""
         if peer := self.successor(now_ns, sender, message):
             self.followers.snapshot_answered(now_ns, peer, message)
 
     def checkpoint(self) -> Sequence[Record]:
-        """What a new journal segment begins with."""
+        """Return the records that start a new WAL segment: view, counted nodes and compaction point."""
         records = [view_record(self.chain.view)]
         if self.chain.counted and self.chain.place.is_tail:
             records.append(counted_record(self.chain.epoch, self.chain.counted))
         return [*records, *self.log.checkpoint()]
 
-    # -- looking inside
+    # -- introspection
 
     @property
     def position(self) -> tuple[int, int]:
@@ -544,21 +557,21 @@ class ChainCore(LoggedCore):
 
     @property
     def leader(self) -> NodeId:
-        """The head, as far as this replica knows; 0 for nobody."""
+        """The head of the chain in this replica's view, or 0."""
         return self.chain.place.head
 
     @property
     def current(self) -> View:
-        """The view in force here."""
+        """The replica's current view."""
         return self.chain.view
 
     @property
     def members(self) -> Members:
-        """The chain and those who join it."""
+        """The chain's nodes as voters, and the joining nodes as learners."""
         return self.chain.members
 
     def status(self) -> Mapping[str, Any]:
-        """For people and dashboards."""
+        """Return the replica's role, view, log positions and read counters for status reports."""
         chain, log, questions = self.chain, self.log, self.questions
         return {
             "role": chain.place.role.name.lower(),
@@ -578,7 +591,7 @@ class ChainCore(LoggedCore):
         }
 
     def flaw(self) -> str:
-        """What the parts contradict each other in; empty where nothing does."""
+        """Describe a violated invariant of this replica, or return ""."""
         chain, log, place = self.chain, self.log, self.chain.place
         if flaw := self.leases.flaw() or self.questions.flaw():
             return flaw

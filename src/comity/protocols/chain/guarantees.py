@@ -1,4 +1,4 @@
-"""What a chain promises."""
+"""The consistency and availability guarantees of chain replication."""
 
 from __future__ import annotations
 
@@ -8,15 +8,18 @@ from comity.replica.guarantees import RoundTrips, spelled, weaker_reads
 
 
 def write_round_trips(replicas: int) -> RoundTrips:
-    """A command travels to the head, along the whole chain, and its acknowledgement back from the tail hop by
-    hop to the replica that was asked. The tail itself hears first; the head, and who comes after it, last."""
+    """Return the (minimum, maximum) round trips of a write.
+
+    A write travels to the head and down the chain, and its acknowledgement travels back hop by hop to the
+    replica that got the request. It is fastest at the tail, and slowest at the head and its successor.
+    """
     if replicas == 1:
         return (0, 0)
     return (replicas / 2, max(replicas / 2, replicas - 1))
 
 
 def promise(options: ChainOptions, replicas: int) -> Guarantees:
-    """Every replica of the view has a write before it is acknowledged; any of them answers reads."""
+    """Return the guarantees of a chain with these options and this many replicas."""
     alone = replicas == 1
     lease = options.reads == LEASE
     write = write_round_trips(replicas)

@@ -1,13 +1,12 @@
-"""Heartbeats, and the promises they carry: how a replica knows that its view is still in force.
+"""Heartbeats and read leases, by which a chain replica knows that its view is still current.
 
-Every replica sends a numbered heartbeat to everyone of its view, and in it echoes the number it last heard
-of each of them. An echo is a promise: "when I heard that heartbeat I was in this epoch, and for
-`lease_wait_ns` from then on, by my clock, nothing that leaves you out is committed through me". The one who
-is promised counts `lease_ns` from when it *sent* that heartbeat, by its own clock. It holds the lease while
-the promises of all the others of the chain last, and of those joining nodes that count.
+Each replica sends numbered heartbeats to all others in its view, and echoes the latest number received from
+each. An echo is a lease grant: for `lease_wait_ns` after receiving that heartbeat, the grantor helps commit
+nothing in a view that excludes the holder. The holder counts `lease_ns` from when it *sent* the heartbeat. It
+needs grants from all other chain nodes and all counted joining nodes.
 
-A replica that adopts a view that leaves somebody out passes nothing on, and commits nothing, until its
-promises to him have run out (`fence_ns`). README.md has the proof.
+A replica that adopts a view without some node neither forwards nor commits until its grants to that node have
+expired (`fence_ns`). README.md has the proof.
 """
 
 from __future__ import annotations
@@ -21,15 +20,16 @@ from comity.replica import NEVER, CoreContext, NodeId, View
 from comity.replica.logged import LONG_AGO_NS, DurableLog, next_on_grid
 
 LIFE_SHIFT = 32
-"""A heartbeat's number is the sender's life in the upper bits and a counter in the lower ones, so that no
-echo of an earlier life is taken for one of this."""
+"""Heartbeat numbers have a random incarnation above this bit and a counter below, so that an echo from before
+a restart is not mistaken for a current one.
+"""
 LIFE_BITS = (1 << 30) - 1
 REMEMBERED = 256
-"""So many of one's own heartbeats can still be recognised in an echo."""
+"""The number of sent heartbeats that can still be matched to an echo."""
 
 
 class Leases:
-    """Promises given and held."""
+    """The lease grants that a chain replica has given and received."""
 
     def __init__(
         self, context: CoreContext, options: ChainOptions, chain: Chain, log: DurableLog, fresh: bool
@@ -38,36 +38,35 @@ class Leases:
         self.chain = chain
         self.log = log
         self.fresh = fresh
-        """Whether this replica has no earlier life that could have promised anything."""
+        """Whether this replica started with an empty disk, and so cannot have granted a lease before."""
         self.due_ns = NEVER
-        """When the next heartbeat is due."""
+        """The time of the next heartbeat."""
         self.number = (context.stream("chain.heartbeats").word() & LIFE_BITS) << LIFE_SHIFT
-        """Of the last heartbeat sent."""
+        """The number of the last heartbeat sent."""
         self.sent: deque[tuple[int, int]] = deque(maxlen=REMEMBERED)
-        """(number, when) of those sent in this epoch."""
+        """The (number, send time) of recent heartbeats in this epoch."""
         self.heard: dict[NodeId, int] = {}
-        """In this epoch: the number of the last heartbeat of each."""
+        """The number of each peer's latest heartbeat in this epoch."""
         self.promised_ns: dict[NodeId, int] = {}
-        """When each was last heard, in any epoch of this life: from then on my promise to it counts."""
+        """The arrival time of each peer's latest heartbeat, in any epoch. Our grant to it starts then."""
         self.granted_ns: dict[NodeId, int] = {}
-        """In this epoch: when I sent the last heartbeat that each has echoed."""
+        """For each peer, the send time of our latest heartbeat that it has echoed in this epoch."""
         self.until_ns = LONG_AGO_NS
-        """When the lease of this replica ends."""
+        """The expiry time of this replica's lease."""
         self.fence_ns = self.fence_seen_ns = LONG_AGO_NS
-        """Until the former nothing is passed on or committed here; the latter is the fence whose passing was
-        acted upon."""
+        """The time until which nothing is forwarded or committed, and the last such time already handled."""
 
     # -- heartbeats
 
     def begin_epoch(self) -> None:
-        """Promises are about an epoch: none of the last one counts in this."""
+        """Discard the received grants, which are valid only in the epoch in which they were given."""
         self.heard.clear()
         self.granted_ns.clear()
         self.sent.clear()
         self.renew()
 
     def beat(self, now_ns: int) -> None:
-        """One heartbeat, the same object for everyone."""
+        """Send a heartbeat to every other node in the view."""
         chain, heard = self.chain, self.heard
         self.due_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
         self.number += 1
@@ -80,7 +79,7 @@ class Leases:
             chain.disk.send(node, message)
 
     def hear(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
-        """Another is in this epoch, and promises."""
+        """Record a peer's heartbeat for echoing, and accept the grant that it carries."""
         known = self.heard.get(sender, -1)
         if known >> LIFE_SHIFT != message.number >> LIFE_SHIFT or known < message.number:
             self.heard[sender] = message.number
@@ -88,7 +87,7 @@ class Leases:
         self.take_promise(sender, message)
 
     def take_promise(self, sender: NodeId, message: Heartbeat) -> None:
-        """The sender heard a heartbeat of mine: its promise counts from when I sent that."""
+        """Record the sender's grant, which starts when we sent the heartbeat that it echoes."""
         for echo in message.echoes:
             if echo.node == self.chain.node:
                 position = echo.number - self.sent[0][0] if self.sent else -1
@@ -97,10 +96,10 @@ class Leases:
                     self.granted_ns[sender] = max(self.granted_ns.get(sender, LONG_AGO_NS), sent_ns)
         self.renew()
 
-    # -- holding
+    # -- holding a lease
 
     def renew(self) -> None:
-        """Until when all the promises last."""
+        """Recompute the lease's expiry from the oldest required grant."""
         granted = self.granted_ns
         if not self.chain.place.in_chain:
             self.until_ns = LONG_AGO_NS
@@ -109,18 +108,20 @@ class Leases:
         self.until_ns = NEVER if oldest_ns == NEVER else oldest_ns + self.options.lease_ns
 
     def held(self, now_ns: int) -> bool:
-        """Whether no later view that leaves this node out can have committed anything yet."""
+        """Return True if the lease is valid: no view without this node can have committed anything yet."""
         return self.options.reads == LEASE and self.chain.place.in_chain and now_ns < self.until_ns
 
-    # -- giving
+    # -- granting leases
 
     def wait_ns(self) -> int:
-        """How long a promise binds the replica that gave it."""
+        """Return how long a grant binds the grantor."""
         return self.options.lease_wait_ns
 
     def fence_for(self, now_ns: int, view: View) -> int:
-        """When the leases of all whom this view leaves out have surely run out; called before it is
-        adopted. Promises to those who stay need not be waited for: nothing is committed without them."""
+        """Return the time by which the leases of all nodes excluded from `view` have expired.
+
+        Call before adopting the view. Nodes that stay need no wait, because nothing commits without them.
+        """
         wait_ns = self.wait_ns()
         if not wait_ns or self.chain.node not in view.nodes:
             return LONG_AGO_NS
@@ -131,23 +132,25 @@ class Leases:
         return max(left_out, default=LONG_AGO_NS) + wait_ns
 
     def knows_promises(self, view: View) -> bool:
-        """Whether every promise that may bind was given by this node, or by somebody of whom it heard after
-        that. Otherwise others gave some of which nothing is known here, all of them before now."""
+        """Return True if this replica's own grants cover every lease that may still be valid.
+
+        Otherwise other nodes may have granted leases that it does not know of, as late as now.
+        """
         chain = self.chain
         first = self.fresh and view.epoch == 1
         return first or chain.node in chain.view.nodes or chain.node in chain.counted
 
     def fence_of_start(self, now_ns: int) -> int:
-        """What an earlier life promised is not known: it may have been just now."""
+        """Return the fence after a restart, assuming that a lease was granted just before it."""
         wait_ns = self.wait_ns()
         return LONG_AGO_NS if self.fresh or not wait_ns else now_ns + wait_ns
 
     def fenced(self, now_ns: int) -> bool:
-        """Whether somebody who was left out may still hold a lease."""
+        """Return True if an excluded node may still hold a lease."""
         return now_ns < self.fence_ns
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant of the lease state, or return ""."""
         if (self.due_ns != NEVER) != bool(self.chain.place.others):
             return "heartbeats are due to nobody, or not due to somebody"
         if self.until_ns != NEVER and any(

@@ -1,6 +1,6 @@
-"""What the replicas of a chain say to each other, and its bytes.
+"""The messages of chain replication and their codec.
 
-Every message begins with the epoch of its sender's view, the fencing token. What every log has is in
+Every message starts with the sender's epoch, which is the fencing token. The shared base classes are in
 `comity.replica.logged.messages`.
 """
 
@@ -18,12 +18,14 @@ Nodes = Annotated[tuple[Natural, ...], msgspec.Meta(max_length=MAX_NODES)]
 
 
 class Append(messages.Append, frozen=True, tag=1):
-    """Down the chain. Every node from the head to the sender has all of it durable."""
+    """Entries sent down the chain. They are durable on every node from the head to the sender."""
 
 
 class AppendReply(messages.Message, frozen=True, tag=2):
-    """Up the chain: the log is durable here and equal to the predecessor's up to `match`; `commit` is
-    durable at the tail and at everyone before it. The rest is as in every log."""
+    """An acknowledgement sent up the chain, with the sender's match and commit indexes.
+
+    The other fields are as in `comity.replica.logged.messages.AppendReply`.
+    """
 
     match: Natural
     commit: Natural
@@ -33,33 +35,32 @@ class AppendReply(messages.Message, frozen=True, tag=2):
 
 
 class Echo(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The number of the last heartbeat heard of a node."""
+    """The number of the latest heartbeat received from `node`."""
 
     node: Natural
     number: Natural
 
 
 class Heartbeat(messages.Message, frozen=True, tag=3):
-    """To everyone of the view: I am in this epoch."""
+    """A heartbeat to all nodes in the view, showing that the sender is still in this epoch."""
 
     number: Natural
-    """It names this heartbeat."""
+    """The heartbeat's sequence number."""
     commit: Natural
     received: Natural
     """The sender's log is known to equal its predecessor's up to here, durable or not."""
     counted: Nodes
-    """Of the joining nodes those that count for commits, as far as the sender knows."""
+    """The joining nodes that are required for commits, as far as the sender knows."""
     echoes: Annotated[list[Echo], msgspec.Meta(max_length=MAX_NODES)]
-    """The last heartbeat heard of each other, in this epoch. To each of them this is a promise, see
-    `leases`."""
+    """The latest heartbeat received from each peer in this epoch. Each echo is a lease grant."""
 
 
 class ReadIndex(messages.ReadIndex, frozen=True, tag=4):
-    """Are you still in this epoch, and if you are the tail, what is committed?"""
+    """A request to confirm the epoch and, from the tail, to report the commit index."""
 
 
 class ReadIndexReply(messages.Message, frozen=True, tag=5):
-    """I am. The tail adds its commit index and the joining nodes that count."""
+    """A confirmation of the epoch. The tail adds its commit index and the counted joining nodes."""
 
     number: Natural
     index: Natural
@@ -71,10 +72,10 @@ class InstallSnapshot(messages.InstallSnapshot, frozen=True, tag=6):
 
 
 class SnapshotReply(messages.SnapshotReply, frozen=True, tag=7):
-    """The answer to the predecessor."""
+    """The response to InstallSnapshot."""
 
 
 Message = Append | AppendReply | Heartbeat | ReadIndex | ReadIndexReply | InstallSnapshot | SnapshotReply
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Message).decode)
-"""bytes <-> messages; decode raises `msgspec.DecodeError` (or its `ValidationError`)."""
+"""The MessagePack codec of chain messages. `decode` raises `msgspec.DecodeError` on invalid input."""

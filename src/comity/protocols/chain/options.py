@@ -1,4 +1,4 @@
-"""What a keyspace may choose about its chain."""
+"""Per-keyspace options of chain replication."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ CONFIRM = "confirm"
 
 
 class ChainOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Options of one chain, beside those of every log. Durations are nanoseconds."""
+    """The options of a chain, in addition to `LogOptions`. Durations are in nanoseconds."""
 
     reads: str = LEASE
-    """How a replica knows that its view is still in force when it answers a read: "lease" by what the
-    others have promised it, "confirm" by asking all of them, once for a batch of reads."""
+    """How a replica verifies its view before a read: "lease" relies on leases from its peers, and "confirm"
+    queries all of them once per batch of reads.
+    """
     lease_ns: int = 600 * MILLISECOND_NS
-    """How long a promise lasts. For as long, a little stretched, a view that leaves a node out may have to
-    wait before it commits its first write."""
+    """The lease duration. After a node is removed, commits may wait this long plus a drift margin."""
     clock_drift_ppm: int = 25_000
-    """Every clock's rate stays within so many millionths of real time; leases rest on it."""
+    """The maximum clock drift that leases tolerate, in parts per million."""
     silent_ns: int = 1000 * MILLISECOND_NS
-    """A node that was not heard for so long is sent nothing but heartbeats."""
+    """The silence after which a node gets no retransmissions, only heartbeats."""
     read_timeout_ns: int = 1000 * MILLISECOND_NS
-    """Reads that nobody confirmed for so long are refused."""
+    """The timeout after which unconfirmed reads are rejected."""
     max_waiting_reads: int = 100_000
-    """Beyond it reads are refused as overloaded."""
+    """The limit on waiting reads, above which reads are rejected as overloaded."""
 
     def __post_init__(self) -> None:
         if self.reads not in {LEASE, CONFIRM}:
@@ -41,10 +41,10 @@ class ChainOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def lease_wait_ns(self) -> int:
-        """How long after a promise its lease has surely run out, by the clock of who gave it.
+        """How long a grantor must wait for a lease to expire, by its own clock; 0 without leases.
 
-        The holder counts lease_ns on a clock that may be slow, which takes lease_ns / (1 - drift) of real
-        time; a fast clock here sees (1 + drift) times as much. 0 where there are no leases.
+        A slow holder's `lease_ns` takes lease_ns / (1 - drift) of real time, and a fast grantor measures (1 +
+        drift) times that.
         """
         if self.reads != LEASE:
             return 0

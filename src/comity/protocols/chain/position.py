@@ -1,4 +1,4 @@
-"""The view in force, and where a replica stands in it: its role, its neighbours."""
+"""A chain's current view, and a replica's role and neighbours in it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comity.replica.logged import DurabilityTracker
 
 
 class Role(enum.IntEnum):
-    """What a replica is in its view. A chain of one is head and tail: ALONE."""
+    """A replica's role in a chain. ALONE is both head and tail."""
 
     OUT = 0
     JOINING = 1
@@ -31,11 +31,10 @@ ALONE = Role.ALONE
 
 
 class ChainPosition(msgspec.Struct, frozen=True):
-    """A replica's place. Nodes are 0 where there is none.
+    """A replica's role and neighbours in a view. A node ID of 0 means none.
 
-    predecessor: who sends it the log: of a joining node, the tail. successors: to whom it sends the log:
-    the next of the chain; of the tail, those who join. chain: the other nodes of the chain. others: everyone
-    else who takes part.
+    A joining node's `predecessor` is the tail, and the tail's `successors` are the joining nodes. `chain`
+    lists the other nodes of the chain, and `others` adds the other joining nodes.
     """
 
     role: Role
@@ -48,22 +47,22 @@ class ChainPosition(msgspec.Struct, frozen=True):
 
     @property
     def is_head(self) -> bool:
-        """Whether it takes proposals."""
+        """Whether this replica is the head, which accepts proposals."""
         return self.role is HEAD or self.role is ALONE
 
     @property
     def is_tail(self) -> bool:
-        """Whether it decides what is committed."""
+        """Whether this replica is the tail, which decides commits."""
         return self.role is TAIL or self.role is ALONE
 
     @property
     def in_chain(self) -> bool:
-        """Whether nothing is committed without it."""
+        """Whether this replica is a full member of the chain."""
         return self.role > JOINING
 
 
 def place_of(node: NodeId, view: View) -> ChainPosition:
-    """The place of a node in a view."""
+    """Return the position of `node` in `view`."""
     nodes = view.nodes
     if not nodes:
         return ChainPosition(OUT)
@@ -84,7 +83,7 @@ def place_of(node: NodeId, view: View) -> ChainPosition:
 
 
 def flaw_of_view(view: View) -> str:
-    """Why this is no view that a chain can have; empty where it is."""
+    """Return why `view` is invalid for a chain, or "" if it is valid."""
     if not 0 < view.epoch <= 1 << 62:
         return f"epoch {view.epoch} is not in [1, 2**62]"
     if len(set(view.nodes)) != len(view.nodes) or len(set(view.joining)) != len(view.joining):
@@ -93,42 +92,44 @@ def flaw_of_view(view: View) -> str:
 
 
 class Chain:
-    """The view in force as one replica has adopted it, and the joining nodes that count for commits in it."""
+    """The view that a replica has adopted, and the joining nodes that count for commits in it."""
 
     def __init__(self, node: NodeId, known: tuple[Member, ...], disk: DurabilityTracker) -> None:
         self.node = node
         self.known = known
         self.disk = disk
         self.counted: tuple[NodeId, ...] = ()
-        """As the tail decided, or as it told."""
+        """The joining nodes that the tail requires for commits."""
         self.stand(View(0, ()))
 
     def stand(self, view: View) -> None:
-        """Stand where the view says."""
+        """Set the current view in memory, and derive the position and membership from it."""
         self.view, self.epoch = view, view.epoch
         self.place = place_of(self.node, view)
         learners = tuple(sorted(set(view.joining) - set(view.nodes)))
         self.members = Members(voters=tuple(sorted(view.nodes)), learners=learners, known=self.known)
 
     def adopt(self, view: View) -> None:
-        """Stand in a later view. It is durable before anything is said under it."""
+        """Adopt a newer view and persist it. Messages wait until it is durable."""
         self.stand(view)
         self.counted = ()
         self.write_view()
 
     def write_view(self) -> None:
-        """Write the view down."""
+        """Write the view to the WAL as hard state."""
         self.disk.write_hard_state(view_record(self.view))
 
     def count(self, nodes: tuple[NodeId, ...]) -> None:
-        """These joining nodes count too."""
+        """Add `nodes` to the joining nodes that count for commits."""
         self.counted = tuple(node for node in self.view.joining if node in {*self.counted, *nodes})
 
     def write_counted(self) -> None:
-        """Write down who counts, durable before the control group may rely on it."""
+        """Write the counted nodes to the WAL. They are reported as caught up only once this is durable."""
         self.disk.write(counted_record(self.epoch, self.counted))
 
     def grantors(self) -> tuple[NodeId, ...]:
-        """Whose word it takes that the view is still in force: of any later view somebody who is one of
-        them, or was brought up to date by one of them, takes part in every commit."""
+        """Return the peers that must confirm that the view is still current.
+
+        Every commit in a later view involves one of them, or a node that one of them brought up to date.
+        """
         return (*self.place.chain, *(node for node in self.counted if node != self.node))

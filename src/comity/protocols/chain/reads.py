@@ -1,7 +1,6 @@
-"""Reads that wait for other replicas of the chain (Terrace & Freedman 2009, section 2.3: apportioned
-queries).
+"""Version queries: reads that must wait for other replicas (Terrace & Freedman 2009, section 2.3).
 
-There is one question for all the reads of a turn. Those that come while it is out wait for the next.
+One query covers a whole batch of reads. Reads that arrive while it is in flight wait for the next.
 """
 
 from __future__ import annotations
@@ -17,43 +16,47 @@ from comity.replica import NEVER, REASON_NO_LEADER, NodeId, ReadAt, Refused, Rep
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """A read that could not be answered at once."""
+    """A read that is waiting for a version query."""
 
     request: RequestId
     clean: bool
-    """Whether this replica knew what was committed when it came."""
+    """Whether this replica knew the commit index when the read arrived."""
     deadline_ns: int
 
 
 class VersionQueries:
-    """What other replicas are asked about reads, and what they answered."""
+    """A replica's waiting reads, and the version query that is in flight for them."""
 
     def __init__(self, chain: Chain, options: ChainOptions, number: int) -> None:
         self.chain, self.disk, self.options = chain, chain.disk, options
         self.waiting: list[Waiting] = []
         self.asked: list[Waiting] = []
-        """The batch that others were asked about."""
+        """The reads covered by the query in flight."""
         self.number = number
-        """The number of that batch. No earlier life of this replica used the same, so a late answer
-        to one of those cannot be taken for ours."""
+        """The ID of that query. It starts at a random value, so that a late reply to a query from before a
+        restart is not mistaken for a current one.
+        """
         self.answers: dict[NodeId, bool] = {}
-        """Whom it was asked about it, and whether he has answered."""
+        """For each queried node, whether it has replied."""
         self.everyone = False
-        """Whether that is everyone, because there was no lease."""
+        """Whether all grantors were queried, because this replica had no lease."""
         self.index = -1
-        """The tail's answer, -1 for none yet."""
+        """The commit index that the tail reported, or -1 until it replies."""
         self.retry_ns = NEVER
         self.clean = self.dirty = 0
-        """Reads answered, by whether this replica knew what was committed."""
+        """The counts of completed reads that were clean and dirty on arrival."""
 
     def wait(self, now_ns: int, request: RequestId, clean: bool) -> None:
-        """A read waits for the next question."""
+        """Queue a read for the next query."""
         self.waiting.append(Waiting(request, clean, now_ns + self.options.read_timeout_ns))
         self.set_deadline(now_ns)
 
     def ask(self, now_ns: int, everyone: bool) -> None:
-        """Ask about all reads that wait. With a lease the tail alone, for it knows what is committed;
-        otherwise all who could be part of a later view, for that none of them is."""
+        """Start a query for all waiting reads.
+
+        With a lease, only the tail is asked for its commit index. Without one (`everyone`), all grantors must
+        also confirm that they have not moved to a later view.
+        """
         place = self.chain.place
         self.asked, self.waiting = self.waiting, []
         self.number += 1
@@ -65,28 +68,28 @@ class VersionQueries:
         self.set_deadline(now_ns)
 
     def send(self, nodes: Iterable[NodeId]) -> None:
-        """Ask these about the batch."""
+        """Send the current query to `nodes`."""
         message = ReadIndex(self.chain.epoch, self.number)
         for node in nodes:
             self.answers[node] = False
             self.disk.send(node, message)
 
     def hear(self, sender: NodeId, message: ReadIndexReply) -> None:
-        """The sender is still in this epoch; the tail says what is committed. A later view may be made of
-        those who joined, too: they are asked as well."""
+        """Record a reply to the current query."""
         self.answers[sender] = True
         if sender == self.chain.place.tail:
             self.index = message.index
             if self.everyone:
+                # A later view could consist of counted joining nodes alone, so they must confirm too.
                 self.send([node for node in message.counted if node not in {*self.answers, self.chain.node}])
 
     @property
     def answered(self) -> bool:
-        """Whether the view was surely in force after these reads had come."""
+        """Whether a query is in flight and every queried node has replied."""
         return bool(self.asked) and all(self.answers.values())
 
     def answer(self, now_ns: int, index: int) -> None:
-        """The reads that were asked about may be answered at this index."""
+        """Complete the in-flight reads at read index `index`."""
         asked, self.asked, self.answers = self.asked, [], {}
         for read in asked:
             self.disk.effects.reply.append(Reply(read.request, ReadAt(index)))
@@ -97,15 +100,14 @@ class VersionQueries:
     # -- time and views
 
     def set_deadline(self, now_ns: int) -> None:
-        """When to ask again, or to give up."""
+        """Set the timer to the next retry or the oldest read's deadline, whichever is earlier."""
         oldest_ns = min(
             (reads[0].deadline_ns for reads in (self.asked, self.waiting) if reads), default=NEVER
         )
         self.retry_ns = min(oldest_ns, now_ns + self.options.retry_ns if self.asked else NEVER)
 
     def wake(self, now_ns: int) -> None:
-        """No answer: refuse what waited too long, ask again about the same batch, so that an answer to
-        either will do."""
+        """Reject the reads that have timed out, and resend the query to the nodes that have not replied."""
         late = [read for read in (*self.asked, *self.waiting) if read.deadline_ns <= now_ns]
         self.refuse(late, "the chain's membership could not be confirmed")
         self.asked = [read for read in self.asked if read.deadline_ns > now_ns]
@@ -117,7 +119,7 @@ class VersionQueries:
         self.set_deadline(now_ns)
 
     def move(self, now_ns: int) -> None:
-        """Another view: reads that wait are asked about in that one, or refused."""
+        """Requeue the in-flight reads after a view change, or reject all reads if this node was removed."""
         self.waiting, self.asked, self.answers = [*self.asked, *self.waiting], [], {}
         if self.chain.place.role is OUT:
             self.refuse(self.waiting, "this node was removed from the chain")
@@ -125,12 +127,12 @@ class VersionQueries:
         self.set_deadline(now_ns)
 
     def refuse(self, reads: list[Waiting], detail: str) -> None:
-        """Nobody can answer these."""
+        """Reject `reads` for lack of a leader."""
         for read in reads:
             self.disk.effects.reply.append(Reply(read.request, Refused(REASON_NO_LEADER, detail)))
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant of the query state, or return ""."""
         if bool(self.asked or self.waiting) != (self.retry_ns != NEVER):
             return "reads wait without a deadline, or a deadline without reads"
         return "others are asked about no reads" if self.answers and not self.asked else ""

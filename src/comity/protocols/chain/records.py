@@ -1,5 +1,4 @@
-"""What a replica of a chain writes to its journal, and how it reads it back after a crash; of the log's own
-records see `comity.replica.logged`."""
+"""A chain's WAL records and crash recovery. Log entry records are in `comity.replica.logged.recovery`."""
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ from comity.replica.logged import Appended, Base, LogRecovery, Natural
 
 
 class Adopted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """The view in force. It is written before anything is said under it."""
+    """The WAL record of an adopted view."""
 
     epoch: Natural
     nodes: tuple[Natural, ...]
@@ -18,7 +17,7 @@ class Adopted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Counted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """As the tail of `epoch`: the joining nodes that count for commits from now on."""
+    """The WAL record of the joining nodes that the tail requires for commits in `epoch`."""
 
     epoch: Natural
     nodes: tuple[Natural, ...]
@@ -26,21 +25,21 @@ class Counted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
 
 _encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(Adopted | Appended | Base | Counted).decode
-"""The body of a record's data; raises `msgspec.DecodeError` for anything else."""
+"""The decoder of a chain's WAL records. It raises `msgspec.DecodeError` on invalid input."""
 
 
 def view_record(view: View) -> Record:
-    """The record of a view."""
+    """Return the WAL record of a view."""
     return Record(0, _encode(Adopted(view.epoch, view.nodes, view.joining)))
 
 
 def counted_record(epoch: int, nodes: tuple[NodeId, ...]) -> Record:
-    """The record of who counts besides the chain."""
+    """Return the WAL record of the joining nodes that count for commits."""
     return Record(0, _encode(Counted(epoch, nodes)))
 
 
 class Durable(msgspec.Struct):
-    """A replica's durable state: view, log, and who counts, consistent with its state machine."""
+    """A chain replica's recovered view, counted joining nodes and log."""
 
     view: View
     counted: tuple[NodeId, ...]
@@ -48,7 +47,7 @@ class Durable(msgspec.Struct):
 
 
 def recover(recovered: Recovered) -> Durable:
-    """Read records back and fit the log to the durable state machine. Raises `UnusableRecord`."""
+    """Replay the WAL and reconcile the log with the durable state machine. Raises `UnusableRecord`."""
     view, counted, replay = View(0, ()), Counted(0, ()), LogRecovery()
     for body in replay.read(recovered, decode, "a chain"):
         if isinstance(body, Counted):
@@ -56,5 +55,5 @@ def recover(recovered: Recovered) -> Durable:
         elif body.epoch >= view.epoch:
             view = View(body.epoch, body.nodes, body.joining)
     if view.epoch < replay.log.last_term:
-        view = View(0, ())  # A state machine without its journal: a later view is needed.
+        view = View(0, ())  # The state machine is newer than the WAL, so wait for a later view.
     return Durable(view, counted.nodes if counted.epoch == view.epoch else (), replay)

@@ -1,4 +1,4 @@
-"""How simulations try a chain."""
+"""Simulation profiles for chain replication."""
 
 from __future__ import annotations
 

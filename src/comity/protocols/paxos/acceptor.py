@@ -1,8 +1,7 @@
-"""The acceptor: the memory of Paxos.
+"""The Paxos acceptor (Lamport, "Paxos Made Simple", 2001, section 2.2).
 
-Lamport, "Paxos Made Simple" (2001), section 2.2; with the promise for the proposer's next ballot carried
-by an accept (Rystsov, "CASPaxos" (2018), section 2.2.1). Pure: what it holds is passed in and comes out,
-and whoever uses it makes that durable before the answer leaves.
+An accept may also carry the prepare of the proposer's next ballot (Rystsov, "CASPaxos", 2018, 2.2.1). The
+rules are pure functions: the caller must make the returned state durable before it replies.
 """
 
 from __future__ import annotations
@@ -13,10 +12,10 @@ from comity.protocols.paxos.ballots import NONE, Ballot
 
 
 class Acceptance(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What an acceptor remembers of one decree or register.
+    """An acceptor's state for one register.
 
-    promise: nothing below it is accepted any more. accepted, value: the proposal accepted last, `NONE` and
-    None for none; the value is opaque.
+    `promise` is the lowest ballot that it still accepts. `accepted` and `value` are the last accepted
+    proposal, or `NONE` and None. The value is opaque.
     """
 
     promise: Ballot = NONE
@@ -25,18 +24,18 @@ class Acceptance(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Acceptor:
-    """The two rules of an acceptor. Each gives what to remember from now on, or None for a refusal."""
+    """The acceptor's rules. `prepare` and `accept` return the new state, or None to reject."""
 
     def may_promise(self, held: Acceptance, ballot: Ballot) -> bool:
-        """P1a: nothing above it was promised."""
+        """Return True if no ballot above `ballot` has been promised."""
         return ballot >= held.promise
 
     def may_accept(self, held: Acceptance, ballot: Ballot) -> bool:
-        """P1: unless it has promised not to."""
+        """Return True if accepting `ballot` breaks no promise (P1a)."""
         return ballot >= held.promise
 
     def prepare(self, held: Acceptance, ballot: Ballot) -> Acceptance | None:
-        """Phase 1b: promise not to accept anything below `ballot`."""
+        """Promise to accept nothing below `ballot` (phase 1b)."""
         if not self.may_promise(held, ballot):
             return None
         return Acceptance(ballot, held.accepted, held.value)
@@ -44,9 +43,9 @@ class Acceptor:
     def accept(
         self, held: Acceptance, ballot: Ballot, value: bytes | None, following: Ballot = NONE
     ) -> Acceptance | None:
-        """Phase 2b: accept the value, and promise the proposer's `following` ballot where it names one.
+        """Accept `value`, and promise the proposer's `following` ballot if there is one (phase 2b).
 
-        A proposal accepted already is accepted again, whatever was promised since.
+        A retransmission of the accepted proposal succeeds regardless of later promises.
         """
         if held.accepted == ballot:
             return held
@@ -55,5 +54,5 @@ class Acceptor:
         return Acceptance(self.promise_after(ballot, following), ballot, value)
 
     def promise_after(self, ballot: Ballot, following: Ballot) -> Ballot:
-        """What is promised by accepting: at least that ballot, and the next one of its proposer."""
+        """Return the promise that results from accepting `ballot` with a piggybacked `following` prepare."""
         return max(ballot, following)

@@ -1,6 +1,6 @@
-"""The acceptor of every register: what this replica has promised and accepted, in cells.
+"""The acceptor state of every key, stored in `Cells`.
 
-Each question is given an answer, which leaves when all that was put is durable; None where it was dropped.
+Each request handler returns a response, which is sent once this turn's write is durable, or None.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from comity.replica.registers import CLIENT
 
 
 class AcceptorTable:
-    """The registers of this replica, and the rules by which it accepts."""
+    """A replica's acceptors, one per key."""
 
     rules: ClassVar[Acceptor] = Acceptor()
 
@@ -47,45 +47,43 @@ class AcceptorTable:
         self.common = common
         self.disk = common.disk
         self.floor = common.number(FLOOR)
-        """Registers whose tombstone had a counter up to this were removed: where nothing is stored, nothing
-        up to it is accepted."""
+        """The highest ballot counter of any erased tombstone. An absent key accepts only higher ballots."""
         self.known_chosen: KeyCache[Ballot] = KeyCache(common.options.max_cached)
-        """Of keys used lately, the highest ballot known to be chosen; forgotten in a restart."""
+        """For recently used keys, the highest ballot known to be chosen. Not persisted."""
 
     # -- registers
 
     def held(self, key: bytes) -> Acceptance:
-        """What this acceptor remembers of the key. Of a removed one it remembers that nothing up to the
-        floor may be accepted any more."""
+        """Return the acceptor state of `key`. An absent key has an implicit promise at the floor."""
         cell = self.disk.cells.get(CLIENT + key)
         if cell is None:
             return Acceptance((self.floor, ABOVE_ALL_NODES) if self.floor else NONE)
         return self.read(cell)
 
     def read(self, cell: bytes) -> Acceptance:
-        """Raises `InvariantBroken` for bytes that this replica cannot have stored."""
+        """Decode a stored acceptor state. Raises `InvariantBroken` if it is corrupt."""
         try:
             return decode_acceptance(cell)
         except msgspec.DecodeError as error:
             raise self.common.report.broken(f"a register cannot be read: {error}") from None
 
     def store(self, key: bytes, acceptance: Acceptance) -> None:
-        """Remember, durably with this turn's write."""
+        """Store a key's acceptor state as part of this turn's write."""
         self.disk.put(CLIENT + key, encode_acceptance(acceptance))
 
     def removed(self, cell: bytes | None) -> bool:
-        """Whether there is a register, but no value in it."""
+        """Return True if `cell` exists but holds no client value, as in a tombstone."""
         return cell is not None and decode_register(self.read(cell).value).value is None
 
     def note_chosen(self, key: bytes, ballot: Ballot) -> None:
-        """The proposal of that ballot is chosen: if it is the one accepted here, it may be read here."""
+        """Record that `ballot` is chosen for `key`, which allows local session reads of its value."""
         known = self.known_chosen.get(key)
         self.known_chosen.put(key, ballot if known is None else max(known, ballot))
 
-    # -- what proposers ask
+    # -- requests from proposers
 
     def prepare(self, sender: NodeId, item: Prepare) -> Promised | Conflict | None:
-        """Phase 1b."""
+        """Handle a Prepare (phase 1b)."""
         if not self.common.follow(sender, item, item.counter):
             return None
         ballot = (item.counter, sender)
@@ -98,7 +96,7 @@ class AcceptorTable:
         return Promised(item.key, item.counter, held.accepted, held.value)
 
     def accept(self, sender: NodeId, item: Accept) -> Accepted | Conflict | None:
-        """Phase 2b."""
+        """Handle an Accept (phase 2b)."""
         if item.following and item.following <= item.counter:
             self.common.report.drop(sender, item, "following ballot is not above")
             return None
@@ -118,17 +116,19 @@ class AcceptorTable:
         return Accepted(item.key, item.counter, after.promise == following)
 
     def refuse(self, key: bytes, ballot: Ballot, held: Acceptance) -> Conflict:
-        """A higher ballot was promised. An acceptor's accepted ballots only rise, so one that stands below
-        the refused ballot shows that it was never accepted; with one above, nobody can tell."""
+        """Return the Conflict response for a ballot below the current promise.
+
+        Accepted ballots only increase, so a lower one proves that `ballot` was never accepted here (`clean`).
+        """
         return Conflict(key, ballot[0], held.promise, held.accepted < ballot)
 
     def peek(self, sender: NodeId, item: Peek) -> Peeked:
-        """A cheap read: what was accepted, without a promise."""
+        """Return the last accepted ballot and value, without making a promise."""
         held = self.held(item.key)
         return Peeked(item.number, held.accepted, held.value)
 
     def learn(self, sender: NodeId, item: Learn) -> None:
-        """A proposer knows that its ballots are chosen."""
+        """Record the ballots that a proposer reports as chosen."""
         if len(item.keys) != len(item.counters):
             self.common.report.drop(sender, item, "ballots without keys")
         elif self.common.follow(sender, item, max(item.counters, default=0)):
@@ -136,13 +136,13 @@ class AcceptorTable:
                 self.note_chosen(key, (counter, sender))
 
     def survey(self, sender: NodeId, item: Survey) -> Surveyed:
-        """The answer says that this replica is in the view, and how high its floor is."""
+        """Confirm that this replica is in the view. The enclosing message carries its floor."""
         return Surveyed(item.number)
 
-    # -- removal
+    # -- tombstone removal
 
     def erase(self, sender: NodeId, item: Erase) -> Erased | None:
-        """Remove a tombstone; what is late for it is refused by the floor from now on."""
+        """Erase a tombstone, and raise the floor so that delayed messages cannot bring the key back."""
         if not self.common.follow(sender, item, item.ballot[0]):
             return None
         cell = self.disk.cells.get(CLIENT + item.key)
@@ -155,22 +155,21 @@ class AcceptorTable:
         return Erased(item.key, item.ballot, True)
 
     def may_erase(self, held: Acceptance, ballot: Ballot) -> bool:
-        """Only the very tombstone that all acceptors hold, and nothing promised since (CASPaxos, section
-        3.1, step 2d)."""
+        """Return True if `held` is the tombstone of `ballot`, with no later promise (CASPaxos 3.1, 2d)."""
         return held.accepted == held.promise == ballot and decode_register(held.value).value is None
 
     def floor_after(self, ballot: Ballot) -> int:
-        """Nothing at or below the removed tombstone may come back."""
+        """Return the floor that is needed after erasing the tombstone of `ballot`."""
         return ballot[0]
 
     def raise_floor(self, floor: int) -> None:
-        """Registers up to that counter were removed somewhere."""
+        """Raise the floor to at least `floor`, and persist it."""
         if floor > self.floor:
             self.floor = floor
             self.disk.put(FLOOR, encode(floor))
 
     def flaw(self, key: bytes) -> str:
-        """What contradicts itself in a register; empty where nothing does."""
+        """Describe a violated invariant of the acceptor state of `key`, or return ""."""
         cell = self.disk.cells.get(CLIENT + key)
         if cell is None:
             return ""

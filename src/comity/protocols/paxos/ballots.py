@@ -1,4 +1,4 @@
-"""Ballots: numbers that no two proposals share, over restarts too."""
+"""Ballot numbers that are unique across proposers and restarts."""
 
 from __future__ import annotations
 
@@ -7,23 +7,22 @@ from collections import deque
 from comity.replica import NodeId
 
 Ballot = tuple[int, NodeId]
-"""(counter, proposer), compared in this order (CASPaxos, section 2.1): no two proposers share a ballot."""
+"""A (counter, proposer ID) pair, compared in that order (CASPaxos, section 2.1)."""
 
 NONE: Ballot = (0, 0)
-"""Before every ballot: nothing promised, nothing accepted."""
+"""The ballot below all others, meaning that nothing was promised or accepted."""
 
 MAX_COUNTER = 1 << 60
-"""Counters of peers above it are refused: there must be room to go above what was seen."""
+"""The largest counter accepted from a peer, which leaves room for higher ones."""
 
 ABOVE_ALL_NODES: NodeId = 1 << 62
 
 
 class Counter:
-    """A proposer's counter. What is drawn lies below a bound that is written down first, in blocks, so that
-    after a crash it starts above everything that may have been used.
+    """A proposer's ballot counter, reserved on disk in blocks so that a restart never reuses a value.
 
-    value: the last one drawn or jumped to. reserved: the bound written last. durable: the bound that
-    survives a crash; a ballot above it must not leave before it is.
+    `value` is the current counter, `reserved` the last bound written, and `durable` the last bound synced. A
+    ballot above `durable` must not be sent.
     """
 
     __slots__ = ("block", "durable", "reserved", "unsynced", "value")
@@ -36,31 +35,31 @@ class Counter:
         self.unsynced: deque[tuple[int, int]] = deque()
 
     def draw(self) -> int:
-        """A counter never used by this node before."""
+        """Return a counter that this node has never used."""
         self.value += 1
         return self.value
 
     def jump(self, counter: int) -> None:
-        """The next one is above this."""
+        """Make the next counter greater than `counter`."""
         self.value = max(self.value, counter)
 
     def bound_to_write(self) -> int:
-        """The bound to be written down now, 0 for none: well before the block is used up."""
+        """Reserve and return a new bound once half of the block is used. Otherwise return 0."""
         if self.value + self.block // 2 < self.reserved:
             return 0
         self.reserved = self.value + self.block
         return self.reserved
 
     def written(self, number: int) -> None:
-        """The bound just chosen is part of that turn's write."""
+        """Record that the latest bound is part of write `number`."""
         self.unsynced.append((number, self.reserved))
 
     def persisted(self, number: int) -> None:
-        """The writes up to that one are durable."""
+        """Advance `durable`, now that the writes up to `number` are synced."""
         while self.unsynced and self.unsynced[0][0] <= number:
             self.durable = self.unsynced.popleft()[1]
 
     @property
     def safe(self) -> bool:
-        """Whether everything drawn so far may be told to others."""
+        """Whether every counter used so far is durably reserved, so that ballots may be sent at once."""
         return self.value <= self.durable

@@ -1,4 +1,4 @@
-"""What all parts of a replica share."""
+"""The state shared by all components of a Paxos replica."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from comity.replica import CoreContext, NodeId, View, within_reach
 from comity.replica.registers import DurabilityTracker, Report
 
 BALLOTS_PER_MS = 1000
-"""More than a replica draws."""
+"""An upper bound on the rate at which a replica uses ballots."""
 
 RESERVED = b"b"
-"""Where the bound of ballots is stored; client keys begin with b"k"."""
+"""The metadata key of the reserved ballot bound. Client keys start with b"k"."""
 FLOOR = b"f"
 VIEW = b"v"
 SETTLED = b"s"
@@ -30,7 +30,7 @@ _view = msgspec.msgpack.Decoder(View).decode
 
 
 class Common:
-    """The disk of a replica, its ballots, who decides, and its sense of time."""
+    """A Paxos replica's shared storage, ballot counter, quorum configuration, timers and RTT estimates."""
 
     def __init__(
         self,
@@ -51,22 +51,21 @@ class Common:
         self.pace = Pace(options, self.electorate)
 
     def number(self, name: bytes) -> int:
-        """A number that an earlier life has stored, 0 for none. Raises `UnusableRecord`."""
+        """Return the integer stored under metadata key `name`, or 0. Raises `UnusableRecord` if corrupt."""
         return self.disk.recovered(name, _number, 0)
 
     def first_counter(self, recovered: int) -> int:
-        """Where the counter starts: at the bound, below which everything may have been used."""
+        """Return the counter to start from: the recovered bound, since any lower value may have been used."""
         return recovered
 
     def reserve_ballots(self) -> None:
-        """Set another block of ballots aside where the last one runs out."""
+        """Reserve another block of ballots on disk if the current one is running out."""
         if bound := self.counter.bound_to_write():
             self.disk.put(RESERVED, encode(bound))
             self.counter.written(self.disk.turn)
 
     def follow(self, sender: NodeId, message: Any, counter: int) -> bool:
-        """Go above the counter that a peer named. One that nobody can have come to is dropped, with what it
-        came in: no ballot would be left above it."""
+        """Advance our counter to a peer's. Drop the message and return False if `counter` is implausible."""
         own = self.counter.value
         if counter > own:
             if not within_reach(counter, own, self.context.wall_ms(), BALLOTS_PER_MS):

@@ -1,7 +1,4 @@
-"""One replica of one keyspace under CASPaxos: its roles, and the doors to the outside.
-
-README.md says which rule of the papers is kept by which method.
-"""
+"""The state machine of one CASPaxos replica. README.md maps the rules of the papers to methods."""
 
 from __future__ import annotations
 
@@ -64,13 +61,13 @@ from comity.replica import (
 from comity.replica.registers import Handler, RegisterCore
 
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
-"""What can be asked for. The two in the middle are served as linearizable, which is both."""
+"""The supported consistency levels. Sequential and causal requests are served as linearizable."""
 
 
 class PaxosCore(RegisterCore):
-    """A complete CASPaxos replica (Rystsov, "CASPaxos", 2018; Lamport, "Paxos Made Simple", 2001).
+    """A CASPaxos replica (Rystsov, "CASPaxos", 2018; Lamport, "Paxos Made Simple", 2001).
 
-    Raises `UnusableRecord` at construction where its bookkeeping cannot be read.
+    The constructor raises `UnusableRecord` if its stored metadata is corrupt.
     """
 
     protocol = "paxos"
@@ -92,7 +89,7 @@ class PaxosCore(RegisterCore):
         )
         self.reads = Reads(self.proposers)
         self.behind = 0
-        """The highest epoch heard of that is not in force here."""
+        """The highest epoch seen from a peer that was ahead of this replica's view."""
         answerers |= {
             Prepare: self.acceptors.prepare,
             Accept: self.acceptors.accept,
@@ -122,10 +119,10 @@ class PaxosCore(RegisterCore):
             Wiper: self.wipe,
         }
 
-    # -- life
+    # -- lifecycle
 
     def start(self, now_ns: int) -> None:
-        """Set ballots aside, adopt the view given, or go on with the one stored."""
+        """Adopt the given view or resume the stored one, and reserve a block of ballots."""
         epoch = self.electorate.view.epoch
         self.report.remember("start", now_ns, epoch, self.common.counter.value, self.acceptors.floor)
         if self.context.view.epoch > epoch:
@@ -137,18 +134,19 @@ class PaxosCore(RegisterCore):
         self.common.reserve_ballots()
 
     def wake(self, now_ns: int) -> None:
-        """Carry out what is due."""
+        """Handle the timers that have expired."""
         for timed in self.common.timers.due(now_ns):
             self.due[type(timed)](now_ns, timed)
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
-        """When the first thing is due."""
+        """The earliest timer deadline."""
         return self.common.timers.next_ns
 
     def take(self, now_ns: int) -> Effects:
-        """Close the batch of this turn: start rounds and reads, one message a peer."""
+        """Start the pending rounds and reads, batch the messages per peer, and return the turn's effects."""
         self.begin(now_ns)
+        # The local acceptor's responses count at once only while nothing awaits an fsync.
         while self.mail.own and self.mail.own_count():
             answers, self.mail.own = self.mail.own, []
             for answer in answers:
@@ -164,7 +162,7 @@ class PaxosCore(RegisterCore):
         return super().take(now_ns)
 
     def begin(self, now_ns: int) -> None:
-        """Start what has become possible: moves of keys, reads, rounds."""
+        """Start the key migrations, reads and rounds that are ready."""
         if self.mover.move is not None:
             for key in self.mover.next_keys(self.mover.move):
                 self.reads.add(now_ns, key, Pending(0, None))
@@ -175,7 +173,7 @@ class PaxosCore(RegisterCore):
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has anything to do or to hand over."""
+        """Whether `take` has work to do or effects to return."""
         mail, move = self.mail, self.mover.move
         return bool(
             self.disk.dirty
@@ -190,7 +188,7 @@ class PaxosCore(RegisterCore):
         )
 
     def persisted(self, now_ns: int, writes: int) -> None:
-        """Writes are durable: own promises and acceptances count, reserved ballots may leave."""
+        """Advance the durable write count, and deliver the local acceptor's responses that waited for it."""
         self.disk.persisted(writes)
         self.common.counter.persisted(writes)
         for answer in self.mail.durable_answers():
@@ -199,7 +197,7 @@ class PaxosCore(RegisterCore):
     # -- clients
 
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
-        """Writes join the key's next round; reads take the cheapest way their level allows."""
+        """Queue a write for the key's next round, or start a read by the cheapest path its level allows."""
         pendings = self.proposers.pendings
         if refusal := self.refusal(operation):
             self.reply(request, refusal)
@@ -217,7 +215,7 @@ class PaxosCore(RegisterCore):
                 self.reads.add(now_ns, operation.key, pending)
 
     def refusal(self, operation: KeyOperation) -> Refused | None:
-        """Why this replica does not take the operation, None where it does."""
+        """Return the rejection for an operation that this replica cannot run, or None."""
         if self.node not in self.electorate.voters:
             return self.not_here()
         if self.electorate.wiping:
@@ -232,14 +230,14 @@ class PaxosCore(RegisterCore):
         return None
 
     def not_here(self) -> Refused:
-        """Why this replica takes no requests, and who does."""
+        """Return a rejection that redirects the client to the nodes that have a replica."""
         nodes = self.electorate.view.nodes
         others = ", ".join(map(str, nodes)) or "none yet"
         detail = f"node {self.node} does not replicate this keyspace; nodes with a replica: {others}"
         return Refused(REASON_NOT_LEADER, detail, nodes[0] if nodes else 0)
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
-        """The deadline has passed. Refused only where certainly nothing was accepted anywhere."""
+        """Cancel a timed-out request. Return `Refused` only if no acceptor can have accepted it."""
         pending = self.proposers.pendings.pop(request, None)
         if pending is None:
             return Unknown("this replica has no record of the request")
@@ -249,13 +247,13 @@ class PaxosCore(RegisterCore):
         return Refused(REASON_BUSY, "no quorum of replicas responded in time")
 
     def may_have_happened(self, pending: Pending) -> bool:
-        """Whether an abandoned operation may have taken effect, or may yet."""
+        """Return True if an abandoned operation may have taken effect, or still may."""
         return self.proposers.exposed(pending)
 
     # -- peers
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """A message from a peer: fenced by its epoch, then item by item."""
+        """Check the epoch of a peer's message, then dispatch each item in it."""
         kind = type(message)
         if kind is Stale:
             self.on_stale(sender, message)
@@ -285,24 +283,25 @@ class PaxosCore(RegisterCore):
                     heard[type(answer)](now_ns, sender, answer)
 
     def on_asks(self, sender: NodeId, message: Asks) -> None:
-        """Answer what a proposer asks."""
+        """Handle a batch of requests from a proposer."""
         mail = self.mail
         if message.sent_ns:
             mail.asked_ns.setdefault(sender, message.sent_ns)
         for item in message.items:
             if self.disk.cells.full:
-                self.report.count("put_off")  # What is not answered is asked again.
+                self.report.count("put_off")  # The proposer will retry the remaining requests.
                 break
             mail.answer(sender, item)
 
     def compare_epochs(self, epoch: int) -> int:
-        """Whether a message is of an older view (below 0): its quorums may not meet those of this one; of the
-        same (0); or of a later one."""
+        """Return a negative number, zero or a positive number for an older, the current or a newer epoch.
+
+        Older epochs must be rejected, because their quorums need not intersect the current ones.
+        """
         return epoch - self.electorate.view.epoch
 
     def on_stale(self, sender: NodeId, message: Stale) -> None:
-        """A peer is in a newer view. The control group will give it here too; questions are repeated until
-        then, at the pace of unanswered ones."""
+        """Note that a peer is in a newer view. Requests keep being retried until we get that view too."""
         if message.epoch > self.electorate.view.epoch:
             self.behind = max(self.behind, message.epoch)
             self.context.note("paxos.behind", sender=sender, epoch=message.epoch)
@@ -310,7 +309,9 @@ class PaxosCore(RegisterCore):
     # -- views
 
     def view(self, now_ns: int, view: View) -> None:
-        """Adopt a view from the control group. The epoch is a fencing token, so it must survive a crash."""
+        """Adopt a newer view from the metadata group, and persist it, because its epoch is a
+        fencing token.
+        """
         electorate = self.electorate
         if view.epoch <= electorate.view.epoch:
             return
@@ -334,11 +335,11 @@ class PaxosCore(RegisterCore):
         self.hear_early(now_ns, view.epoch)
 
     def enters(self, view: View) -> bool:
-        """Whether this replica comes in anew."""
+        """Return True if `view` adds this node to the group."""
         return self.node in view.nodes and bool(view.outgoing) and self.node not in view.outgoing
 
     def leave(self) -> None:
-        """Not in the view: nobody here will get an answer from this replica."""
+        """Fail all pending operations, because this node was removed from the view."""
         for pending in list(self.proposers.pendings.values()):
             exposed = self.proposers.exposed(pending)
             pending.gone = True
@@ -346,21 +347,21 @@ class PaxosCore(RegisterCore):
             self.proposers.reply(pending, outcome)
 
     def wipe(self, now_ns: int, timer: Wiper) -> None:
-        """Remove registers of an earlier membership, then take part."""
+        """Delete a batch of registers left from an earlier membership, and activate once none remain."""
         if self.electorate.wiping and self.mover.wipe(now_ns):
             self.collector.tombstones.clear()
             self.acceptors.known_chosen.clear()
             self.begin_moving(now_ns)
 
     def begin_moving(self, now_ns: int) -> None:
-        """Carry the registers of this replica over into the view in force."""
+        """Start migrating this replica's registers into the current view, if that is still needed."""
         if self.mover.settled < self.electorate.view.epoch and self.electorate.active:
             self.collector.start_sweep(now_ns)
             self.mover.begin(now_ns)
 
     @property
     def current(self) -> View:
-        """The view in force on this replica."""
+        """The replica's current view."""
         return self.electorate.view
 
     @property
@@ -369,14 +370,14 @@ class PaxosCore(RegisterCore):
         return self.mover.settled
 
     def collect(self, now_ns: int, timer: CollectTimer) -> None:
-        """Begin to remove the tombstones whose time has come."""
+        """Start collecting the tombstones whose delay has expired."""
         for key in self.collector.due(now_ns):
             self.proposers.collect(now_ns, key)
 
-    # -- looking inside
+    # -- introspection
 
     def client_value(self, cell: bytes) -> bytes | None:
-        """The client's value in a cell: what this acceptor accepted last, chosen or not."""
+        """Return the client value that this acceptor last accepted in `cell`, whether chosen or not."""
         return decode_register(self.acceptors.read(cell).value).value
 
     @property
@@ -385,23 +386,23 @@ class PaxosCore(RegisterCore):
         return self.electorate.active
 
     def version(self, cell: bytes) -> tuple[int, int]:
-        """The ballot that this acceptor accepted last."""
+        """Return the ballot that this acceptor last accepted in `cell`."""
         return self.acceptors.read(cell).accepted
 
     def covers(self, nodes: Nodes[NodeId]) -> bool:
-        """Whether these acceptors intersect every quorum."""
+        """Return True if `nodes` is a quorum, and therefore intersects every other quorum."""
         return self.electorate.has_quorum(nodes)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
-        """What a session has seen that has seen what either says."""
+        """Merge two session tokens into one that covers the writes of both."""
         return joined(first, second)
 
     def flaw(self) -> str:
-        """What the parts contradict each other in; empty where nothing does."""
+        """Describe a violated invariant of this replica, or return ""."""
         return self.mail.flaw() or self.collector.flaw() or self.mover.flaw() or self.proposers.flaw()
 
     def status(self) -> Mapping[str, Any]:
-        """For people and dashboards."""
+        """Return the replica's role, view, queue lengths and counters for status reports."""
         counts, proposers = self.report.counts, self.proposers
         rounds = counts.get("rounds", 0)
         view = self.electorate.view

@@ -1,4 +1,4 @@
-"""What a CASPaxos keyspace promises."""
+"""The consistency and availability guarantees of a CASPaxos keyspace."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, 
 from comity.replica.guarantees import ANYWHERE, KNOWN, QUORUM, LevelGuarantees, RoundTrips, counted, spelled
 
 CHANGE: RoundTrips = (1, 3)
-"""One where this replica holds the promise of the key's next ballot, two where it has to ask for one, three
-where it held a promise that another has overtaken unheard by the acceptor here."""
+"""The round trips of a write: one with a cached promise, two without, and three if another proposer has
+superseded the cached promise without the local acceptor's knowledge.
+"""
 QUORUM_READ: RoundTrips = (1, 4)
-"""One where a quorum names the same ballot; otherwise an identity change comes on top."""
+"""The round trips of a read: one if a quorum reports the same ballot, otherwise a write-back as well."""
 
 
 def promise(options: PaxosOptions, replicas: int) -> Guarantees:
-    """A majority promises and accepts each change of a key; any replica proposes."""
+    """Return the guarantees of a CASPaxos keyspace with these options and this many replicas."""
     majority = replicas // 2 + 1
     alone = replicas == 1
     write: RoundTrips = (0, 0) if alone else CHANGE

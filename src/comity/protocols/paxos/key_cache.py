@@ -1,4 +1,4 @@
-"""What is known of the keys used lately, as far as there is room."""
+"""A bounded cache of per-key values."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ T = TypeVar("T")
 
 
 class KeyCache(Generic[T]):
-    """By key, what was noted last. What is older goes half of it at once, and costs nothing until then: an
-    ordered dictionary of this size now and then stops to arrange itself anew, for tens of milliseconds."""
+    """A two-generation cache that drops its older half when the newer half is full.
+
+    It approximates LRU. An ordered dict of this size would pause for tens of milliseconds when it resizes.
+    """
 
     __slots__ = ("_new", "_old", "most")
 
@@ -24,26 +26,25 @@ class KeyCache(Generic[T]):
         return len(self._new) + len(self._old)
 
     def get(self, key: bytes) -> T | None:
-        """What is known of a key."""
+        """Return the cached value of `key`, or None."""
         found = self._new.get(key)
         return self._old.get(key) if found is None else found
 
     def pop(self, key: bytes) -> T | None:
-        """The same, and it is known no more."""
+        """Remove and return the cached value of `key`, or None."""
         old = self._old.pop(key, None)
         found = self._new.pop(key, None)
         return old if found is None else found
 
     def put(self, key: bytes, known: T) -> None:
-        """Note it, in the place of what was known."""
+        """Cache a value for `key`, replacing any earlier one."""
         self._new[key] = known
         if len(self._new) >= self.most // 2:
             self._old, self._new = self._new, {}
 
     def clear(self) -> None:
-        """Know nothing."""
         self._old, self._new = {}, {}
 
     def latest(self, count: int) -> Iterator[tuple[bytes, T]]:
-        """Some of what was noted last."""
+        """Return up to `count` of the most recently inserted items."""
         return islice(reversed(self._new.items()), count)

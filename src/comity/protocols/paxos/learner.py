@@ -8,14 +8,13 @@ from comity.protocols.paxos.ballots import Ballot
 from comity.replica import NodeId
 
 Quorum = Callable[[Collection[NodeId]], bool]
-"""Whether these nodes are a quorum: any two quorums share a node."""
+"""A predicate for whether a set of nodes is a quorum. Any two quorums must intersect."""
 
 
 class Learner:
-    """Hears what each acceptor has accepted last, and knows when that means it is chosen.
+    """Detects a chosen ballot from each acceptor's latest accepted ballot.
 
-    The acceptances need not be of one instant: an acceptor's ballots only rise, so a ballot that each of a
-    quorum named was accepted by each of them.
+    The reports need not be simultaneous: a ballot that a quorum reported was accepted by that quorum.
     """
 
     __slots__ = ("accepted", "chosen", "quorum")
@@ -26,7 +25,7 @@ class Learner:
         self.chosen: Ballot | None = None
 
     def learn(self, node: NodeId, ballot: Ballot) -> bool:
-        """`node` has accepted `ballot`. Whether it is known to be chosen now; the first one known stays."""
+        """Record that `node` accepted `ballot`. Return True if any ballot is known to be chosen."""
         known = self.accepted
         if ballot < known.get(node, ballot):
             return self.chosen is not None
@@ -37,8 +36,10 @@ class Learner:
 
 
 class Watcher(Learner):
-    """A learner that asks more than once, and remembers what each acceptor has named since the first time:
-    while proposals follow one another, no moment may show a quorum the same one."""
+    """A learner that remembers every ballot that each acceptor has reported, for repeated polling.
+
+    Under continuous writes, the latest reports of a quorum may never agree.
+    """
 
     __slots__ = ("named",)
 
@@ -47,7 +48,7 @@ class Watcher(Learner):
         self.named: dict[Ballot, dict[NodeId, bool]] = {}
 
     def learn(self, node: NodeId, ballot: Ballot) -> bool:
-        """`node` has accepted `ballot`, now or earlier."""
+        """Record that `node` accepted `ballot`. Return True if any ballot is known to be chosen."""
         if ballot < self.accepted.get(node, ballot):
             return self.chosen is not None
         self.accepted[node] = ballot

@@ -1,8 +1,8 @@
-"""What Paxos replicas say to each other, and its bytes.
+"""The messages of CASPaxos and their codec.
 
-All that one replica asks of another in a turn is one `Asks`, all that it answers is one `Answers`; the
-items inside name the key and the counter of the ballot, whose other half is the sender (of an `Asks`) or
-the receiver (of an `Answers`). None of them names its receiver, so one object goes to many.
+A turn's requests to a peer are batched in an `Asks`, and its responses in an `Answers`. Items carry only the
+counter of a ballot; its node is the sender of the `Asks` or the receiver of the `Answers`. No message names
+its receiver, so one object can be sent to several peers.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from comity.protocols.paxos.ballots import MAX_COUNTER
 from comity.replica import Codec
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
-"""An epoch, a node, or a time."""
+"""A non-negative epoch, node ID or timestamp."""
 
 Counter = Annotated[int, msgspec.Meta(ge=0, le=MAX_COUNTER)]
-"""The counter of a ballot, or a number drawn from the same source."""
+"""A ballot counter, or a request ID taken from the same sequence."""
 
 WireBallot = tuple[Counter, Natural]
 MAX_KEYS = 1 << 17
-"""Told of as chosen in one message."""
+"""The maximum number of keys in one `Learn`."""
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Phase 1a."""
+    """A phase 1a request for a promise."""
 
     key: bytes
     counter: Counter
 
 
 class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Phase 2a, and with `following` not 0 phase 1a of the sender's ballot with that counter."""
+    """A phase 2a request. A nonzero `following` also prepares the sender's ballot with that counter."""
 
     key: bytes
     counter: Counter
@@ -42,42 +42,43 @@ class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class Peek(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """What have you accepted? Nothing changes by asking. number: to be answered with, never used twice."""
+    """A read of the last accepted proposal, without a promise. `number` is a unique request ID."""
 
     key: bytes
     number: Counter
 
 
 class Learn(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """The sender's proposals of these ballots are chosen, one a key."""
+    """A notice that the sender's ballots with `counters` are chosen for the corresponding `keys`."""
 
     keys: Annotated[list[bytes], msgspec.Meta(max_length=MAX_KEYS)]
     counters: Annotated[list[Counter], msgspec.Meta(max_length=MAX_KEYS)]
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """To a proposer: forget what you cached of this key, go above the ballot, and say whether a change of
-    yours to the key is undecided (CASPaxos, section 3.1, step 2b)."""
+    """A request that a proposer drop its cached promise for `key`, advance past `ballot`, and report whether
+    it has an undecided write of the key (CASPaxos, section 3.1, step 2b).
+    """
 
     key: bytes
     ballot: WireBallot
 
 
 class Erase(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
-    """To an acceptor: remove the register if it still holds exactly this tombstone (step 2d)."""
+    """A request that an acceptor erase `key` if it still holds the tombstone of `ballot` (step 2d)."""
 
     key: bytes
     ballot: WireBallot
 
 
 class Survey(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """Say that you are in this view; the answer carries your floor."""
+    """A request that a replica confirm that it is in the view, and thereby report its floor."""
 
     number: Counter
 
 
 class Promised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
-    """Phase 1b: promised, with what was accepted last."""
+    """A phase 1b response: a promise, with the last accepted ballot and value."""
 
     key: bytes
     counter: Counter
@@ -86,7 +87,7 @@ class Promised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
-    """Phase 2b. promised: the following ballot is promised too, and nothing above it."""
+    """A phase 2b response. `promised` is True if the acceptor's promise is now the `following` ballot."""
 
     key: bytes
     counter: Counter
@@ -94,8 +95,7 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
 
 
 class Conflict(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """Refused, because of `promise`. clean: the proposal was certainly never accepted here (and, with the
-    promise above it, never will be)."""
+    """A rejection due to the higher `promise`. `clean` means that the ballot was never accepted here."""
 
     key: bytes
     counter: Counter
@@ -104,7 +104,7 @@ class Conflict(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
 
 
 class Peeked(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """What was accepted last."""
+    """The response to `Peek`: the last accepted ballot and value."""
 
     number: Counter
     accepted: WireBallot
@@ -112,7 +112,7 @@ class Peeked(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
 
 
 class Released(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
-    """free: no change of this proposer to the key is undecided."""
+    """The response to `Release`. `free` is True if the proposer has no undecided write of the key."""
 
     key: bytes
     ballot: WireBallot
@@ -120,7 +120,7 @@ class Released(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
 
 
 class Erased(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
-    """gone: nothing of the key is stored here."""
+    """The response to `Erase`. `gone` is True if the acceptor no longer stores the key."""
 
     key: bytes
     ballot: WireBallot
@@ -128,7 +128,7 @@ class Erased(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
 
 
 class Surveyed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
-    """I am in this view."""
+    """The response to `Survey`."""
 
     number: Counter
 
@@ -138,8 +138,11 @@ Answer = Promised | Accepted | Conflict | Peeked | Released | Erased | Surveyed
 
 
 class Asks(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """From a proposer of the view `epoch`. floor: ballots of removed registers ended here. sent_ns: when this
-    left, by the sender's clock; 0 where it is not to be told again."""
+    """A batch of requests from a proposer in view `epoch`.
+
+    `floor` is the sender's highest erased ballot counter. `sent_ns` is its clock at sending, to be echoed for
+    RTT measurement, or 0.
+    """
 
     epoch: Natural
     floor: Counter
@@ -148,7 +151,7 @@ class Asks(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Answers(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """From an acceptor of the view `epoch`. sent_ns: of the earliest questions that are answered here."""
+    """A batch of responses in view `epoch`. `sent_ns` echoes that of the earliest request batch."""
 
     epoch: Natural
     floor: Counter
@@ -157,7 +160,7 @@ class Answers(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Stale(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """Your message was of an older view than mine, of `epoch`."""
+    """The response to a request from an old view. `epoch` is the responder's current epoch."""
 
     epoch: Natural
 
@@ -165,11 +168,11 @@ class Stale(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
 Message = Asks | Answers | Stale
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Message).decode)
-"""bytes <-> messages; decode raises `msgspec.DecodeError` (or its `ValidationError`)."""
+"""The MessagePack codec of Paxos messages. `decode` raises `msgspec.DecodeError` on invalid input."""
 
 
 def size_of(item: Ask | Answer) -> int:
-    """Bytes on the wire, nearly."""
+    """Return the approximate encoded size of a request or response, in bytes."""
     if type(item) is Learn:
         return 32 + sum(map(len, item.keys)) + 16 * len(item.keys)
     size = 32

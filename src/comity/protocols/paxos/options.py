@@ -1,4 +1,4 @@
-"""What a keyspace may choose about Paxos."""
+"""Per-keyspace options of CASPaxos."""
 
 from __future__ import annotations
 
@@ -9,59 +9,57 @@ from comity.protocols.paxos.messages import MAX_KEYS
 MILLISECOND_NS = 1_000_000
 MIB = 1024 * 1024
 BACKOFF_ROUNDS = 4
-"""Round trips to a quorum, the longest back-off of a proposer far from it: a rival needs two for its change,
-and a client waits for a few only."""
+"""The maximum backoff, in quorum round trips, on a slow network. A competing write needs two."""
 
 
 class PaxosOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Options of one keyspace; the same on every replica. Durations are nanoseconds.
+    """The options of a CASPaxos keyspace, identical on all replicas. Durations are in nanoseconds.
 
-    Raises `ValueError` with the option's name where a value or a combination makes no sense.
+    Invalid values raise a `ValueError` that names the option.
     """
 
     retry_ns: int = 100 * MILLISECOND_NS
-    """An unanswered question is asked again after this, or the time in which a quorum should have answered
-    where that is longer (see `trips`); then after twice as long each time."""
+    """The minimum retransmission timeout. It grows with the measured quorum RTT, and doubles per retry."""
     retry_max_ns: int = 1_600 * MILLISECOND_NS
-    """The longest time between two such questions, as long as somebody waits for the answer."""
+    """The maximum retransmission timeout."""
     backoff_ns: int = 4 * MILLISECOND_NS
-    """A proposer that lost a key to another waits a random time up to this before it tries again, or up to
-    the round trip to a quorum where that is longer; doubled with each loss in a row."""
+    """The initial upper bound of the random backoff after a conflict. With consecutive conflicts it doubles,
+    and is at least the quorum RTT.
+    """
     backoff_max_ns: int = 128 * MILLISECOND_NS
-    """The longest back-off, or BACKOFF_ROUNDS round trips to a quorum (but no more than `retry_max_ns`) where
-    that is longer."""
+    """The maximum backoff. On a slow network it grows to `BACKOFF_ROUNDS` RTTs, up to `retry_max_ns`."""
     max_waiting: int = 10_000
-    """Operations waiting at one replica; beyond it they are refused as overloaded."""
+    """The limit on pending operations per replica, above which they are rejected as overloaded."""
     max_round_operations: int = 256
-    """Operations on one key run in one round."""
+    """The maximum number of operations on one key that are batched into a round."""
     max_round_bytes: int = 8 * MIB
-    """Of their answers; those beyond it take part in the next round."""
+    """The limit on reply bytes per round. Further operations wait for the next round."""
     max_tries: int = 64
-    """Undecided proposals of one key after which the outcome of its operations is called unknown."""
+    """The number of undecided proposals for a key at which its operations are reported as indeterminate."""
     max_cached: int = 65_536
-    """Keys for which the promise of the next ballot, or that a ballot is chosen, is remembered."""
+    """The number of keys in the caches of promises and of chosen ballots."""
     max_message_bytes: int = 1 * MIB
-    """In one message, unless a single item is larger."""
+    """The maximum size of a message, unless a single item is larger."""
     max_message_items: int = 4_096
-    """In one message."""
+    """The maximum number of items in a message."""
     learn_ns: int = 2 * MILLISECOND_NS
-    """Acceptors are told of what is chosen after this, all of it in one message."""
+    """The delay for batching notices of chosen ballots to the acceptors."""
     reserve_ballots: int = 1 << 20
-    """Ballots set aside with one durable write."""
+    """The number of ballots reserved by one durable write."""
     collect_ns: int = 1_000 * MILLISECOND_NS
-    """A tombstone is collected this long after it was written; and again after a failed attempt."""
+    """The delay before a tombstone is collected, and the minimum delay before another attempt."""
     collect_window: int = 64
-    """Tombstones being collected at a time."""
+    """The maximum number of tombstones collected concurrently."""
     max_tombstones: int = 10_000
-    """Tombstones remembered for it; those beyond are found again by the sweep."""
+    """The maximum number of tombstones queued for collection. A sweep finds the others later."""
     sweep_ns: int = 1_000 * MILLISECOND_NS
-    """How often the replica looks at some of its keys for forgotten tombstones."""
+    """The interval between the steps of a sweep for tombstones."""
     sweep_keys: int = 256
-    """How many keys it looks at each time."""
+    """The number of keys examined per sweep step."""
     move_window: int = 64
-    """Keys being moved at a time after a change of the view."""
+    """The maximum number of keys migrated concurrently after a view change."""
     move_bytes: int = 8 * MIB
-    """Of their values, unless a single one is larger."""
+    """The limit on the total size of those keys' values, unless a single one is larger."""
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:

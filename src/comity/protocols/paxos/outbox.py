@@ -1,4 +1,4 @@
-"""What a replica asks and answers in a turn: one message a peer and lane, unless it would be too large."""
+"""Batching of a turn's Paxos requests and responses into as few messages per peer as possible."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from comity.protocols.paxos.timers import Timed
 from comity.replica import Effects, NodeId, Send
 
 LEARN_BYTES = 16
-"""Of a key that is chosen, beside the key itself."""
+"""The estimated size of each key's entry in a `Learn`, excluding the key itself."""
 
 Answerer = Callable[[NodeId, Any], Answer | None]
-"""(sender, question) -> the answer, None for none."""
+"""A request handler, which maps (sender, request) to a response or None."""
 
 
 class LearnTimer(Timed):
-    """Chosen ballots are to be told."""
+    """The timer for sending batched notices of chosen ballots."""
 
     __slots__ = ()
 
 
 class Outbox:
-    """Questions to all replicas, this one included, and answers."""
+    """A turn's outgoing requests and responses. Requests to this replica itself are handled directly."""
 
     def __init__(self, common: Common, effects: Effects, answerers: dict[type, Answerer]) -> None:
         self.common = common
@@ -34,29 +34,29 @@ class Outbox:
         self.options = common.options
         self.effects = effects
         self.answerers = answerers
-        """The part of this replica that answers each kind of question."""
+        """The local handler for each request type."""
         self.asks_to_all: list[Ask] = []
         self.asks: dict[NodeId, list[Ask]] = {}
         self.answers: dict[NodeId, list[Answer]] = {}
         self.asked_ns: dict[NodeId, int] = {}
-        """When the earliest of the questions that came in this turn had left, by its sender."""
+        """For each peer, the timestamp of its first request batch in this turn, to be echoed."""
         self.own: list[Answer] = []
-        """What this replica has answered itself in this turn."""
+        """The responses to this replica's own requests in this turn."""
         self.gated: deque[tuple[int, list[Answer]]] = deque()
-        """The same of earlier turns, with the write that must be durable before it counts."""
+        """Such responses from earlier turns, each with the write that must be durable before they count."""
         self.learns: dict[bytes, int] = {}
-        """Of keys whose acceptors are to be told, the counter of the own ballot chosen last."""
+        """For each key with an unsent `Learn` notice, the counter of our last chosen ballot."""
         self.learn_timer = LearnTimer()
 
-    # -- questions
+    # -- requests
 
     def ask_everyone(self, item: Ask) -> None:
-        """Ask all who take part, this replica too."""
+        """Send a request to all replicas, including this one."""
         self.asks_to_all.append(item)
         self.answer(self.node, item)
 
     def ask(self, nodes: Collection[NodeId], item: Ask) -> None:
-        """Ask some again."""
+        """Send a request to `nodes`, which may include this replica."""
         for node in nodes:
             if node == self.node:
                 self.answer(node, item)
@@ -64,7 +64,7 @@ class Outbox:
                 self.asks.setdefault(node, []).append(item)
 
     def answer(self, sender: NodeId, item: Ask) -> None:
-        """Answer a question, maybe an own one, once what was put in this turn is durable."""
+        """Handle a request and queue its response, which takes effect once this turn's write is durable."""
         answer = self.answerers[type(item)](sender, item)
         if answer is None:
             return
@@ -73,27 +73,27 @@ class Outbox:
         else:
             self.answers.setdefault(sender, []).append(answer)
 
-    # -- the own answers
+    # -- responses to this replica's own requests
 
     def own_count(self) -> bool:
-        """Whether what this replica's acceptor just told itself survives a crash."""
+        """Return True if the local acceptor's state is durable, so that its responses count at once."""
         return self.common.disk.durable()
 
     def durable_answers(self) -> Iterator[Answer]:
-        """Answers to itself that had to wait for the disk."""
+        """Yield the local responses whose write has become durable."""
         while self.gated and self.gated[0][0] <= self.common.disk.synced:
             yield from self.gated.popleft()[1]
 
     def drop(self) -> None:
-        """What was said in the view before means nothing in the next one."""
+        """Discard all queued requests and responses, on a view change."""
         self.asks_to_all, self.asks, self.answers, self.asked_ns = [], {}, {}, {}
         self.own = []
         self.gated.clear()
 
-    # -- what is chosen is told to the other acceptors, which may then answer reads of sessions from it
+    # -- notices of chosen ballots, which let other acceptors serve session reads locally
 
     def tell_chosen(self, now_ns: int, key: bytes, ballot: Ballot) -> None:
-        """The own proposal of that ballot is chosen; there is no hurry."""
+        """Queue a notice that our `ballot` is chosen for `key`."""
         if self.common.electorate.peers:
             self.learns[key] = ballot[0]
             if len(self.learns) >= self.options.max_message_items:
@@ -102,7 +102,7 @@ class Outbox:
                 self.common.timers.arm(self.learn_timer, now_ns + self.options.learn_ns)
 
     def tell_all_chosen(self, now_ns: int, timer: LearnTimer) -> None:
-        """Tell all of it at once."""
+        """Turn all queued notices into `Learn` requests."""
         learns, self.learns = self.learns, {}
         timer.due_ns = -1
         keys: list[bytes] = []
@@ -119,15 +119,15 @@ class Outbox:
     # -- the end of a turn
 
     def answer_lane(self) -> list[Send]:
-        """What others will rely on after a crash leaves when it is durable."""
+        """Return the effect list for responses, which must wait until the acceptor's state is durable."""
         return self.effects.send_durable
 
     def flush(self, now_ns: int, floor: int) -> None:
-        """Say all of it. Questions wait for the disk where the bound of their ballots does."""
+        """Emit all queued messages. Requests wait for the disk if their ballots are not durably reserved."""
         epoch = self.common.electorate.view.epoch
         if self.asks_to_all or self.asks:
             if self.asks_to_all and self.learns:
-                self.tell_all_chosen(now_ns, self.learn_timer)  # It travels with what is asked anyway.
+                self.tell_all_chosen(now_ns, self.learn_timer)  # Piggyback the notices on this broadcast.
             lane = self.effects.send if self.common.counter.safe else self.effects.send_durable
             shared = [Asks(epoch, floor, part, now_ns) for part in self.parts(self.asks_to_all)]
             for peer in self.common.electorate.peers:
@@ -146,7 +146,7 @@ class Outbox:
         self.asked_ns = {}
 
     def parts(self, items: Sequence[Any]) -> list[list[Any]]:
-        """The items in parts that fit into a message."""
+        """Split `items` into batches that each fit in one message."""
         if len(items) == 1:
             return [[*items]]
         parts: list[list[Any]] = []
@@ -164,12 +164,12 @@ class Outbox:
         return parts
 
     def gate_own(self) -> None:
-        """The turn's write has a number: the own answers that are left wait for it."""
+        """Hold the remaining local responses until this turn's write is durable."""
         self.gated.append((self.common.disk.written, self.own))
         self.own = []
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant of the outbox or ballot counter, or return ""."""
         counter = self.common.counter
         if counter.durable > counter.reserved:
             return f"ballots up to {counter.durable} are durable, {counter.reserved} reserved"

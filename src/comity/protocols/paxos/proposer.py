@@ -1,7 +1,6 @@
-"""The proposer: one ballot, from the question for promises to the value chosen.
+"""The Paxos proposer for a single ballot ("Paxos Made Simple", 2001, section 2.2).
 
-"Paxos Made Simple" (2001), section 2.2. What to propose is the caller's: in single-decree Paxos the value
-found, or else its own (`decree`); in CASPaxos a change of the value found.
+The caller picks the value: `decree` does so for single-decree Paxos, and CASPaxos modifies the value found.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ from comity.replica import NodeId
 
 
 class Proposer:
-    """One ballot of one proposer.
+    """The state of one ballot at its proposer.
 
-    ballot: its number, never used before. following: the ballot whose promise the accepts ask for, `NONE`
-    for none. promises: by acceptor, what it had accepted when it promised. value: what is proposed, once
-    `propose` was called. refused: acceptors that have promised a higher ballot.
+    `following` is the next ballot, whose prepare is piggybacked on the accept, or `NONE`. `promises` maps
+    each acceptor that promised to its last accepted proposal. `refused` holds those that promised a higher
+    ballot.
     """
 
     __slots__ = (
@@ -47,21 +46,20 @@ class Proposer:
     # -- phase 1
 
     def promise(self, node: NodeId, accepted: Ballot, value: bytes | None) -> bool:
-        """A promise came. Whether it is the one that makes a quorum."""
+        """Record an acceptor's promise. Return True if a quorum has promised and nothing is proposed yet."""
         if self.proposed or accepted >= self.ballot:
             return False
         self.promises[node] = (accepted, value)
         return self.quorum(self.promises)
 
     def found(self) -> tuple[Ballot, bytes | None]:
-        """P2c: the proposal with the highest ballot among those the quorum had accepted; (`NONE`, None)
-        where it had none and any value may be proposed."""
+        """Return the highest-ballot proposal among the promises (P2c), or (`NONE`, None) if there is none."""
         return max(self.promises.values(), key=lambda reported: reported[0], default=(NONE, None))
 
     # -- phase 2
 
     def propose(self, value: bytes | None, following: Ballot = NONE) -> None:
-        """The value of this ballot, one for ever."""
+        """Set this ballot's value. It can be set only once."""
         if self.proposed:
             raise ValueError("a ballot has one value: draw another ballot to propose another")
         self.proposed = True
@@ -69,8 +67,9 @@ class Proposer:
         self.following = following
 
     def accepted(self, node: NodeId, promised: bool = False) -> bool:
-        """An acceptor has accepted, and holds its promise for the following ballot or not. Whether the value
-        is known to be chosen."""
+        """Record an acceptance, and whether it promised the next ballot. Return True if the value
+        is chosen.
+        """
         if not self.proposed:
             return False
         self.promised_next[node] = promised
@@ -82,24 +81,26 @@ class Proposer:
         return self.learner.chosen is not None
 
     def holds_next(self) -> bool:
-        """Whether a quorum accepted the value and has promised the following ballot: then a prepare of that
-        ballot would find this very value, and need not be sent."""
+        """Return True if a quorum accepted the value and promised the following ballot.
+
+        A prepare of that ballot would find this same value, so it can be skipped.
+        """
         return self.following > self.ballot and self.quorum(
             [node for node, promised in self.promised_next.items() if promised]
         )
 
-    # -- either
+    # -- both phases
 
     def refuse(self, node: NodeId) -> None:
-        """An acceptor has promised a higher ballot."""
+        """Record that `node` has promised a higher ballot."""
         self.refused[node] = True
 
     def hopeless(self, everyone: Collection[NodeId]) -> bool:
-        """Whether too few acceptors are left for a quorum."""
+        """Return True if so many acceptors have rejected this ballot that no quorum is possible."""
         return not self.quorum([node for node in everyone if node not in self.refused])
 
 
 def decree(found: tuple[Ballot, bytes | None], own: bytes) -> bytes | None:
-    """What single-decree Paxos proposes: the value found, so that a chosen one never changes, or its own."""
+    """Return the value that single-decree Paxos proposes: the one found in phase 1, or else `own`."""
     ballot, value = found
     return value if ballot > NONE else own

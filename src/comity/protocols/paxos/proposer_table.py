@@ -1,4 +1,4 @@
-"""The proposer of every register: rounds that change its value (CASPaxos, section 2.2)."""
+"""The proposer for all keys: the rounds that change a register (CASPaxos, section 2.2)."""
 
 from __future__ import annotations
 
@@ -31,20 +31,22 @@ from comity.replica import Answered, NodeId, Outcome, RegisterSemantics, Reply, 
 from comity.replica.registers import CLIENT
 
 LOOKED_AT = 16
-"""Keys looked at in one check."""
+"""The number of keys sampled by one invariant check."""
 
 
 class Cached(NamedTuple):
-    """A quorum accepted this node's last ballot on the key, `counter`, and promised `following`: a prepare of
-    it would find exactly the value of that ballot, for nobody of that quorum can have accepted anything since
-    without breaking the promise. The value is where the own acceptor has it."""
+    """A promise for ballot `following`, given by the quorum that accepted our ballot `counter`.
+
+    The next write can skip phase 1, which would find the value of `counter`. The local acceptor has that
+    value.
+    """
 
     following: int
     counter: int
 
 
 class ProposerTable:
-    """Rounds, one at a time for each key, each for all operations that wait for it."""
+    """Runs at most one round per key at a time, each for a batch of the operations waiting on that key."""
 
     def __init__(
         self,
@@ -73,14 +75,16 @@ class ProposerTable:
         self.ready: dict[bytes, Slot] = {}
         """Keys whose next round may start at the end of this turn."""
         self.pendings: dict[RequestId, Pending] = {}
-        """Operations of clients that have no outcome yet."""
+        """The client operations that have no outcome yet."""
         self.cache: KeyCache[Cached] = KeyCache(self.options.max_cached)
-        """Used least recently first."""
+        """The promises held for the next ballot of recently written keys."""
 
     # -- waiting
 
     def enqueue(self, now_ns: int, key: bytes, pending: Pending) -> None:
-        """Run an operation in the key's next round. The collection of its tombstone gives way."""
+        """Queue an operation for the key's next round, aborting any round that is collecting its
+        tombstone.
+        """
         slot = self.slots.get(key)
         if slot is None:
             slot = self.slots[key] = Slot(key)
@@ -91,10 +95,12 @@ class ProposerTable:
             self.end_collecting(now_ns, slot, None)
 
     def collect(self, now_ns: int, key: bytes) -> None:
-        """Have the key's tombstone replicated to everybody, unless the key is in use. The round tells whether
-        it is a tombstone: the own acceptor may lack it, where others made the quorum."""
+        """Start a round that replicates the key's tombstone to all acceptors, or defer it if the key is busy.
+
+        The round determines whether the value is a tombstone, since the local acceptor may be out of date.
+        """
         if self.acceptors.disk.cells.get(CLIENT + key) is None or not self.electorate.active:
-            return  # Of the latter, the sweep that comes with the next view finds it.
+            return  # An inactive replica finds the key again in the next view's sweep.
         if self.electorate.view.outgoing or key in self.slots:
             self.collector.remember(now_ns, key, self.options.collect_ns)
             return
@@ -103,7 +109,7 @@ class ProposerTable:
         slot.collect = True
 
     def begin(self, now_ns: int) -> None:
-        """Start a round for every key that waits and has none."""
+        """Start a round for every ready key."""
         while self.ready:
             ready, self.ready = self.ready, {}
             for slot in ready.values():
@@ -111,8 +117,7 @@ class ProposerTable:
                     self.start_round(now_ns, slot)
 
     def start_round(self, now_ns: int, slot: Slot) -> None:
-        """Phase 1, unless a quorum has promised this node's next ballot already, and the own acceptor nobody
-        a later one: asking costs one round trip more, being refused would cost two."""
+        """Start a round with phase 1, or with phase 2 if a usable promise is cached."""
         if not slot.wanted():
             self.forget(slot)
             return
@@ -123,6 +128,8 @@ class ProposerTable:
         slot.skipped_prepare = False
         if cached is not None and not slot.collecting:
             held, following = self.acceptors.held(slot.key), (cached.following, self.node)
+            # Prepare anyway if the local acceptor has since promised a competing ballot: that costs one more
+            # round trip, and a rejected accept would cost two.
             if held.accepted == (cached.counter, self.node) and held.promise <= following:
                 slot.skipped_prepare = True
                 slot.proposer = Proposer(following, self.accept_quorum)
@@ -134,13 +141,13 @@ class ProposerTable:
         self.ask(now_ns, slot, Prepare(slot.key, counter))
 
     def ask(self, now_ns: int, slot: Slot, item: Prepare | Accept) -> None:
-        """Ask every acceptor for its part in the round."""
+        """Send the current phase's request to every acceptor, and start the retry timer."""
         slot.item = item
         self.timers.arm(slot, now_ns + slot.interval_ns)
         self.mail.ask_everyone(item)
 
     def forget(self, slot: Slot) -> None:
-        """Nothing waits for this key any more."""
+        """Discard the slot of a key that has no waiting operations."""
         if self.slots.get(slot.key) is slot:
             del self.slots[slot.key]
         slot.rest()
@@ -148,7 +155,7 @@ class ProposerTable:
     # -- phase 1
 
     def on_promised(self, now_ns: int, sender: NodeId, item: Promised) -> None:
-        """An acceptor promised; with a quorum of promises the value found is known."""
+        """Record a promise, and start phase 2 once a quorum has promised."""
         slot = self.slots.get(item.key)
         if slot is None or slot.phase is not Phase.PREPARE or slot.proposer is None:
             return
@@ -162,18 +169,20 @@ class ProposerTable:
             self.propose(now_ns, slot, proposer, self.base_of(proposer))
 
     def base_of(self, proposer: Proposer) -> bytes | None:
-        """What to build on: the value with the highest ballot among the promises (P2c)."""
+        """Return the value with the highest ballot among the promises (P2c)."""
         return proposer.found()[1]
 
     # -- phase 2
 
     def accept_quorum(self, nodes: Collection[NodeId]) -> bool:
-        """Whether a value accepted by these nodes is chosen."""
+        """Return True if a value accepted by `nodes` is chosen."""
         return self.electorate.has_quorum(nodes)
 
     def propose(self, now_ns: int, slot: Slot, proposer: Proposer, base: bytes | None) -> None:
-        """Change the value found, and have the result accepted. A tombstone that is to be removed is not
-        changed, and must be at every acceptor (section 3.1, step 2a)."""
+        """Apply the waiting operations to `base` and start phase 2 with the result.
+
+        A tombstone under collection is proposed unchanged, and needs every acceptor (section 3.1, step 2a).
+        """
         register = decode_register(base)
         if slot.collecting:
             if register.value is not None:
@@ -196,15 +205,14 @@ class ProposerTable:
         self.ask(now_ns, slot, Accept(slot.key, proposer.ballot[0], following, value))
 
     def evaluate(self, slot: Slot, counter: int, register: Register) -> Register:
-        """Run what waits on the value found, in order; `slot.running` has the replies.
+        """Apply the waiting operations to `register` in order, and store their replies in `slot.running`.
 
-        An operation may have been run before, in a ballot of which nobody knows whether it counts. The
-        register tells: where its marks lead to that ballot, the operation is in its history, once, and keeps
-        the reply it had there; otherwise it is not, and is run now. So every possible history has it at most
-        once, whichever of the ballots will turn out to be chosen.
+        An operation may already be part of an earlier, undecided ballot. If the register's marks lead back to
+        that ballot, the operation has taken effect and keeps its earlier reply. Otherwise it is applied now.
+        It thus takes effect at most once, whichever ballot is chosen.
         """
         if slot.tries and not any(pending.tries for pending in slot.waiting if not pending.gone):
-            slot.tries = {}  # nobody is left whose outcome depends on them
+            slot.tries = {}  # No remaining operation depends on them.
         mark = mark_of(register.marks, self.node)
         history = slot.lineage(mark) if slot.tries else []
         slot.running = []
@@ -213,6 +221,7 @@ class ProposerTable:
         now_ms = self.common.context.wall_ms()
         waiting = slot.waiting
         most, room = self.options.max_round_operations, self.options.max_round_bytes
+        # Retried operations ignore the batch limits: `finish` discards the attempts that they depend on.
         while waiting and (waiting[0].tries or (len(slot.running) < most and room > 0)):
             pending = waiting.popleft()
             if pending.gone:
@@ -233,7 +242,7 @@ class ProposerTable:
                 again.append((pending, reply))
             slot.running.append((pending, reply))
         if value == register.value:
-            return register  # nothing changed, so nothing could be done twice
+            return register  # Nothing changed, so a retry cannot apply anything twice.
         slot.tries[counter] = Try(mark)
         for pending, reply in again:
             pending.tries[counter] = reply
@@ -241,18 +250,20 @@ class ProposerTable:
         return Register(value, marked(register.marks, self.node, counter, self.electorate.voters))
 
     def reply_in(self, pending: Pending, history: Sequence[int]) -> bytes | None:
-        """The reply that the operation has in this history, None where it is not part of it."""
+        """Return the operation's reply from a ballot in `history`, or None if it was in none of them."""
         return next((pending.tries[counter] for counter in history if counter in pending.tries), None)
 
     def undecidable(self, pending: Pending, slot: Slot) -> bool:
-        """Whether marks cannot tell: those of nodes that left the view are forgotten, and whether this node
-        was out meanwhile it cannot know; or there are too many of its own proposals to follow."""
+        """Return True if the marks cannot show whether an earlier attempt of the operation took effect.
+
+        A membership change may have dropped this node's mark, or there may be too many undecided attempts.
+        """
         if not pending.tries:
             return False
         return pending.epoch < self.electorate.since or len(slot.tries) >= self.options.max_tries
 
     def on_accepted(self, now_ns: int, sender: NodeId, item: Accepted) -> None:
-        """An acceptor accepted; with a quorum the value is chosen."""
+        """Record an acceptance, and finish the round once the value is chosen."""
         slot = self.slots.get(item.key)
         if slot is None or slot.phase is not Phase.ACCEPT or slot.proposer is None:
             return
@@ -260,7 +271,7 @@ class ProposerTable:
             self.finish(now_ns, slot, slot.proposer)
 
     def finish(self, now_ns: int, slot: Slot, proposer: Proposer) -> None:
-        """The value is chosen: tell who waited for it."""
+        """Complete a round whose value is chosen, and reply to its operations."""
         key, ballot = slot.key, proposer.ballot
         self.report.count("rounds")
         self.report.count("one_round_trip" if slot.skipped_prepare else "two_round_trips")
@@ -281,11 +292,11 @@ class ProposerTable:
         self.after_round(slot)
 
     def may_cache(self, proposer: Proposer) -> bool:
-        """Whether a quorum both accepted this value and promised the next ballot."""
+        """Return True if a quorum both accepted the value and promised the next ballot."""
         return proposer.holds_next()
 
     def succeed(self, key: bytes, pending: Pending, reply: bytes, ballot: Ballot) -> None:
-        """The operation took effect, or (of a read) was answered from a chosen value."""
+        """Complete a client operation, or a key migration, with a result from the chosen `ballot`."""
         if pending.gone:
             return
         if pending.operation is None:
@@ -295,12 +306,12 @@ class ProposerTable:
         self.reply(pending, Answered(reply, token_after(pending.operation.token, key, ballot)))
 
     def reply(self, pending: Pending, outcome: Outcome) -> None:
-        """Tell the outcome of an operation, unless it was abandoned."""
+        """Reply to an operation, unless it was abandoned."""
         if self.pendings.pop(pending.request, None) is not None:
             self.mail.effects.reply.append(Reply(pending.request, outcome))
 
     def after_round(self, slot: Slot) -> None:
-        """What came meanwhile is run next."""
+        """Schedule the key's next round, or discard its slot if nothing is waiting."""
         slot.rest()
         if slot.waiting or slot.collect:
             self.ready[slot.key] = slot
@@ -308,15 +319,15 @@ class ProposerTable:
             self.forget(slot)
 
     def end_collecting(self, now_ns: int, slot: Slot, ballot: Ballot | None) -> None:
-        """The round that replicates a tombstone is over."""
+        """End a tombstone round. `ballot` is the ballot that all acceptors hold, or None on failure."""
         slot.collect = slot.collecting = False
         self.after_round(slot)
         self.collector.replicated(now_ns, slot.key, ballot)
 
-    # -- losing
+    # -- conflicts
 
     def on_conflict(self, now_ns: int, sender: NodeId, item: Conflict) -> None:
-        """An acceptor has promised a higher ballot: the next one goes above it."""
+        """Advance the counter past a higher promise, and abandon the round if it cannot succeed."""
         if not self.common.follow(sender, item, item.promise[0]):
             return
         slot = self.slots.get(item.key)
@@ -331,7 +342,7 @@ class ProposerTable:
                 self.lose(now_ns, slot)
 
     def note_clean(self, slot: Slot, sender: NodeId, counter: int) -> None:
-        """One acceptor less may have accepted the change. Once it is none, it never happened."""
+        """Record that `sender` never accepted an attempt. Discard the attempt once that holds for all."""
         attempt = slot.tries.get(counter)
         if attempt is None:
             return
@@ -342,12 +353,12 @@ class ProposerTable:
                 pending.tries.pop(counter, None)
 
     def lose(self, now_ns: int, slot: Slot) -> None:
-        """Too few are left for a quorum: another proposer is at this key. Stand back for a random time, so
-        that one of them gets through; at once where only the counter was too low."""
+        """Requeue the operations of a round that lost to another ballot, and retry after a random backoff."""
         self.report.count("conflicts")
         if slot.collecting:
             self.end_collecting(now_ns, slot, None)
             return
+        # A first failure in phase 1 often only means that our counter was behind, so retry at once.
         too_low = slot.phase is Phase.PREPARE and slot.losses == 0
         slot.losses += 1
         slot.requeue()
@@ -359,9 +370,11 @@ class ProposerTable:
         self.timers.arm(slot, now_ns + self.backoff_ns(slot.losses))
 
     def backoff_ns(self, losses: int) -> int:
-        """Randomised and doubling, so that duelling proposers part ("Paxos Made Simple", 2.4). From the
-        second loss on in keeping with the round trips a rival needs, or it would be disturbed again before
-        it is through; the first may only mean that one has been here since."""
+        """Return a random, exponentially growing backoff for duelling proposers ("Paxos Made Simple", 2.4).
+
+        From the second conflict on it scales with the quorum RTT, so that the competitor can finish. The
+        first conflict may only mean that another proposer wrote the key earlier.
+        """
         options = self.options
         trip_ns = min(self.pace.of_quorum()[0], options.retry_max_ns) if losses > 1 else 0
         least = max(options.backoff_ns, trip_ns)
@@ -370,7 +383,7 @@ class ProposerTable:
         return self.random.between(longest // 4, longest)
 
     def slot_due(self, now_ns: int, slot: Slot) -> None:
-        """A back-off is over, or answers are missing."""
+        """Handle a key's timer: end the backoff, or resend the request to acceptors that have not replied."""
         if slot.phase is Phase.BACKOFF:
             slot.phase = Phase.IDLE
             self.ready[slot.key] = slot
@@ -388,8 +401,8 @@ class ProposerTable:
         heard = proposer.promises if slot.phase is Phase.PREPARE else proposer.learner.accepted
         missing = self.electorate.without([*heard, *proposer.refused])
         if proposer.refused:
-            # Who has refused takes this ballot no more; who has not answered may be gone for good, but is
-            # given the time it usually takes.
+            # Some acceptors rejected the ballot, and the silent ones may be down. Allow those their usual
+            # response time, then try a new ballot.
             more_ns = max(map(self.pace.trips.timeout_ns, missing), default=0) - slot.interval_ns
             if slot.resends == 1 and more_ns > 0:
                 self.timers.arm(slot, now_ns + min(more_ns, self.options.retry_max_ns))
@@ -401,10 +414,10 @@ class ProposerTable:
         slot.interval_ns = min(slot.interval_ns * 2, self.options.retry_max_ns)
         self.timers.arm(slot, now_ns + slot.interval_ns)
 
-    # -- another view, and removal elsewhere
+    # -- view changes and tombstone removal
 
     def start_anew(self) -> None:
-        """Acceptances of the view before do not count in the new one, nor do promises of other quorums."""
+        """Restart all rounds after a view change, because responses from the old view no longer count."""
         if self.electorate.since == self.electorate.view.epoch:
             self.forget_promises()
         for slot in list(self.slots.values()):
@@ -417,12 +430,11 @@ class ProposerTable:
             self.after_round(slot)
 
     def forget_promises(self) -> None:
-        """The cached promises were of quorums of the view before."""
+        """Drop the cached promises, which came from quorums of the previous membership."""
         self.cache.clear()
 
     def exposed(self, pending: Pending) -> bool:
-        """Whether the operation may have been accepted somewhere: it was part of a change whose accepts
-        left, or it is part of the round under way, in which others' replies may rest on it."""
+        """Return True if the operation is a write in an undecided attempt or in the current round."""
         if pending.operation is None or not pending.operation.writes:
             return False
         if pending.tries:
@@ -431,8 +443,10 @@ class ProposerTable:
         return slot is not None and any(other is pending for other, _ in slot.running)
 
     def on_release(self, sender: NodeId, item: Release) -> Released | None:
-        """The key's tombstone is about to be removed: go above it, and forget the cached promise. It has to
-        wait while a change of this node to the key is undecided: the marks that would decide it go too."""
+        """Prepare for a tombstone's removal: advance past its ballot and drop the cached promise.
+
+        An undecided write blocks the removal, which would erase the marks needed to resolve that write.
+        """
         if not self.common.follow(sender, item, item.ballot[0]):
             return None
         self.cache.pop(item.key)
@@ -440,11 +454,11 @@ class ProposerTable:
         return Released(item.key, item.ballot, self.decided(slot))
 
     def decided(self, slot: Slot | None) -> bool:
-        """Whether no change of this node to the key is undecided."""
+        """Return True if this node has no undecided write of the slot's key."""
         return slot is None or not slot.tries
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does. Of many keys some are looked at."""
+        """Describe a violated invariant, or return "". Only a sample of the keys is checked."""
         options, counter = self.options, self.counter.value
         if len(self.pendings) > options.max_waiting:
             return f"{len(self.pendings)} operations wait"

@@ -1,4 +1,4 @@
-"""Who must agree: a majority of the view, and of the view before while keys move."""
+"""Paxos quorums: a majority of the view, and also of the outgoing nodes during a membership change."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from comity.replica import NodeId, View
 
 
 def majority(voters: Collection[NodeId], nodes: Collection[NodeId]) -> bool:
-    """Whether `nodes` has more than half of `voters`; of no voters nothing is a majority."""
+    """Return True if `nodes` includes more than half of `voters`. Always False without voters."""
     found = 0
     for voter in voters:
         if voter in nodes:
@@ -17,25 +17,29 @@ def majority(voters: Collection[NodeId], nodes: Collection[NodeId]) -> bool:
 
 
 def is_quorum(view: View, nodes: Collection[NodeId]) -> bool:
-    """Joint quorums (CASPaxos, section 2.3, after Raft's joint consensus): every quorum of the joint view
-    meets every quorum of the view before it and of the view after it."""
+    """Return True if `nodes` is a quorum of `view` (CASPaxos, section 2.3).
+
+    As in Raft's joint consensus, a joint quorum intersects every quorum of the previous and the next view.
+    """
     return majority(view.nodes, nodes) and (not view.outgoing or majority(view.outgoing, nodes))
 
 
 class QuorumConfig:
-    """The replicas that accept and propose in the view in force."""
+    """The replicas that act as acceptors and proposers in the current view."""
 
     def __init__(self, node: NodeId, view: View) -> None:
         self.node = node
         self.wiping = 0
-        """The epoch in which this replica came in anew and has not removed its old registers yet; 0: none."""
+        """The epoch in which this replica joined, while it is still deleting its old registers;
+        otherwise 0.
+        """
         self.since = 0
-        """The first epoch of which is certain that the same nodes have decided in all until now."""
+        """The earliest epoch since which the membership is known to be unchanged."""
         self.view = view
         self.adopt(view)
 
     def adopt(self, view: View) -> None:
-        """Another view is in force."""
+        """Switch to `view`. A skipped epoch counts as a membership change."""
         before, self.view = self.view, view
         same = (view.nodes, view.outgoing) == (before.nodes, before.outgoing)
         if not same or view.epoch > before.epoch + 1:
@@ -45,18 +49,17 @@ class QuorumConfig:
 
     @property
     def active(self) -> bool:
-        """Whether this replica accepts and proposes: it is in the view and has no old registers left from an
-        earlier membership."""
+        """Whether this replica is in the view and has no registers left from an earlier membership."""
         return self.node in self.voters and not self.wiping
 
     def has_quorum(self, nodes: Collection[NodeId]) -> bool:
-        """Whether these nodes decide."""
+        """Return True if `nodes` is a quorum of the current view."""
         return is_quorum(self.view, nodes)
 
     def has_everyone(self, nodes: Collection[NodeId]) -> bool:
-        """Whether these are all acceptors."""
+        """Return True if `nodes` includes every acceptor."""
         return all(node in nodes for node in self.voters)
 
     def without(self, nodes: Collection[NodeId]) -> list[NodeId]:
-        """The acceptors that are not among these."""
+        """Return the acceptors that are not in `nodes`."""
         return [node for node in self.voters if node not in nodes]

@@ -1,12 +1,11 @@
-"""Reads without rounds.
+"""Reads that avoid a Paxos round.
 
-A linearizable read asks what everybody has accepted. Where a quorum names the same ballot, its value is
-chosen; and any write that was acknowledged before the question left was accepted by a quorum, one node
-of which is in this one and would have named a higher ballot. So the value is no older than any
-acknowledged write, and a later read cannot return an older one. The answers need not be of one moment:
-all were given after the question left, and ballots only rise. So where they differ because a write is on
-its way, everybody is asked again, and what was named before counts too. Where nothing moves, or the
-writes do not end, nobody knows which value is chosen, and the read becomes an identity change.
+A linearizable read asks every acceptor for its last accepted proposal. If a quorum reports the same ballot,
+that value is chosen. It is also current: a write acknowledged before the read was accepted by a quorum, which
+intersects this one. The reports need not be simultaneous, because accepted ballots only increase.
+
+If the reports differ, a write may be in flight, so the read polls again and keeps the earlier reports. If
+they stop changing or never agree, it falls back to an identity change: a round that rewrites the value.
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ from comity.replica import EVENTUAL, SESSION, Answered, KeyOperation, NodeId
 from comity.replica.registers import CLIENT
 
 LOOKS = 8
-"""How often a read asks again while a key is being written, before it takes part in the writing."""
+"""The number of times that a read polls again before it falls back to a Paxos round."""
 
 
 class Reading(Timed):
-    """One question about one key, for all reads that came in the turn before it was asked."""
+    """A quorum read of one key, shared by all reads of that key that arrived in the same turn."""
 
     __slots__ = ("disagreed", "interval_ns", "item", "learner", "looks", "moved_ns", "pendings", "values")
 
@@ -37,18 +36,18 @@ class Reading(Timed):
         self.pendings = pendings
         self.learner = learner
         self.values: dict[NodeId, tuple[Ballot, bytes | None]] = {}
-        """The ballot and value that each acceptor has named last."""
+        """The latest ballot and value reported by each acceptor."""
         self.interval_ns = interval_ns
         self.disagreed = False
-        """Whether a quorum has answered without naming one ballot."""
+        """Whether a quorum has replied without agreeing on a ballot."""
         self.looks = 0
-        """How often everybody was asked again for that."""
+        """The number of repeated polls so far."""
         self.moved_ns = 0
-        """When an acceptor last named a ballot that it had not named before."""
+        """The last time that an acceptor reported a higher ballot than before."""
 
 
 class Reads:
-    """The reads of this node's clients, as far as no round is needed."""
+    """Serves this node's reads from a quorum or the local acceptor, without a Paxos round if possible."""
 
     def __init__(self, proposers: ProposerTable) -> None:
         self.proposers = proposers
@@ -60,24 +59,24 @@ class Reads:
         self.semantics = proposers.semantics
         self.report = proposers.report
         self.fresh: dict[bytes, list[Pending]] = {}
-        """Reads that came in this turn, by key."""
+        """The reads that arrived in this turn, by key."""
         self.under_way: dict[int, Reading] = {}
 
     # -- through a quorum
 
     def add(self, now_ns: int, key: bytes, pending: Pending) -> None:
-        """Read at the end of this turn; together with the round that waits for the key, where one does."""
+        """Queue a read for the end of this turn, or add it to the key's next round if the key has one."""
         if key in self.proposers.slots:
             self.proposers.enqueue(now_ns, key, pending)
         else:
             self.fresh.setdefault(key, []).append(pending)
 
     def begin(self, now_ns: int) -> None:
-        """Ask once for all reads of a key. The number is drawn like a ballot: an answer to an earlier life of
-        this node cannot be taken for one to this question."""
+        """Start one quorum read per queued key."""
         while self.fresh:
             fresh, self.fresh = self.fresh, {}
             for key, pendings in fresh.items():
+                # The ballot counter gives IDs that stay unique across restarts.
                 item = Peek(key, self.common.counter.draw())
                 patience_ns = self.common.pace.patience_ns()
                 reading = Reading(item, pendings, Watcher(self.electorate.has_quorum), patience_ns)
@@ -86,7 +85,7 @@ class Reads:
                 self.mail.ask_everyone(item)
 
     def on_peeked(self, now_ns: int, sender: NodeId, item: Peeked) -> None:
-        """An acceptor's answer to a read."""
+        """Record an acceptor's report, and finish the read if a ballot is now known to be chosen."""
         reading = self.under_way.get(item.number)
         if reading is None:
             return
@@ -103,19 +102,18 @@ class Reads:
             self.end(reading)
             self.finish(now_ns, reading, *found)
         elif not reading.disagreed and self.electorate.has_quorum(reading.values):
-            reading.disagreed = True  # give it a moment: a write may just be on its way
+            reading.disagreed = True  # A write may be in flight, so poll again shortly.
             self.common.timers.arm(reading, now_ns + self.look_again_ns())
 
     def value_read(self, reading: Reading) -> tuple[Ballot, bytes | None] | None:
-        """What may be returned: the value of a ballot known to be chosen."""
+        """Return the chosen (ballot, value), or None if none is known yet."""
         chosen = reading.learner.chosen
         if chosen is None:
             return None
         return next((named for named in reading.values.values() if named[0] == chosen), None)
 
     def finish(self, now_ns: int, reading: Reading, ballot: Ballot, value: bytes | None) -> None:
-        """The value is chosen. A read that would change it (an expired key) has to do so, or another reader
-        with a slower clock would see it come back."""
+        """Answer the waiting reads from a chosen value."""
         self.report.count("quorum_reads", len(reading.pendings))
         key = reading.item.key
         if ballot > NONE:
@@ -136,26 +134,27 @@ class Reads:
             if after == register.value:
                 self.proposers.succeed(key, pending, reply, ballot)
             else:
+                # The read expired the key. That must be written, or a reader with a slower clock would see
+                # the key again.
                 self.proposers.enqueue(now_ns, key, pending)
 
     def end(self, reading: Reading) -> None:
-        """Later answers mean nothing."""
+        """Stop tracking a quorum read, so that late responses are ignored."""
         reading.due_ns = -1
         self.under_way.pop(reading.item.number, None)
 
     def look_again_ns(self) -> int:
-        """Twice in a round trip: a writer that goes on from one change to the next shows each for one."""
+        """Return the polling interval: about half an RTT, as back-to-back writes each last one RTT."""
         return max(self.options.backoff_ns, min(self.common.pace.of_quorum()[0] // 2, self.options.retry_ns))
 
     def worth_looking(self, now_ns: int, reading: Reading) -> bool:
-        """Whether a write seems to be on its way still. A writer that has failed leaves the key as it is."""
+        """Return True if polls remain and the ballots changed recently, which suggests a write in flight."""
         options, timeout_ns = self.options, self.common.pace.of_quorum()[1]
         settled_ns = max(options.backoff_ns, min(timeout_ns, options.retry_max_ns))
         return reading.looks < LOOKS and now_ns < reading.moved_ns + settled_ns
 
     def ask_again(self, now_ns: int, reading: Reading) -> None:
-        """Answers are missing, or differ. Where nobody knows which value is chosen, an identity change makes
-        sure of one."""
+        """Handle a read's timer: resend, poll again, or fall back to a Paxos round."""
         if all(pending.gone for pending in reading.pendings):
             self.end(reading)
         elif not reading.disagreed:
@@ -176,17 +175,17 @@ class Reads:
                     self.proposers.enqueue(now_ns, reading.item.key, pending)
 
     def start_anew(self, now_ns: int) -> None:
-        """Answers of the view before do not count in this one."""
+        """Restart all quorum reads after a view change, because old responses no longer count."""
         for reading in list(self.under_way.values()):
             self.end(reading)
             for pending in reading.pendings:
                 if not pending.gone and pending.operation is not None:
                     self.add(now_ns, reading.item.key, pending)
 
-    # -- from the own acceptor
+    # -- from the local acceptor
 
     def read_here(self, operation: KeyOperation) -> Answered | None:
-        """The answer of the own acceptor, None where it may not give one."""
+        """Answer an eventual or session read from the local acceptor, or return None if it needs a quorum."""
         key, level = operation.key, operation.level
         if level not in (EVENTUAL, SESSION):
             return None
@@ -206,8 +205,10 @@ class Reads:
         return Answered(reply, token_after(operation.token, key, ballot))
 
     def session_may_read(self, key: bytes, token: bytes, ballot: Ballot) -> bool:
-        """A session may see what is known to be chosen and no older than what it has seen. What is only
-        accepted may yet be lost, and come again in another order."""
+        """Return True if `ballot` is known to be chosen and is no older than the session has seen.
+
+        A value that is only accepted may still be lost, or reappear in a different order.
+        """
         seen = ballot_seen(token, key)
         if seen is None or ballot < seen:
             return False

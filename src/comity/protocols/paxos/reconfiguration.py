@@ -1,8 +1,8 @@
-"""Carrying the registers over into the view in force (CASPaxos, section 2.3).
+"""Migration of registers into a new view (CASPaxos, section 2.3).
 
-While a view has `outgoing` nodes every quorum is a majority of `nodes` and one of `outgoing`. Each replica
-sees to it that every register it holds is chosen in such a joint quorum, by a read that becomes an identity
-change where it has to; then the old nodes are needed no more.
+While a view has `outgoing` nodes, a quorum needs a majority of both `nodes` and `outgoing`. Each replica gets
+all its registers chosen by such a joint quorum, by reading them and rewriting them if necessary. After that
+the outgoing nodes are no longer needed.
 """
 
 from __future__ import annotations
@@ -18,32 +18,32 @@ WIPED_AT_ONCE = 4096
 
 
 class Wiper(Timed):
-    """Registers of an earlier membership are to be removed."""
+    """The timer for deleting the next batch of registers from an earlier membership."""
 
     __slots__ = ()
 
 
 class Move(Timed):
-    """The move of this replica's registers into the view in force."""
+    """The progress of migrating this replica's registers into the current view."""
 
     __slots__ = ("heard", "inflight", "position", "survey", "walked")
 
     def __init__(self, survey: Survey) -> None:
         super().__init__()
         self.survey = survey
-        """Asks who is in the view."""
+        """The request that asks each replica to confirm the view."""
         self.heard: dict[NodeId, bool] = {}
-        """Replicas that have answered it."""
+        """The replicas that have confirmed the view."""
         self.position: tuple[int, bytes] = (0, b"")
-        """The last key taken up."""
+        """The (hash, key) scan position of the last key started."""
         self.inflight: dict[bytes, int] = {}
-        """Keys taken up and not known to be moved, with the bytes of their cells."""
+        """The keys being migrated, with the sizes of their cells."""
         self.walked = False
-        """Whether all keys were taken up."""
+        """Whether the scan has reached the last key."""
 
 
 class Reconfigurer:
-    """What the registers of this replica still have to do in the view in force."""
+    """Carries out a replica's part of a view change: wiping stale registers and migrating current ones."""
 
     def __init__(self, common: Common, mail: Outbox) -> None:
         self.common = common
@@ -54,20 +54,22 @@ class Reconfigurer:
         self.settled = common.number(SETTLED)
         """The highest epoch into which all registers of this replica have moved."""
         self.moved = 0
-        """Keys moved in this life."""
+        """The number of keys migrated since this process started."""
         self.move: Move | None = None
         self.wiper = Wiper()
 
-    # -- coming in anew
+    # -- joining
 
     def enter(self) -> None:
-        """Come in anew. What this replica may hold from an earlier membership is of no use, and harmful: keys
-        removed since are in it, and nobody else remembers that they were removed."""
+        """Mark this replica for wiping as it joins the group.
+
+        Registers from an earlier membership could bring back keys whose tombstones have since been erased.
+        """
         self.electorate.wiping = self.electorate.view.epoch
         self.disk.put(WIPING, encode(self.electorate.wiping))
 
     def wipe(self, now_ns: int) -> bool:
-        """Remove registers of an earlier membership, a bounded number at once. Whether all are gone."""
+        """Delete a bounded batch of old registers. Return True once all are gone."""
         names: list[bytes] = []
         for _, name, _ in self.disk.cells.walk():
             if len(names) == WIPED_AT_ONCE or (names and self.disk.cells.full):
@@ -82,10 +84,10 @@ class Reconfigurer:
             self.disk.put(name, None)
         return not self.electorate.wiping
 
-    # -- moving
+    # -- migration
 
     def begin(self, now_ns: int) -> None:
-        """Ask who is in the view; at once settled where nothing moves."""
+        """Start the migration with a survey of the view, or settle at once if there are no outgoing nodes."""
         if not self.electorate.view.outgoing:
             self.settle()
         elif self.move is None:
@@ -94,7 +96,7 @@ class Reconfigurer:
             self.mail.ask_everyone(self.move.survey)
 
     def next_keys(self, move: Move) -> list[bytes]:
-        """The next keys to be moved, where there are more and half of the window is free."""
+        """Return the next keys to migrate, and mark them as in flight."""
         options = self.options
         if not self.may_take_up(move):
             return []
@@ -116,7 +118,7 @@ class Reconfigurer:
         return list(keys)
 
     def may_take_up(self, move: Move) -> bool:
-        """Whether there are more keys, and half of the window is free."""
+        """Return True if keys remain and at least half of the migration window is free."""
         return (
             not move.walked
             and len(move.inflight) * 2 <= self.options.move_window
@@ -124,17 +126,19 @@ class Reconfigurer:
         )
 
     def key_moved(self, key: bytes) -> None:
-        """It is chosen in a quorum of the view in force."""
+        """Record that the value of `key` is chosen by a quorum of the current view."""
         if self.move is not None and self.move.inflight.pop(key, None) is not None:
             self.moved += 1
 
     def has_moved(self, move: Move) -> bool:
-        """All keys held when the view came are moved, and a quorum has adopted it: the view before can
-        choose nothing any more, and what was removed in it is below this replica's floor."""
+        """Return True if all keys are migrated and a quorum has confirmed the view.
+
+        The previous view can then choose nothing more, and our floor covers the tombstones that it erased.
+        """
         return move.walked and not move.inflight and self.electorate.has_quorum(move.heard)
 
     def settle(self) -> None:
-        """Nothing of the view before is needed by this replica."""
+        """Record durably that this replica no longer needs the previous view."""
         if self.move is not None:
             self.move.due_ns = -1
             self.move = None
@@ -143,18 +147,18 @@ class Reconfigurer:
         self.common.report.remember("settled", self.settled)
 
     def on_surveyed(self, now_ns: int, sender: NodeId, item: Surveyed) -> None:
-        """A replica is in the view in force."""
+        """Record that `sender` has adopted the current view."""
         if self.move is not None and self.move.survey.number == item.number:
             self.move.heard[sender] = True
 
     def ask_again(self, now_ns: int, move: Move) -> None:
-        """Ask again who has not answered."""
+        """Resend the survey to the replicas that have not replied, until a quorum has."""
         if move is self.move and not self.electorate.has_quorum(move.heard):
             self.mail.ask(self.electorate.without(move.heard), move.survey)
             self.common.timers.arm(move, now_ns + self.options.retry_max_ns)
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant of the migration state, or return ""."""
         epoch = self.electorate.view.epoch
         if self.settled > epoch:
             return f"settled in {self.settled}, a later view than its own"

@@ -1,4 +1,4 @@
-"""What a register holds: the client's value, and which proposals led to it."""
+"""The contents of a register: the client's value, and marks of the proposals that produced it."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ Marks = tuple[tuple[NodeId, int], ...]
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The value agreed on by acceptors, opaque to them.
+    """The value on which acceptors agree.
 
-    value: the client's, None for a removed or never written key (a tombstone). marks: for each proposer
-    that changed it, the counter of its last change, sorted by node: the lineage of the value as far as
-    each proposer needs it to tell which of its own proposals are in it.
+    `value` is the client's value, or None for a deleted or unwritten key. `marks` holds, sorted by node, the
+    ballot counter of each proposer's last change. A proposer uses it to find which of its attempts took
+    effect.
     """
 
     value: bytes | None = None
@@ -28,16 +28,16 @@ encode_register = msgspec.msgpack.Encoder().encode
 encode_acceptance = msgspec.msgpack.Encoder().encode
 _decode_register = msgspec.msgpack.Decoder(Register).decode
 decode_acceptance = msgspec.msgpack.Decoder(Acceptance).decode
-"""What an acceptor remembers. Raises `msgspec.DecodeError`."""
+"""The decoder of a stored acceptor state. It raises `msgspec.DecodeError` on invalid input."""
 
 
 def decode_register(data: bytes | None) -> Register:
-    """The register in what an acceptor holds, empty where it holds nothing. Raises `msgspec.DecodeError`."""
+    """Decode a register, or return the empty one for None. Raises `msgspec.DecodeError`."""
     return EMPTY if data is None else _decode_register(data)
 
 
 def mark_of(marks: Marks, node: NodeId) -> int:
-    """The counter of the proposer's last change, 0 for none."""
+    """Return the ballot counter of the last change by `node`, or 0."""
     for other, counter in marks:
         if other == node:
             return counter
@@ -45,7 +45,7 @@ def mark_of(marks: Marks, node: NodeId) -> int:
 
 
 def marked(marks: Marks, node: NodeId, counter: int, keep: tuple[NodeId, ...]) -> Marks:
-    """The marks after a change by `node`; only proposers in `keep` are remembered."""
+    """Return the marks after a change by `node`, dropping those of proposers not in `keep`."""
     if len(marks) == 1 and marks[0][0] == node:
         return ((node, counter),)
     others = [mark for mark in marks if mark[0] != node and mark[0] in keep]
@@ -53,7 +53,7 @@ def marked(marks: Marks, node: NodeId, counter: int, keep: tuple[NodeId, ...]) -
 
 
 def readable(value: bytes | None, counter: int) -> bool:
-    """Whether a peer's bytes are a register that a ballot of this counter can have led to, or none."""
+    """Return True if `value` is None, or a well-formed register with no mark above `counter`."""
     if value is None:
         return True
     try:

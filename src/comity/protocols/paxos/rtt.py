@@ -1,9 +1,8 @@
-"""How long peers take to answer, as observed: the pace of asking again and of standing back.
+"""Round-trip time estimates, which determine retransmission timeouts and backoff.
 
-The estimator is TCP's (RFC 6298, section 2): a smoothed round trip and its mean deviation. As with TCP's
-timestamps (RFC 7323, section 4) a question says when it left and its answer repeats it, so that also answers
-to repeated questions count, and those that came too late to be needed. All in integer nanoseconds of this
-node's own clock; what a peer makes up can only move an estimate within bounds.
+The estimator is TCP's (RFC 6298, section 2). As with TCP timestamps (RFC 7323, section 4), a response echoes
+its request's send time, so retransmitted and late requests also give samples. All times are nanoseconds of
+the local clock, and a bogus echo can move an estimate only within limits.
 """
 
 from __future__ import annotations
@@ -15,13 +14,13 @@ from comity.protocols.paxos.quorums import QuorumConfig
 from comity.replica import NodeId
 
 GRANULARITY_NS = 1_000_000
-"""The least that is added to a smoothed round trip (RFC 6298's G): turns and disks are not finer."""
+"""The minimum margin added to the smoothed RTT (G in RFC 6298)."""
 LONGEST_NS = 60_000_000_000
-"""What took longer was asked in an earlier life, by another clock."""
+"""The largest valid sample. A larger one echoes a clock from before a restart."""
 
 
 class RttEstimate:
-    """To one peer and back. smoothed_ns: SRTT. deviation_ns: RTTVAR."""
+    """The smoothed RTT (SRTT) and mean deviation (RTTVAR) to one peer."""
 
     __slots__ = ("deviation_ns", "smoothed_ns")
 
@@ -30,18 +29,18 @@ class RttEstimate:
         self.deviation_ns = first_ns // 2
 
     def add(self, took_ns: int) -> None:
-        """Rules 2.3: alpha is 1/8, beta 1/4, and the deviation goes first."""
+        """Add a sample by rule 2.3 of RFC 6298: alpha is 1/8, beta is 1/4, and RTTVAR is updated first."""
         self.deviation_ns = (3 * self.deviation_ns + abs(self.smoothed_ns - took_ns)) // 4
         self.smoothed_ns = (7 * self.smoothed_ns + took_ns) // 8
 
     @property
     def timeout_ns(self) -> int:
-        """RTO: an answer that has not come by then is taken for lost."""
+        """The retransmission timeout (RTO)."""
         return self.smoothed_ns + max(GRANULARITY_NS, 4 * self.deviation_ns)
 
 
 class RttTable:
-    """To each peer; nothing is known of one that has never answered."""
+    """The RTT estimates of all peers that have responded."""
 
     __slots__ = ("to",)
 
@@ -49,7 +48,7 @@ class RttTable:
         self.to: dict[NodeId, RttEstimate] = {}
 
     def add(self, peer: NodeId, took_ns: int) -> None:
-        """An answer came so long after its question left."""
+        """Add an RTT sample for `peer`, unless it is out of range."""
         if not 0 <= took_ns <= LONGEST_NS:
             return
         trip = self.to.get(peer)
@@ -59,16 +58,16 @@ class RttTable:
             trip.add(took_ns)
 
     def keep(self, peers: Collection[NodeId]) -> None:
-        """Forget all others."""
+        """Discard the estimates of all nodes except `peers`."""
         self.to = {peer: trip for peer, trip in self.to.items() if peer in peers}
 
     def smoothed_ns(self, peer: NodeId) -> int:
-        """The round trip to expect, 0 where nothing is known."""
+        """Return the smoothed RTT to `peer`, or 0 if it is unknown."""
         trip = self.to.get(peer)
         return 0 if trip is None else trip.smoothed_ns
 
     def timeout_ns(self, peer: NodeId) -> int:
-        """How long to wait for an answer, 0 where nothing is known."""
+        """Return the retransmission timeout for `peer`, or 0 if it is unknown."""
         trip = self.to.get(peer)
         return 0 if trip is None else trip.timeout_ns
 
@@ -79,7 +78,7 @@ def until_quorum(
     wait_ns: Callable[[NodeId], int],
     quorum: Callable[[Collection[NodeId]], bool],
 ) -> int:
-    """How long `node` waits for a quorum, itself included, where each peer takes `wait_ns`."""
+    """Return how long `node` waits for its fastest quorum, if each peer responds after `wait_ns(peer)`."""
     nodes = [node]
     waited_ns = 0
     for peer in sorted(peers, key=lambda peer: (wait_ns(peer), peer)):
@@ -91,28 +90,28 @@ def until_quorum(
 
 
 class Pace:
-    """How long a quorum takes to answer, worked out once after each turn with an answer."""
+    """The estimated time for a quorum to respond, cached until a turn brings a new sample."""
 
     def __init__(self, options: PaxosOptions, electorate: QuorumConfig) -> None:
         self.options = options
         self.electorate = electorate
         self.trips = RttTable()
         self.noted = False
-        """Whether an answer came in this turn that tells how long it took."""
+        """Whether this turn has added an RTT sample."""
         self.known: tuple[int, int] | None = None
 
     def note(self, peer: NodeId, took_ns: int) -> None:
-        """A peer's answer came so long after the question left."""
+        """Add an RTT sample for `peer`."""
         self.trips.add(peer, took_ns)
         self.noted = True
 
     def forget(self) -> None:
-        """Work it out anew: the turn with the answer is over, or another view is in force."""
+        """Invalidate the cached estimate, after new samples or a view change."""
         self.noted = False
         self.known = None
 
     def of_quorum(self) -> tuple[int, int]:
-        """(round trip to a quorum, when it should have answered at the latest), 0 where that is not known."""
+        """Return (smoothed RTT, retransmission timeout) of the fastest quorum, with 0 for unknown."""
         if self.known is None:
             node, peers, decide = self.electorate.node, self.electorate.peers, self.electorate.has_quorum
             self.known = (
@@ -122,6 +121,6 @@ class Pace:
         return self.known
 
     def patience_ns(self) -> int:
-        """When to ask again first: once a quorum should have answered."""
+        """Return the first retransmission timeout of a request, clamped to the configured limits."""
         options = self.options
         return max(options.retry_ns, min(self.of_quorum()[1], options.retry_max_ns))

@@ -1,4 +1,4 @@
-"""How simulations try and draw registers of CASPaxos."""
+"""Simulation profiles and diagram styles for CASPaxos."""
 
 from __future__ import annotations
 

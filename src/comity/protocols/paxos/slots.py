@@ -1,4 +1,4 @@
-"""What a proposer knows of one key: who waits, which ballot is under way, which changes are undecided."""
+"""A proposer's per-key state: waiting operations, the current ballot, and undecided attempts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comity.replica import KeyOperation, NodeId, RequestId
 
 
 class Phase(enum.IntEnum):
-    """Where a key's round is."""
+    """The phase of a key's current round."""
 
     IDLE = 0
     PREPARE = 1
@@ -21,10 +21,10 @@ class Phase(enum.IntEnum):
 
 
 class Pending:
-    """An operation of a client of this node, or (operation None) the identity change that moves a key.
+    """A pending client operation or, if `operation` is None, the identity change that migrates a key.
 
-    tries: by counter of the ballot, the reply that this operation has if that ballot's change is part of
-    the register's history; only undecided ones. epoch: of the last try. gone: abandoned.
+    `tries` maps the counter of each undecided attempt to the operation's reply if that attempt took effect.
+    `epoch` is that of the last attempt.
     """
 
     __slots__ = ("epoch", "gone", "operation", "request", "tries")
@@ -38,10 +38,10 @@ class Pending:
 
 
 class Try:
-    """A change proposed by this node and not known to be chosen.
+    """A write that this node proposed and does not know to be chosen.
 
-    parent: the counter of this node's last change in the history it was built on, 0 for none.
-    clean: acceptors that have certainly not accepted it and never will.
+    `parent` is the counter of this node's last change in the value that it built on, or 0. `clean` holds the
+    acceptors that never accepted it and never will.
     """
 
     __slots__ = ("clean", "parent")
@@ -52,11 +52,11 @@ class Try:
 
 
 class Slot(Timed):
-    """One key at its proposer; there is one only while something is to be done.
+    """The proposer's state for one key, which exists only while the key has work to do.
 
-    waiting: not in a round yet, or in one that failed. running: in the round under way, with the replies
-    they get if it succeeds. tries: all of this node's undecided changes, by counter of the ballot.
-    collecting: the round replicates a tombstone to everybody. losses: rounds lost in a row.
+    `waiting` holds the operations for the next round, and `running` those of the current round with their
+    replies. `tries` holds the undecided attempts by ballot counter. `collecting` marks a round that
+    replicates a tombstone to all acceptors. `losses` counts consecutive conflicts.
     """
 
     __slots__ = (
@@ -94,8 +94,7 @@ class Slot(Timed):
         self.resends = 0
 
     def lineage(self, mark: int) -> list[int]:
-        """Which of the undecided changes are in a history whose last change by this node is `mark`: that
-        one, the one it was built on, and so on."""
+        """Return the undecided attempts included in a value with our mark `mark`, newest first."""
         found = []
         while mark in self.tries:
             found.append(mark)
@@ -103,21 +102,21 @@ class Slot(Timed):
         return found
 
     def requeue(self) -> None:
-        """What ran in the failed round goes first in the next."""
+        """Move the operations of a failed round to the front of the queue."""
         self.waiting.extendleft(pending for pending, _ in reversed(self.running))
         self.running = []
         self.proposer = None
         self.item = None
 
     def rest(self) -> None:
-        """No round is under way."""
+        """Return to the idle phase and cancel the timer."""
         self.phase = Phase.IDLE
         self.proposer = None
         self.item = None
         self.due_ns = -1
 
     def wanted(self) -> bool:
-        """Whether anybody still waits for this key."""
+        """Return True if an operation or a tombstone collection is still waiting for this key."""
         return (
             self.collect
             or any(not pending.gone for pending in self.waiting)
@@ -125,7 +124,7 @@ class Slot(Timed):
         )
 
     def flaw(self, node: NodeId, counter: int) -> str:
-        """What contradicts itself, where `node` has drawn ballots up to that counter; else empty."""
+        """Describe a violated invariant, or return "". `counter` is the current ballot counter of `node`."""
         proposer = self.proposer
         under_way = self.phase is Phase.PREPARE or self.phase is Phase.ACCEPT
         if under_way != (proposer is not None):

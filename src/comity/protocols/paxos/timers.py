@@ -1,4 +1,4 @@
-"""What wants to be looked at later."""
+"""A timer queue for the components of a Paxos replica."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from comity.replica import NEVER
 
 
 class Timed:
-    """Something that wants to be looked at when `due_ns` comes, unless it was armed anew since."""
+    """An object that can be scheduled in `Timers`. Changing its deadline cancels the earlier timer."""
 
     __slots__ = ("due_ns",)
 
@@ -18,20 +18,20 @@ class Timed:
 
 
 class Timers:
-    """All that was armed, by time."""
+    """A heap of timers, in which cancelled entries are discarded lazily."""
 
     def __init__(self) -> None:
         self.heap: list[tuple[int, int, Timed]] = []
         self.armed = 0
 
     def arm(self, timed: Timed, due_ns: int) -> None:
-        """Look at it then, and not at the time set before."""
+        """Schedule `timed`, replacing its previous deadline."""
         timed.due_ns = due_ns
         self.armed += 1
         heapq.heappush(self.heap, (due_ns, self.armed, timed))
 
     def due(self, now_ns: int) -> Iterator[Timed]:
-        """Everything whose time has come, also what is armed meanwhile."""
+        """Yield all expired timers, including those armed during the iteration."""
         while self.next_ns <= now_ns:
             timed = heapq.heappop(self.heap)[2]
             timed.due_ns = NEVER
@@ -39,7 +39,7 @@ class Timers:
 
     @property
     def next_ns(self) -> int:
-        """When the first thing is due."""
+        """The earliest deadline, or `NEVER`."""
         heap = self.heap
         while heap and heap[0][2].due_ns != heap[0][0]:
             heapq.heappop(heap)

@@ -1,8 +1,8 @@
-"""Session tokens: what a session has seen.
+"""Session tokens for CASPaxos.
 
-Registers of different keys have nothing in common that could be compared, so a token remembers one key and
-the ballot of it that the session has seen; a session that has seen more keys reads through a quorum, which
-is always new enough. That keeps all four session guarantees (Terry and others, 1994), also across keys.
+Ballots of different keys are not comparable, so a token records one key and the highest ballot seen for it. A
+session that has seen several keys always reads from a quorum. This gives all four session guarantees (Terry
+et al., 1994), also across keys.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ MANY = b"*"
 
 
 class Seen(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """digest: of the key. ballot: the highest seen of it."""
+    """A session token: the digest of a key and the highest ballot seen for that key."""
 
     digest: bytes
     ballot: Ballot
@@ -29,12 +29,12 @@ _seen = msgspec.msgpack.Decoder(Seen)
 
 
 def digest_of(key: bytes) -> bytes:
-    """A short name of a key."""
+    """Return the 16-byte hash that identifies `key` in a token."""
     return blake2b(key, digest_size=16).digest()
 
 
 def token_after(token: bytes, key: bytes, ballot: Ballot) -> bytes:
-    """What the session has seen, now that it has seen this too."""
+    """Return the session token after the session has seen `ballot` of `key`."""
     if token == MANY:
         return MANY
     digest = digest_of(key)
@@ -47,7 +47,7 @@ def token_after(token: bytes, key: bytes, ballot: Ballot) -> bytes:
 
 
 def joined(first: bytes, second: bytes) -> bytes:
-    """What a session has seen that has seen what either token says."""
+    """Merge two session tokens into one that covers both."""
     if not first or not second or first == second:
         return first or second
     left, right = _read(first), _read(second)
@@ -57,7 +57,7 @@ def joined(first: bytes, second: bytes) -> bytes:
 
 
 def ballot_seen(token: bytes, key: bytes) -> Ballot | None:
-    """The ballot of the key that a local read must reach; None where only a quorum will do."""
+    """Return the minimum ballot for a local read of `key`, or None if the session needs a quorum read."""
     if not token:
         return NONE
     if token == MANY:

@@ -1,11 +1,11 @@
-"""Removal of tombstones, so that a removed key costs nothing and cannot come back (CASPaxos, section 3.1).
+"""Garbage collection of tombstones, without letting deleted keys come back (CASPaxos, section 3.1).
 
-In order: the tombstone is accepted by *every* acceptor (2a); every proposer forgets its cached promise, goes
-above the tombstone's ballot and has no undecided change of the key (2b); every acceptor that holds exactly
-this tombstone, and has promised nothing since, removes it and from then on refuses ballots up to it (2c,
-2d). The paper gives proposers ages, and acceptors an age per proposer, to refuse what is late; here one
-number does, the floor: a late message carries a ballot below the tombstone's, since a later ballot would
-have been promised, and then the acceptor keeps the register.
+1. *Every* acceptor accepts the tombstone (2a).
+2. Every proposer drops its cached promise, passes the tombstone's ballot, and has no undecided write (2b).
+3. Every acceptor that holds this tombstone, with no later promise, erases it and raises its floor (2c, 2d).
+
+The paper rejects delayed messages with per-proposer ages. Here a single floor suffices: a delayed message has
+a ballot below the tombstone's, because a higher promise would have prevented the erasure.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from comity.replica import NEVER, NodeId
 from comity.replica.registers import CLIENT
 
 TOMBSTONE_BYTES = 4096
-"""No tombstone is longer."""
+"""An upper bound on the stored size of a tombstone."""
 COLLECT_RESENDS = 3
 
 
 class Collection(Timed):
-    """One tombstone on its way out."""
+    """The progress of collecting one tombstone."""
 
     __slots__ = ("answered", "ballot", "item", "key", "resends")
 
@@ -35,27 +35,27 @@ class Collection(Timed):
         super().__init__()
         self.key = key
         self.ballot: Ballot = NONE
-        """Under which every acceptor holds it."""
+        """The ballot at which every acceptor holds the tombstone."""
         self.item: Release | Erase | None = None
-        """What everybody is asked now; None while it is being replicated."""
+        """The request of the current step, or None while the tombstone is being replicated."""
         self.answered: dict[NodeId, bool] = {}
         self.resends = 0
 
 
 class CollectTimer(Timed):
-    """Tombstones are old enough to be collected."""
+    """The timer for starting the collection of queued tombstones."""
 
     __slots__ = ()
 
 
 class SweepTimer(Timed):
-    """Registers are to be looked through for tombstones that nobody remembers."""
+    """The timer for the next step of the scan for unqueued tombstones."""
 
     __slots__ = ()
 
 
 class TombstoneCollector:
-    """The tombstones that this replica wrote, and those that it finds."""
+    """Collects the tombstones that this replica wrote or found in a sweep."""
 
     def __init__(self, common: Common, acceptors: AcceptorTable, mail: Outbox) -> None:
         self.common = common
@@ -64,17 +64,17 @@ class TombstoneCollector:
         self.mail = mail
         self.random = common.context.stream("paxos.sweep")
         self.tombstones: dict[bytes, int] = {}
-        """Keys to be collected, with the time from which on; nearly in the order of time."""
+        """The queued keys and their earliest collection times, roughly in time order."""
         self.collections: dict[bytes, Collection] = {}
         self.collect_timer = CollectTimer()
         self.sweep_timer = SweepTimer()
         self.sweep_position: tuple[int, bytes] = (0, b"")
         self.sweep_again = False
 
-    # -- which
+    # -- finding tombstones
 
     def remember(self, now_ns: int, key: bytes, delay_ns: int) -> None:
-        """Collect a tombstone after a while; where too many wait, the sweep will find it again."""
+        """Queue a tombstone for collection after `delay_ns`. If the queue is full, leave it to a sweep."""
         if key in self.tombstones or key in self.collections:
             return
         if len(self.tombstones) >= self.options.max_tombstones:
@@ -85,7 +85,7 @@ class TombstoneCollector:
             self.common.timers.arm(self.collect_timer, now_ns + delay_ns)
 
     def due(self, now_ns: int) -> Iterator[bytes]:
-        """Keys whose time has come, a bounded number at once."""
+        """Dequeue and yield the keys whose delay has expired, as many as the collection window allows."""
         room = self.options.collect_window - len(self.collections)
         due = [key for key, due_ns in self.tombstones.items() if due_ns <= now_ns][: max(room, 0)]
         for key in due:
@@ -96,14 +96,14 @@ class TombstoneCollector:
             self.common.timers.arm(self.collect_timer, earliest_ns)
 
     def start_sweep(self, now_ns: int) -> None:
-        """Look through all registers once, a few at a time."""
+        """Schedule an incremental scan of all registers, or another pass if one is already running."""
         if self.sweep_timer.due_ns == NEVER or self.sweep_timer.due_ns < 0:
             self.common.timers.arm(self.sweep_timer, now_ns + self.options.sweep_ns)
         else:
             self.sweep_again = True
 
     def sweep(self, now_ns: int, timer: SweepTimer) -> None:
-        """Look at the next few. A key that was prepared and never written counts as removed too."""
+        """Scan the next few registers for tombstones, including keys that were prepared but never written."""
         cells, options = self.acceptors.disk.cells, self.options
         last: tuple[int, bytes] | None = None
         seen = 0
@@ -126,14 +126,14 @@ class TombstoneCollector:
             self.sweep_again = False
         self.common.timers.arm(timer, now_ns + options.sweep_ns)
 
-    # -- one after the other
+    # -- the steps of a collection
 
     def begin(self, key: bytes) -> None:
-        """Step 2a: a round replicates the tombstone to everybody."""
+        """Start tracking a collection, whose first step replicates the tombstone to all acceptors (2a)."""
         self.collections[key] = Collection(key)
 
     def replicated(self, now_ns: int, key: bytes, ballot: Ballot | None) -> None:
-        """The round is over: every acceptor holds the tombstone under that ballot, or None. Step 2b."""
+        """Start step 2b after all acceptors took the tombstone at `ballot`, or abort if it is None."""
         collection = self.collections.get(key)
         if collection is None or collection.item is not None:
             return
@@ -144,7 +144,7 @@ class TombstoneCollector:
         self.enter(now_ns, collection, Release(key, ballot))
 
     def enter(self, now_ns: int, collection: Collection, item: Release | Erase) -> None:
-        """Begin the next step: everybody is asked, everybody has to answer."""
+        """Start the next step by sending `item` to all replicas, which must all agree."""
         collection.item = item
         collection.answered = {}
         collection.resends = 0
@@ -152,13 +152,13 @@ class TombstoneCollector:
         self.mail.ask_everyone(item)
 
     def on_released(self, now_ns: int, sender: NodeId, item: Released) -> None:
-        """A proposer is above the tombstone; once all are, it may be removed."""
+        """Record a proposer's release, and start erasing once all have released the key."""
         collection = self.answered(now_ns, sender, item, Release, item.free)
         if collection is not None:
             self.enter(now_ns, collection, Erase(item.key, item.ballot))
 
     def on_erased(self, now_ns: int, sender: NodeId, item: Erased) -> None:
-        """An acceptor has removed it, or keeps it because somebody uses the key again."""
+        """Record an acceptor's erasure. The collection ends once all have erased the key, or one declines."""
         collection = self.answered(now_ns, sender, item, Erase, item.gone)
         if collection is not None:
             self.common.report.count("collected")
@@ -167,7 +167,7 @@ class TombstoneCollector:
     def answered(
         self, now_ns: int, sender: NodeId, item: Released | Erased, kind: type, agreed: bool
     ) -> Collection | None:
-        """The collection that this answer is for, once everybody has agreed. It ends where one does not."""
+        """Record a response, and return its collection once all replicas agree. One refusal aborts it."""
         collection = self.collections.get(item.key)
         if collection is None or type(collection.item) is not kind or collection.ballot != item.ballot:
             return None
@@ -178,18 +178,18 @@ class TombstoneCollector:
         return collection if self.common.electorate.has_everyone(collection.answered) else None
 
     def end(self, now_ns: int, collection: Collection) -> None:
-        """Done, or to be tried again later if a tombstone is left here."""
+        """End a collection, and queue another attempt if the tombstone is still stored here."""
         collection.due_ns = -1
         self.collections.pop(collection.key, None)
         if self.acceptors.removed(self.acceptors.disk.cells.get(CLIENT + collection.key)):
             self.remember(now_ns, collection.key, self.again_ns())
 
     def again_ns(self) -> int:
-        """Random, for another replica may be at the same tombstone, and both would fail for ever."""
+        """Return a random retry delay, so that two replicas collecting the same key stop colliding."""
         return self.options.collect_ns * self.random.between(8, 64) // 8
 
     def ask_again(self, now_ns: int, collection: Collection) -> None:
-        """Somebody has not answered: a node that is down holds up the collection, and nothing else."""
+        """Resend the current step to the replicas that have not replied, or abort after too many resends."""
         if collection.resends >= COLLECT_RESENDS or collection.item is None:
             self.end(now_ns, collection)
             return
@@ -198,7 +198,7 @@ class TombstoneCollector:
         self.common.timers.arm(collection, now_ns + self.common.pace.patience_ns() * 2)
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated limit of the collector, or return ""."""
         waiting, under_way = len(self.tombstones), len(self.collections)
         if waiting > self.options.max_tombstones or under_way > self.options.collect_window:
             return f"{waiting} tombstones wait, {under_way} are being collected"

@@ -1,4 +1,4 @@
-"""Primary and backups, views from a control group (Alsberg & Day 1976; Vertical Paxos, 2009)."""
+"""Primary-backup replication with views from the metadata group (Alsberg & Day 1976; Vertical Paxos)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""One replica of one primary-backup group. Its parts keep the books; the rules of the papers are here.
-
-README.md says which rule of the papers is kept by which method.
-"""
+"""The state machine of one primary-backup replica. README.md maps the rules of the papers to methods."""
 
 from __future__ import annotations
 
@@ -70,9 +67,9 @@ SUPERSEDED = "this replica has not received the latest membership yet"
 
 
 class PrimaryBackupCore(LoggedCore):
-    """A complete replica (Alsberg & Day 1976; Lamport, Malkhi & Zhou 2009).
+    """A primary-backup replica (Alsberg & Day 1976; Lamport, Malkhi & Zhou 2009).
 
-    Raises `UnusableRecord` at construction where the journal cannot be used.
+    The constructor raises `UnusableRecord` if the WAL cannot be recovered.
     """
 
     protocol = "primary-backup"
@@ -94,14 +91,13 @@ class PrimaryBackupCore(LoggedCore):
         self.losses = Losses(options, log)
         self.joining = Joining(options, self.adopted, self.followers, self.losses)
         self.told_commit = 0
-        """As backup: the highest commit index the primary named in this reign."""
+        """Backup only: the highest commit index that the primary has reported in this term."""
         self.acknowledgement_due = False
-        """As backup: whether an Append of this turn is to be answered, once for all of them."""
+        """Backup only: whether to send an AppendReply at the end of this turn. One covers all Appends."""
         self.hold_due_ns = NEVER
-        """As primary: when the promises end that keep it from committing."""
+        """Primary only: the time at which the earlier primaries' leases expire and commits may resume."""
         self.superseded = self.superseded_ns = 0
-        """As primary: the epoch of a later view that others of this one speak of, 0 for none; when they
-        last did."""
+        """Primary only: a newer epoch that a member has reported (0 for none), and when it last did so."""
         self.handlers: dict[type, Handler] = {
             Append: self.on_append,
             AppendReply: self.on_append_reply,
@@ -115,10 +111,10 @@ class PrimaryBackupCore(LoggedCore):
             ReadIndexReply: self.on_read_index_reply,
         }
 
-    # -- life
+    # -- lifecycle
 
     def start(self, now_ns: int) -> None:
-        """Write down what recovery concluded, then take the place the latest view known gives."""
+        """Persist any state that recovery had to correct, and take up the role in the latest known view."""
         log = self.log
         self.history.remember("start", now_ns, self.adopted.reign, log.base, log.commit, log.last)
         if self.recorded_base != (log.base, log.base_term):
@@ -132,7 +128,7 @@ class PrimaryBackupCore(LoggedCore):
             self.assume_role(now_ns)
 
     def wake(self, now_ns: int) -> None:
-        """Carry out what is due."""
+        """Handle the timers that have expired."""
         if self.role is PRIMARY:
             if now_ns >= self.rounds.due_ns:
                 self.tick(now_ns)
@@ -146,13 +142,13 @@ class PrimaryBackupCore(LoggedCore):
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
-        """The least of the deadlines in force."""
+        """The earliest deadline of the timers that apply to the current role."""
         if self.role is PRIMARY:
             return min(self.rounds.due_ns, self.rounds.commit_due_ns, self.hold_due_ns)
         return self.asked.retry_ns
 
     def take(self, now_ns: int) -> Effects:
-        """Close the batch of this turn."""
+        """Send the messages batched during this turn and return the turn's effects."""
         if self.role is PRIMARY:
             if self.followers.pending:
                 self.end_primary_turn(now_ns)
@@ -164,7 +160,7 @@ class PrimaryBackupCore(LoggedCore):
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has anything to do or to hand over."""
+        """Whether `take` has work to do or effects to return."""
         if self.role is PRIMARY:
             if self.followers.pending:
                 return True
@@ -173,7 +169,7 @@ class PrimaryBackupCore(LoggedCore):
         return bool(self.effects)
 
     def persisted(self, now_ns: int, records: int) -> None:
-        """Records are durable: a primary's own log counts, and what waited for the view goes on."""
+        """Advance the durable index, and resume the commits and snapshot installs that waited for it."""
         self.log.persisted(records)
         self.incoming.release()
         if self.role is PRIMARY:
@@ -185,7 +181,7 @@ class PrimaryBackupCore(LoggedCore):
     # -- fencing
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """A message from a peer."""
+        """Validate a peer's message and dispatch it to its handler."""
         handler = self.handlers.get(type(message))
         if handler is None:
             self.drop(sender, message, "not a message of primary-backup")
@@ -195,10 +191,14 @@ class PrimaryBackupCore(LoggedCore):
             handler(now_ns, sender, message)
 
     def admits(self, now_ns: int, sender: NodeId, message: Any) -> bool:
-        """Whether a message is of the epoch in force. The sender of an older one is told. Views come from the
-        control group alone, whatever a peer says of a newer one."""
+        """Return True if `message` belongs to the current epoch; otherwise drop it.
+
+        The sender of an older epoch gets `Fenced`. A newer epoch is not adopted from a peer, because only the
+        metadata group issues views.
+        """
         if self.adopted.fences(message.term):
             self.drop(sender, message, "an epoch that is over")
+            # Never answer Fenced with Fenced, or two replicas could exchange them for ever.
             if not isinstance(message, Fenced):
                 self.disk.send(sender, Fenced(self.adopted.reign))
             return False
@@ -209,13 +209,15 @@ class PrimaryBackupCore(LoggedCore):
         return True
 
     def on_fenced(self, now_ns: int, sender: NodeId, message: Fenced) -> None:
-        """Of this very epoch: nothing new. (A later one was noticed by `admits`.)"""
+        """Drop a `Fenced` of the current epoch. `admits` has already handled those of later epochs."""
         self.drop(sender, message, "fenced in the epoch in force")
 
     def supersede(self, now_ns: int, sender: NodeId, epoch: int) -> None:
-        """A replica of this view has adopted a later one: whoever leads there, this primary does not, and
-        what it would take in could only be lost. That is a peer's word, so it counts for `silent_ns`. If it
-        is true the next heartbeats are answered with it again, until the control group gives out the view."""
+        """Suspend this primary, because a member reports a newer epoch and further writes would be lost.
+
+        The report is unverified, so it expires after `silent_ns`. If it is true, every heartbeat renews it
+        until the new view arrives.
+        """
         if sender not in self.followers.progress:
             return
         if not self.superseded:
@@ -228,7 +230,7 @@ class PrimaryBackupCore(LoggedCore):
     # -- views and roles
 
     def view(self, now_ns: int, view: View) -> None:
-        """The control group gave out a view."""
+        """Adopt a view from the metadata group, unless it is not newer than the current one."""
         if view.epoch <= self.adopted.epoch:
             return
         if view.epoch > MAX_EPOCH or len(set(view.nodes)) != len(view.nodes):
@@ -241,8 +243,7 @@ class PrimaryBackupCore(LoggedCore):
         self.assume_role(now_ns)
 
     def assume_role(self, now_ns: int) -> None:
-        """Be what the view in force says. While the state machine is being swapped nothing could be
-        applied: a primary leads when that is done."""
+        """Take up the role that the view assigns. A primary first finishes installing any snapshot."""
         role = self.adopted.role()
         if role is OUTSIDE or (role is PRIMARY and self.incoming.installing):
             self.role = OUTSIDE
@@ -255,7 +256,7 @@ class PrimaryBackupCore(LoggedCore):
                 self.begin_following()
 
     def retire(self) -> None:
-        """The role ends with its view."""
+        """Clear the state of the current role, before a view change."""
         self.role = OUTSIDE
         self.suspend_reads()
         self.rounds.end()
@@ -265,24 +266,22 @@ class PrimaryBackupCore(LoggedCore):
         self.acknowledgement_due = self.incoming.diverged = False
 
     def suspend_reads(self) -> None:
-        """Who asked here waits for what comes, who asked elsewhere asks again there."""
+        """Move all pending local reads back to the waiting queue. Peers will retry their own."""
         self.asked.waiting = [*self.rounds.take(), *self.asked.take()]
 
     def begin_following(self) -> None:
-        """Tell the primary where this log ends, lest it has to find out."""
+        """Start following, and tell the primary where our log ends so that it need not probe."""
         self.follow_anew()
         present = Present(self.adopted.reign, self.log.last, self.log.last_term)
         self.disk.send(self.adopted.primary, present)
 
     def follow_anew(self) -> None:
-        """Nothing is known of the primary's log. With sync it holds everything that was committed, but that
-        is found out as well: what is acknowledged was compared."""
+        """Forget how far the log matches the primary's, so that only compared entries are acknowledged."""
         self.log.matched = self.told_commit = 0
         self.incoming.diverged = self.acknowledgement_due = False
 
     def begin_leading(self, now_ns: int) -> None:
-        """A start of a primary: numbered, durably, before anything is said in it; and an entry that commits
-        what was found."""
+        """Start a new term as primary: persist it, and append the no-op that commits the existing entries."""
         adopted, log = self.adopted, self.log
         adopted.begin_reign(adopted.next_reign())
         self.follow_anew()
@@ -302,7 +301,7 @@ class PrimaryBackupCore(LoggedCore):
     # -- the log, as a primary
 
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
-        """Append to the log, unless the primary is elsewhere, or too much is not replicated yet."""
+        """Append `payload` to the log. Reject it on a non-primary, under overload, or at the loss limit."""
         if self.superseded:
             self.reply(request, Refused(REASON_NO_LEADER, SUPERSEDED))
         elif self.role is not PRIMARY:
@@ -315,19 +314,22 @@ class PrimaryBackupCore(LoggedCore):
             self.reply(request, Accepted(self.log.last))
 
     def append(self, kind: int, payload: bytes) -> None:
-        """Put an entry of this reign in the log; it goes out at the end of the turn, and to the disk at the
-        same time."""
+        """Append an entry of this term. It is replicated at the end of the turn, in parallel with
+        the fsync.
+        """
         self.log.write([Entry(self.adopted.reign, kind, payload)])
         self.losses.unreplicated_bytes += len(payload)
         self.followers.pending = True
 
     def beyond_loss_bound(self, payload: bytes) -> str:
-        """Why this proposal could make more be lost than the options allow; empty where it could not. Where
-        nobody else may take over, nothing can."""
+        """Return why `payload` would exceed the async loss limit, or "" if it would not.
+
+        Without a backup there can be no failover, so the limit does not apply.
+        """
         return "" if self.options.sync or not self.joining.deciding else self.losses.refusal(payload)
 
     def end_primary_turn(self, now_ns: int) -> None:
-        """Close the batch: reads, then entries, then the commit index where nothing carried it."""
+        """Send this turn's read round, then new entries, then the commit index if neither carried it."""
         self.followers.pending = False
         if self.rounds.wanted and self.may_serve_reads():
             self.rounds.begin_reads()
@@ -339,35 +341,37 @@ class PrimaryBackupCore(LoggedCore):
         self.rounds.announce_commit(now_ns, self.options.eager_commit)
 
     def own_match(self) -> int:
-        """A primary counts itself for what is durable here, as it counts any other."""
+        """Return the primary's own match index. As for backups, only durable entries count."""
         return self.log.durable
 
     def agreed_match(self) -> int:
-        """The largest index held by all that count: with sync every member, with async the primary."""
+        """Return the largest index durable on the primary and, in sync mode, on all required backups."""
         matches = [peer.match for peer in self.joining.deciding] if self.options.sync else []
         return min([self.own_match(), *matches])
 
     def hold_until_ns(self) -> int:
-        """As primary: when the last promise ends that was made to a primary without whom this view can
-        commit."""
+        """Return the time at which all leases granted to earlier primaries outside this view expire."""
         return self.promises.bind_until_ns((*self.adopted.view.nodes, *self.adopted.counted))
 
     def advance_commit(self, now_ns: int) -> None:
-        """Commit what all that count hold. A new primary commits what it found with the first entry of its
-        own reign, and nothing before no earlier primary can serve reads by a lease any more."""
+        """Commit the entries that are durable on all required replicas."""
         index = self.agreed_match()
         if index <= self.log.commit or self.superseded:
             return
         hold_ns = self.hold_until_ns()
+        # An earlier primary may still be serving lease reads, which would miss these entries.
         if hold_ns > now_ns:
             self.hold_due_ns = min(self.hold_due_ns, hold_ns)
         elif self.log.term(index) == self.adopted.reign:
+            # Entries of earlier terms commit only together with one of this term.
             self.log.commit_to(index)
             self.followers.pending = True
 
     def answering(self, now_ns: int, sender: NodeId, message: Any, index: int) -> Progress | None:
-        """What is known of the sender of an answer to this very reign; None where it is none. index: the
-        highest it claims to know."""
+        """Return the progress of a response's sender and record the contact, or drop it and return None.
+
+        `index` is the highest log index that the response refers to.
+        """
         peer = self.followers.progress.get(sender)
         if index > self.log.last:
             self.drop(sender, message, "beyond the log")
@@ -379,7 +383,7 @@ class PrimaryBackupCore(LoggedCore):
         return None
 
     def on_append_reply(self, now_ns: int, sender: NodeId, message: AppendReply) -> None:
-        """A replica holds more, or does not fit."""
+        """Update a backup's progress, back off after a rejection, or send a snapshot if it has diverged."""
         followers = self.followers
         claimed = message.match if message.diverged else max(message.match, message.rejected)
         peer = self.answering(now_ns, sender, message, claimed)
@@ -398,7 +402,7 @@ class PrimaryBackupCore(LoggedCore):
             self.joining.consider(now_ns)
 
     def on_present(self, now_ns: int, sender: NodeId, message: Present) -> None:
-        """A replica has adopted this view, or came back: go on from where its log ends."""
+        """Resume replication from the end of the log of a backup that has adopted this view or restarted."""
         peer, log = self.followers.progress.get(sender), self.log
         if peer is None or epoch_of(message.term) != self.adopted.epoch:
             self.drop(sender, message, "not of this view")
@@ -410,13 +414,13 @@ class PrimaryBackupCore(LoggedCore):
 
     @property
     def caught_up(self) -> tuple[NodeId, ...]:
-        """Joining nodes that may become members of the next view."""
+        """The joining nodes that may become members of the next view."""
         return self.joining.declared
 
     # -- the log, as a backup
 
     def accepts_primary(self, now_ns: int, sender: NodeId, message: Any) -> bool:
-        """Whether the sender is the primary of the epoch in force, in its latest start known here."""
+        """Return True, and adopt its term, if `sender` is the view's primary and its term is not stale."""
         reign = message.term
         if sender != self.adopted.primary or start_of(reign) == 0:
             self.drop(sender, message, "not from the primary")
@@ -432,7 +436,7 @@ class PrimaryBackupCore(LoggedCore):
         return False
 
     def on_append(self, now_ns: int, sender: NodeId, message: Append) -> None:
-        """Entries, if the one before them is the same here and there."""
+        """Append the primary's entries if they pass the consistency check."""
         if flaw := flaw_of(message):
             self.drop(sender, message, flaw)
         elif not self.accepts_primary(now_ns, sender, message) or self.incoming.installing:
@@ -445,19 +449,20 @@ class PrimaryBackupCore(LoggedCore):
             self.follow_commit()
 
     def follow_limit(self) -> int:
-        """As much of what the primary has committed as this log is known to share with it."""
+        """Return the primary's commit index, capped at the prefix known to match its log."""
         return min(self.told_commit, self.log.matched)
 
     def follow_commit(self) -> None:
-        """Commit what the primary has, once the view it was said under is durable: a state machine that is
-        flushed sooner would be of a view nobody here remembers."""
+        """Adopt the primary's commit index."""
         index, incoming = self.follow_limit(), self.incoming
+        # The view must be durable first. Otherwise a crash could leave a state machine from a view that the
+        # WAL does not record.
         free = not incoming.installing and not incoming.diverged and self.disk.hard_state_durable()
         if index > self.log.commit and free:
             self.log.commit_to(index)
 
     def end_backup_turn(self, now_ns: int) -> None:
-        """Answer the Appends of this turn, ask for the reads of this turn."""
+        """Acknowledge this turn's Appends, and send one ReadIndex for the waiting reads."""
         adopted = self.adopted
         if self.acknowledgement_due:
             self.acknowledgement_due = False
@@ -467,13 +472,13 @@ class PrimaryBackupCore(LoggedCore):
             self.asked.ask(now_ns, adopted.reign, adopted.primary)
 
     def acknowledge(self, primary: NodeId, reply: AppendReply) -> None:
-        """Only a durable log may be acknowledged."""
+        """Send `reply` once the entries that it acknowledges are durable."""
         self.disk.send_durable(primary, reply)
 
-    # -- heartbeats, and what they confirm
+    # -- heartbeats
 
     def tick(self, now_ns: int) -> None:
-        """On the heartbeat grid: a round, and whatever was lost is sent again."""
+        """Run the heartbeat timer: start a round, retransmit lost messages, and check the joining nodes."""
         self.rounds.due_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
         if self.superseded and now_ns - self.superseded_ns >= self.options.silent_ns:
             self.superseded = 0
@@ -484,16 +489,16 @@ class PrimaryBackupCore(LoggedCore):
         self.joining.settled_commit = self.log.commit
 
     def start_round(self, now_ns: int) -> None:
-        """Ask every member whether it has adopted a later view."""
+        """Start a heartbeat round, in which each backup confirms that it has adopted no later view."""
         self.rounds.start(now_ns)
         self.rounds.confirm(self.confirmed_round())
 
     def confirmed_round(self) -> int:
-        """The last round that every member that counts has answered."""
+        """Return the latest round that every required backup has acknowledged."""
         return min((peer.round for peer in self.joining.deciding), default=self.rounds.round)
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
-        """The primary lives: an idle group does this and little else."""
+        """Adopt the primary's commit index, renew its lease, and acknowledge the round."""
         if self.accepts_primary(now_ns, sender, message):
             self.told_commit = max(self.told_commit, message.commit)
             self.follow_commit()
@@ -502,14 +507,15 @@ class PrimaryBackupCore(LoggedCore):
                 self.disk.send(sender, HeartbeatReply(self.adopted.reign, message.round, self.log.matched))
 
     def on_heartbeat_reply(self, now_ns: int, sender: NodeId, message: HeartbeatReply) -> None:
-        """A replica confirms the epoch."""
+        """Count a backup's acknowledgement of a heartbeat round."""
         possible = message.round <= self.rounds.round
         peer = self.answering(now_ns, sender, message, message.received if possible else NEVER)
         if peer is None:
             return
         peer.received = message.received
         if message.received < peer.match and peer.state is REPLICATE and not peer.inflight:
-            # It restarted: it has the entries, but does not know that they are this primary's.
+            # The backup restarted. It has the entries, but cannot commit them until a probe shows that they
+            # match our log.
             peer.become_probe(peer.match + 1)
             self.followers.pending = True
         if message.round > peer.round:
@@ -519,7 +525,7 @@ class PrimaryBackupCore(LoggedCore):
     # -- reads
 
     def read(self, now_ns: int, request: RequestId) -> None:
-        """Ask for an index at which a local read is linearizable."""
+        """Request an index at which a local read is linearizable."""
         if self.superseded:
             self.reply(request, Refused(REASON_NO_LEADER, SUPERSEDED))
         elif self.role is OUTSIDE:
@@ -535,24 +541,24 @@ class PrimaryBackupCore(LoggedCore):
             self.asked.waiting.append(request)
 
     def may_serve_reads(self) -> bool:
-        """Whether an entry of this reign is committed. Until then this primary may not know of every entry
-        that was committed in earlier views."""
+        """Return True once an entry of this term is committed, so that the commit index is up to date."""
         return self.log.commit >= self.adopted.first_index
 
     def serves_at_once(self, now_ns: int) -> bool:
-        """Whether a read may be answered without a round: alone in the view, by lease, or where an async
-        primary promises no more than its own state."""
+        """Return True if a read needs no heartbeat round: without backups, in async mode, or under
+        a lease.
+        """
         if not self.may_serve_reads():
             return False
         return not self.joining.deciding or not self.options.sync or self.has_lease(now_ns)
 
     def has_lease(self, now_ns: int) -> bool:
-        """Whether every member that counts still keeps its promise."""
+        """Return True if the lease from every required backup is still valid."""
         sent_ns = self.rounds.sent_ns(self.confirmed_round())
         return self.options.reads == LEASE and now_ns < sent_ns + self.options.lease_duration_ns
 
     def on_read_index(self, now_ns: int, sender: NodeId, message: ReadIndex) -> None:
-        """A backup asks on behalf of its clients."""
+        """Handle a backup's ReadIndex request."""
         if self.role is not PRIMARY or self.superseded:
             self.disk.send(sender, ReadIndexReply(message.term, message.number, 0, refused=True))
         elif sender not in self.followers.progress:
@@ -561,18 +567,18 @@ class PrimaryBackupCore(LoggedCore):
             self.rounds.ask(sender, message, self.serves_at_once(now_ns))
 
     def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
-        """The primary's answer; older batches' answers are not ours."""
+        """Complete or reject the in-flight batch of reads. Replies for earlier batches are ignored."""
         if message.number != self.asked.number or not self.asked.asked or sender != self.adopted.primary:
             return
         if message.refused:
             self.asked.refuse("the primary is not ready")
-        elif self.incoming.known():  # Otherwise it is asked again: by then that may be known.
+        elif self.incoming.known():  # Otherwise the request is retried later.
             self.asked.answered(now_ns, message.index)
 
     # -- snapshots
 
     def on_install_snapshot(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
-        """The next chunk, or the first of another snapshot."""
+        """Stage a snapshot chunk from the primary, or report our position if we do not need the snapshot."""
         if flaw := flaw_of_snapshot(message):
             self.drop(sender, message, flaw)
         elif self.accepts_primary(now_ns, sender, message) and not self.incoming.installing:
@@ -582,17 +588,17 @@ class PrimaryBackupCore(LoggedCore):
                 self.acknowledgement_due = True
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """The disk keeps up again: go on."""
+        """Resume a snapshot transfer that was waiting for the disk."""
         following = self.role not in {OUTSIDE, PRIMARY}
         self.incoming.staged(self.adopted.reign, self.adopted.primary if following else 0)
 
     def snapshot_refused(self, now_ns: int) -> None:
-        """Nothing is being installed any more."""
+        """Abandon the incoming snapshot, and take up a primary role that was waiting for it."""
         super().snapshot_refused(now_ns)
         self.assume_role(now_ns)
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
-        """The state machine now stands at the snapshot, and so does the log."""
+        """Reset the log to the snapshot just installed."""
         arrived, log, incoming = self.incoming.installed(index), self.log, self.incoming
         anew = incoming.replaces or index <= log.base
         log.install(index, arrived.term, keep=not incoming.replaces)
@@ -604,46 +610,45 @@ class PrimaryBackupCore(LoggedCore):
         self.assume_role(now_ns)
 
     def on_snapshot_reply(self, now_ns: int, sender: NodeId, message: SnapshotReply) -> None:
-        """The receiver says where it is."""
+        """Continue a snapshot transfer from the cursor that the backup requests."""
         if peer := self.answering(now_ns, sender, message, 0):
             self.followers.snapshot_answered(now_ns, peer, message)
 
     def checkpoint(self) -> Sequence[Record]:
-        """What a new journal segment begins with."""
+        """Return the records that start a new WAL segment."""
         records = [hard_state_record(*self.adopted.written), *self.log.checkpoint()]
         arriving = self.incoming.arriving
         if self.incoming.installing and self.incoming.replaces and arriving is not None:
             records.append(replacing_record(arriving.index, arriving.term))
         return records
 
-    # -- looking inside
+    # -- introspection
 
     @property
     def leader(self) -> NodeId:
-        """The primary of the view in force; 0 while that seems to be over, or it does not lead yet."""
+        """The current primary, or 0 if this replica is the primary but superseded or not yet active."""
         primary = self.adopted.primary
         return 0 if self.superseded or (primary == self.node and self.role is not PRIMARY) else primary
 
     @property
     def current(self) -> View:
-        """The view in force here."""
+        """The replica's current view."""
         return self.adopted.view
 
     @property
     def members(self) -> Members:
-        """The view as a membership."""
+        """The view's nodes as voters, and the joining nodes as learners."""
         return self.adopted.members
 
     @property
     def position(self) -> tuple[int, int]:
-        """(reign, index) of the last durable entry; nothing where that is about to be given up for the
-        primary's history."""
+        """The (term, index) of the last durable entry, or (0, 0) if the local state is being discarded."""
         index, incoming = self.log.durable, self.incoming
         given_up = incoming.diverged or (incoming.installing and incoming.replaces)
         return (0, 0) if given_up else (self.log.term(index), index)
 
     def status(self) -> Mapping[str, Any]:
-        """For people and dashboards."""
+        """Return the replica's role, view, log positions and replication lag for status reports."""
         view, losses, options = self.adopted.view, self.losses, self.options
         alone = not self.joining.deciding
         return {
@@ -667,7 +672,7 @@ class PrimaryBackupCore(LoggedCore):
         }
 
     def flaw(self) -> str:
-        """What the parts contradict each other in; empty where nothing does."""
+        """Describe a violated invariant of this replica, or return ""."""
         adopted, log, incoming, view = self.adopted, self.log, self.incoming, self.adopted.view
         if flaw := adopted.flaw() or self.rounds.flaw():
             return flaw
@@ -689,7 +694,7 @@ class PrimaryBackupCore(LoggedCore):
         return ""
 
     def flaw_of_primary(self) -> str:
-        """The same, of a primary."""
+        """Describe a violated invariant of the primary role, or return ""."""
         adopted, log, first = self.adopted, self.log, self.adopted.first_index
         if adopted.primary != self.node or not start_of(adopted.reign) or self.rounds.due_ns == NEVER:
             return "it leads a view that is not its own, or has not started, or does not tick"

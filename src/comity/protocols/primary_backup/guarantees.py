@@ -1,4 +1,4 @@
-"""What a primary and its backups promise: sync and async are two different keyspaces."""
+"""The consistency and availability guarantees of primary-backup, in sync and async mode."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ ALONE_ON_A_SIDE = "not applicable: the keyspace has only one replica"
 
 
 def promise(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
-    """What the mode keeps."""
+    """Return the guarantees of a primary-backup keyspace with these options and this many replicas."""
     return _sync(options, replicas) if options.sync else _async(options, replicas)
 
 
 def _sync(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
-    """Every replica of the view has a write before it is acknowledged (Alsberg & Day 1976)."""
+    """Return the guarantees of sync mode, where every replica has a write before it is acknowledged."""
     alone = replicas == 1
     lease = options.reads == LEASE
     write: RoundTrips = (0, 0) if alone else (1, 2)
@@ -73,7 +73,7 @@ def _sync(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
 
 
 def _async(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
-    """The primary acknowledges what it has on its own disk."""
+    """Return the guarantees of async mode, where only the primary's disk has an acknowledged write."""
     alone = replicas == 1
     write: RoundTrips = (0, 0) if alone else (0, 1)
     bounds = _bounds(options)
@@ -143,7 +143,7 @@ def _async(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
 
 
 def _bounds(options: PrimaryBackupOptions) -> list[str]:
-    """How much may be on no backup, in words. An entry of the log holds the commands of one turn."""
+    """Return the configured loss limits as phrases. A log entry holds the commands of one turn."""
     bounds = []
     if options.loss_entries:
         entries = "1 entry" if options.loss_entries == 1 else f"{options.loss_entries:,} entries"
@@ -154,7 +154,7 @@ def _bounds(options: PrimaryBackupOptions) -> list[str]:
 
 
 def _whose(options: PrimaryBackupOptions) -> str:
-    """Of which backup the bound holds."""
+    """Return a phrase that says for which promoted backup the loss limit holds."""
     if options.loss_counts == EVERY:
         return ", whichever backup is promoted"
     return (
@@ -163,7 +163,7 @@ def _whose(options: PrimaryBackupOptions) -> str:
 
 
 def _missing(options: PrimaryBackupOptions) -> str:
-    """What stops a primary that was cut off: a backup on its side may keep up."""
+    """Return a phrase that says which backups must lag before a partitioned primary stops writing."""
     return "missing on any backup" if options.loss_counts == EVERY else "missing on every reachable backup"
 
 

@@ -1,9 +1,9 @@
-"""What arrives of the primary's history, and whether it is the history here.
+"""A backup's handling of entries and snapshots, including divergence from the primary.
 
-A replica whose applied entries are not in the primary's history (async only) takes a snapshot too, and that
-one may stand at a lower index than it has applied. Its last chunk is handed to the host only once a record
-that says so is durable: otherwise a crash would leave a state machine that stands before the log begins,
-which looks the same as one that lost its disk.
+In async mode, a replica may have applied entries that the new primary lacks. It then needs a snapshot,
+possibly at a lower index than it has applied. The last chunk goes to the host only after a `Replacing` record
+is durable. Otherwise a crash would leave a state machine behind the start of the log, which looks like a lost
+disk.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from comity.replica.logged import Arriving, DurableLog, IncomingSnapshot
 
 
 class IncomingHistory(IncomingSnapshot):
-    """The entries or the snapshot that a replica receives, and whether what was applied here is given up."""
+    """The receiving side of replication on a backup, which also detects divergence."""
 
     def __init__(
         self, log: DurableLog, adopted: ViewState, options: PrimaryBackupOptions, note: Callable[..., None]
@@ -28,16 +28,18 @@ class IncomingHistory(IncomingSnapshot):
         self.log, self.adopted, self.note = log, adopted, note
         self.sync = options.sync
         self.diverged = False
-        """Whether something applied here is not in the primary's history: only a snapshot can help."""
+        """Whether an applied entry is missing from the primary's log. Only a snapshot can repair that."""
         self.replaces = False
-        """Whether the snapshot that is being installed takes back something that was applied here."""
+        """Whether the snapshot being installed may roll back applied entries."""
         self.last: SnapshotWrite | None = None
-        """The last chunk of a snapshot, which waits for `last_needs` records to be durable."""
+        """The snapshot's last chunk, held until `last_needs` records are durable."""
         self.last_needs = 0
 
     def take_over(self, message: Append) -> bool:
-        """Put in the log what it does not hold of the entries; the uncommitted suffix of another history
-        goes. False where they do not fit, or what is committed here would have to go."""
+        """Merge an Append into the log, overwriting any conflicting uncommitted suffix.
+
+        Returns False, after replying, if the consistency check fails or a committed entry conflicts.
+        """
         log = self.log
         previous = max(message.previous_index, log.base)
         held = previous - message.previous_index
@@ -62,9 +64,11 @@ class IncomingHistory(IncomingSnapshot):
         return False
 
     def before_base(self, message: Append) -> None:
-        """All of it lies at or below the base, where only the last entry's reign is known. Reigns do not
-        fall along a log: an entry of a later one is another than what was here. Otherwise let the primary
-        try at the base itself."""
+        """Handle an Append that lies entirely below our compaction point.
+
+        Terms never decrease along a log, so a term above the base's proves divergence. Otherwise the primary
+        is asked to retry at the base.
+        """
         base, reign = self.log.base, self.log.base_term
         last_reign = message.entries[-1].term if message.entries else message.previous_term
         if last_reign > reign:
@@ -74,8 +78,7 @@ class IncomingHistory(IncomingSnapshot):
             self.disk.send(self.adopted.primary, reply)
 
     def diverge(self, message: Append, index: int) -> None:
-        """What is committed here at `index` is not what the primary has there. With async that is what may
-        be lost; with sync it cannot be."""
+        """Handle a conflict at the committed `index`: request a snapshot, or raise in sync mode."""
         primary, commit = self.adopted.primary, self.log.commit
         if self.sync:
             raise self.disk.history.contradicted(
@@ -88,30 +91,31 @@ class IncomingHistory(IncomingSnapshot):
         self.plead_divergence(message)
 
     def plead_divergence(self, message: Append) -> None:
-        """Ask for a snapshot: what was applied cannot be taken back entry by entry."""
+        """Request a snapshot, because applied entries cannot be undone one by one."""
         reply = AppendReply(self.adopted.reign, 0, message.previous_index or 1, diverged=True)
         self.disk.send(self.adopted.primary, reply)
 
     def known(self) -> bool:
-        """Whether all that is applied here is known to be in the primary's history. An async primary may
-        have been promoted without the last of it."""
+        """Return True if all applied entries are known to be in the primary's log.
+
+        An async primary may have been promoted without the most recent ones.
+        """
         return self.sync or (self.log.matched >= self.log.commit and not self.diverged)
 
     def wants(self, message: InstallSnapshot) -> bool:
-        """Whether it brings anything, or replaces what has to go. With async what is applied here may be of
-        another history, unless this log holds the very entry the snapshot stands at."""
+        """Return True if the snapshot is ahead of this replica, or may replace diverged state."""
         log = self.log
         if self.diverged:
-            return True  # Wherever it stands: below what differs, it takes back what has to go.
+            return True  # Even an older snapshot helps: it rolls back the diverged entries.
         if log.term(message.index) == message.last_term:
             log.matched = max(log.matched, message.index)
         return message.index > (log.commit if self.sync else log.matched)
 
     def install(self, arriving: Arriving, last: SnapshotChunk) -> None:
-        """Swap the state machine over, once the journal knows under which view and why. With async
-        something may be taken back wherever this log was not found to be the primary's: below its base
-        there may be nothing left to compare."""
+        """Queue the last chunk until the view, and any `Replacing` record, are durable."""
         log, disk = self.log, self.disk
+        # In async mode, applied entries that were never matched may have diverged. Compacted ones can no
+        # longer be compared, so assume that they have.
         unknown = not self.sync and log.matched < log.commit
         self.replaces = unknown or self.diverged or arriving.index <= log.commit
         self.last_needs = disk.hard_state_written
@@ -122,7 +126,7 @@ class IncomingHistory(IncomingSnapshot):
         self.release()
 
     def release(self) -> None:
-        """Hand the last chunk over if what it waits for is durable."""
+        """Hand the last chunk to the host if the records that it waits for are durable."""
         if self.last is not None and self.disk.synced >= self.last_needs:
             self.disk.effects.snapshot.append(self.last)
             self.last = None

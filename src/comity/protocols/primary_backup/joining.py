@@ -1,4 +1,4 @@
-"""Who counts beside the members of a view, and who may become one (Vertical Paxos 2009, state transfer)."""
+"""The promotion of joining nodes by a primary (state transfer in Vertical Paxos, 2009)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from comity.replica.logged import REPLICATE, Progress, Replicator
 
 
 class Joining:
-    """The replicas that a primary waits for, and the joining ones that it declares caught up."""
+    """The backups that a primary requires, and the joining nodes that it has declared caught up."""
 
     def __init__(
         self, options: PrimaryBackupOptions, adopted: ViewState, followers: Replicator, losses: Losses
@@ -18,37 +18,42 @@ class Joining:
         self.options, self.adopted, self.followers, self.losses = options, adopted, followers, losses
         self.log = followers.log
         self.deciding: tuple[Progress, ...] = ()
-        """The others that count."""
+        """The other members and the counted joining nodes."""
         self.declared: tuple[NodeId, ...] = ()
-        """Joining nodes that hold every committed entry and count, until the view changes."""
+        """The counted joining nodes reported as caught up in this view."""
         self.settled_commit = 0
         """The commit index as of the last heartbeat."""
 
     def counting(self) -> set[NodeId]:
-        """Who counts: the members of the view, and the joining nodes that were counted once."""
+        """Return the members of the view and the counted joining nodes."""
         return {*self.adopted.view.nodes, *self.adopted.counted}
 
     def choose(self) -> None:
-        """The view is another, or another replica counts."""
+        """Recompute the required backups, after a view change or after counting a joining node."""
         counting = self.counting()
         self.deciding = tuple(peer for peer in self.followers.peers if peer.node in counting)
         self.losses.count(self.deciding)
 
     def may_count(self, peer: Progress) -> bool:
-        """Whether a joining replica is so near that waiting for it is short."""
+        """Return True if a joining node lags so little that commits can start to wait for it."""
         return peer.state is REPLICATE and self.log.last - peer.match <= self.options.join_lag_entries
 
     def is_level(self, peer: Progress) -> bool:
-        """Whether a replica holds every committed entry. With async, which never waits for it: what was
-        committed at the last heartbeat, and all but as much as may be lost."""
+        """Return True if `peer` holds every committed entry.
+
+        Async commits never wait for it, so in that mode it needs only the entries committed as of the last
+        heartbeat, and a lag within the loss limit.
+        """
         if self.options.sync:
             return peer.match >= self.log.commit
         return peer.match >= self.settled_commit and not self.losses.too_much(peer.match)
 
     def consider(self, now_ns: int) -> None:
-        """Count a joining replica, then declare it, once it is level and it is durable that it counts. Not
-        before this primary has committed something: until then it may not know all that is."""
+        """Count the joining nodes that are close, and declare them once that is durable and they
+        caught up.
+        """
         adopted, disk = self.adopted, self.log.disk
+        # Until an entry of this term commits, the commit index may be too low to compare against.
         if self.log.commit < adopted.first_index:
             return
         for node in adopted.view.joining:
@@ -66,7 +71,7 @@ class Joining:
                 disk.history.remember("caught up", now_ns, node, peer.match, self.log.commit)
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant of the required backups, or return ""."""
         commit, held = self.log.commit, self.losses.secured_match(self.deciding)
         if self.options.sync and commit >= self.adopted.first_index:
             behind = [peer.node for peer in self.deciding if peer.match < commit and not peer.retracted]

@@ -1,5 +1,7 @@
-"""Promises of members to their primary (as in PacificA, Lin et al. 2008): to let nothing be committed
-without it."""
+"""Read leases that backups grant to their primary (as in PacificA, Lin et al. 2008).
+
+While a lease lasts, the grantor commits nothing in a view that excludes the holder.
+"""
 
 from __future__ import annotations
 
@@ -13,29 +15,31 @@ MAX_PROMISES = 64
 
 
 class Leases:
-    """What this replica has promised, kept across views and restarts."""
+    """The leases that this replica has granted. They bind it across view changes and restarts."""
 
     def __init__(self, options: PrimaryBackupOptions) -> None:
         self.lease_ns = options.lease_ns if options.reads == LEASE else 0
         self.until_ns: dict[NodeId, int] = {}
-        """A primary that was confirmed -> until when nothing may be committed without it."""
+        """The expiry time of the lease granted to each primary."""
         self.restart_ns = LONG_AGO_NS
-        """The same for promises of an earlier life, to whomever they were made."""
+        """The time by which any lease granted before the last restart has expired."""
 
     def restart(self, now_ns: int) -> None:
-        """An earlier life may have promised something just now."""
+        """Assume, after a restart, that a lease was granted just before it."""
         if self.lease_ns:
             self.restart_ns = now_ns + self.lease_ns
 
     def give(self, now_ns: int, primary: NodeId) -> None:
-        """A round is about to be confirmed."""
+        """Record a lease for `primary`, whose heartbeat round is about to be acknowledged."""
         if self.lease_ns:
             if len(self.until_ns) >= MAX_PROMISES:
                 self.until_ns = {node: until for node, until in self.until_ns.items() if until > now_ns}
             self.until_ns[primary] = now_ns + self.lease_ns
 
     def bind_until_ns(self, members: Iterable[NodeId]) -> int:
-        """As primary: when the last promise ends that was made to a primary without whom these members can
-        commit. One that is a member must acknowledge, and by then has given up its lease."""
+        """Return the latest expiry of the leases granted to nodes outside `members`.
+
+        A member's lease needs no wait: it must acknowledge each commit, and has given up its lease by then.
+        """
         others = [until_ns for node, until_ns in self.until_ns.items() if node not in members]
         return max([self.restart_ns, *others])

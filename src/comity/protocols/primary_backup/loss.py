@@ -1,4 +1,4 @@
-"""What an async primary may lose: entries that are committed and not on its backups yet."""
+"""Accounting of the entries that an async failover could lose."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from comity.replica.logged import DurableLog, Entry, Progress
 
 
 def payload_bytes(entries: list[Entry]) -> int:
-    """The bytes that clients have written in these."""
+    """Return the total payload size of `entries`."""
     return sum(len(entry.payload) for entry in entries)
 
 
 class Losses:
-    """The accounts of a primary, against the bound that the options set."""
+    """A primary's count of unreplicated entries and bytes, checked against the loss limits."""
 
     def __init__(self, options: PrimaryBackupOptions, log: DurableLog) -> None:
         self.options = options
@@ -20,19 +20,19 @@ class Losses:
         self.begin()
 
     def begin(self) -> None:
-        """Of what no backup has confirmed in this reign nothing is known: it counts."""
+        """Reset for a new term, treating the whole log as unreplicated until backups acknowledge it."""
         self.secured = 0
-        """How far the log is known to be durable on the best backup, or on every one."""
+        """The index that is durable on the best backup or on all backups, depending on `loss_counts`."""
         self.unreplicated_bytes = payload_bytes(self.log.entries)
-        """Payload of the entries after it."""
+        """The payload size of the entries after `secured`."""
 
     def secured_match(self, deciding: tuple[Progress, ...]) -> int:
-        """What survives the loss of this primary: with the best backup, or with any."""
+        """Return the match index of the best backup or the worst, depending on `loss_counts`."""
         matches = [peer.match for peer in deciding] or [0]
         return max(matches) if self.options.loss_counts == BEST else min(matches)
 
     def count(self, deciding: tuple[Progress, ...]) -> None:
-        """The best backup, or the one furthest behind, may hold more, or be another."""
+        """Update the counts after a change in the backups or their match indexes."""
         best, log = self.secured_match(deciding), self.log
         if log.base <= self.secured < best:
             first = self.secured - log.base
@@ -42,7 +42,7 @@ class Losses:
         self.secured = best
 
     def too_much(self, match: int) -> bool:
-        """Whether more than the bound would be lost if a replica with that match took over."""
+        """Return True if promoting a replica at index `match` would exceed a loss limit."""
         options = self.options
         if options.loss_entries and self.log.last - match > options.loss_entries:
             return True
@@ -50,7 +50,7 @@ class Losses:
         return bool(lacking) and (match < self.log.base or payload_bytes(lacking) > options.loss_bytes)
 
     def refusal(self, payload: bytes) -> str:
-        """Why this proposal could make more be lost than the options allow; empty where it could not."""
+        """Return why proposing `payload` would exceed a loss limit, or "" if it would not."""
         options = self.options
         lacking = self.log.last - self.secured
         if options.loss_entries and lacking >= options.loss_entries:

@@ -1,7 +1,7 @@
-"""What primary and backups say to each other, and its bytes.
+"""The messages of primary-backup replication and their codec.
 
-Every message begins with the reign (see `reigns`), and with it the epoch, which is the fencing token. What
-every log has is in `comity.replica.logged.messages`.
+Every message starts with a term (see `terms`), whose epoch is the fencing token. The shared base classes are
+in `comity.replica.logged.messages`.
 """
 
 from __future__ import annotations
@@ -17,29 +17,29 @@ class Append(messages.Append, frozen=True, tag=1):
 
 
 class AppendReply(messages.AppendReply, frozen=True, tag=2):
-    """The answer to the primary."""
+    """A backup's response to Append."""
 
     diverged: bool = False
-    """What the replier has applied is not the primary's history: only a snapshot can help."""
+    """Whether the backup has applied entries that the primary lacks, and so needs a snapshot."""
 
 
 class Heartbeat(messages.Heartbeat, frozen=True, tag=3):
-    """The primary lives."""
+    """A heartbeat from the primary."""
 
 
 class HeartbeatReply(messages.HeartbeatReply, frozen=True, tag=4):
-    """I have adopted no later view than yours."""
+    """A backup's confirmation that it has adopted no later view."""
 
 
 class Present(messages.Message, frozen=True, tag=5):
-    """I have adopted the view of this epoch, or came back in it; my log ends at (last_index, last_term)."""
+    """A backup's report of where its log ends, sent after it adopts a view or restarts."""
 
     last_index: Natural
     last_term: Natural
 
 
 class Fenced(messages.Message, frozen=True, tag=6):
-    """You speak of an epoch that is over: `term` is of the one I have adopted."""
+    """The response to a message from an old epoch. `term` belongs to the responder's current epoch."""
 
 
 class InstallSnapshot(messages.InstallSnapshot, frozen=True, tag=7):
@@ -47,15 +47,15 @@ class InstallSnapshot(messages.InstallSnapshot, frozen=True, tag=7):
 
 
 class SnapshotReply(messages.SnapshotReply, frozen=True, tag=8):
-    """The answer to the primary."""
+    """The response to InstallSnapshot."""
 
 
 class ReadIndex(messages.ReadIndex, frozen=True, tag=9):
-    """A backup asks its primary."""
+    """A backup's request for a read index."""
 
 
 class ReadIndexReply(messages.ReadIndexReply, frozen=True, tag=10):
-    """The primary's answer."""
+    """The primary's response to ReadIndex."""
 
 
 Message = (
@@ -72,4 +72,4 @@ Message = (
 )
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Message).decode)
-"""bytes <-> messages; decode raises `msgspec.DecodeError` (or its `ValidationError`)."""
+"""The MessagePack codec of these messages. `decode` raises `msgspec.DecodeError` on invalid input."""

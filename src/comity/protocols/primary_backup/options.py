@@ -1,4 +1,4 @@
-"""What a keyspace may choose about its primary and backups."""
+"""Per-keyspace options of primary-backup replication."""
 
 from __future__ import annotations
 
@@ -13,37 +13,35 @@ LEASE = "lease"
 
 
 class PrimaryBackupOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Options of one group, beside those of every log. Durations are nanoseconds."""
+    """The options of a primary-backup group, in addition to `LogOptions`. Durations are in nanoseconds."""
 
     mode: str = SYNC
-    """"sync": an entry is committed once the primary and every backup have it on disk; "async": once the
-    primary has."""
+    """When an entry commits: with "sync" once it is durable on all replicas, with "async" on the primary."""
     loss_entries: int = 0
-    """With async, what may be lost when the primary fails and a backup takes over: while it lacks so much,
-    proposals are refused. 0: no bound."""
+    """Async only: the number of unreplicated entries at which proposals are rejected; 0 for no limit."""
     loss_bytes: int = 0
     loss_counts: str = EVERY
-    """Whom the bound is about. "every": each backup, so whichever is promoted; one that is down stops
-    writes once it lacks so much, until the next view leaves it out. "best": the best backup, for a control
-    group that promotes it whatever happens (see README)."""
+    """The backups to which the loss limits apply. With "every" they hold whichever is promoted, but a dead
+    backup blocks writes until it is removed. With "best" they hold only if the best one is promoted.
+    """
     reads: str = CONFIRM
-    """"confirm": the primary answers reads after a round in which every member confirmed the epoch;
-    "lease": without one while its lease lasts. Safe only while every clock's rate stays within
-    `clock_drift_ppm` (parts per million) of real time."""
+    """How the primary validates reads: "confirm" uses a heartbeat round with every member, and "lease" skips
+    it under a valid lease. Leases are safe only while clock drift is within `clock_drift_ppm`.
+    """
     lease_ns: int = 500 * MILLISECOND_NS
-    """For how long a member that confirmed will let nothing be committed without the primary."""
+    """How long a backup that acknowledged a heartbeat commits nothing without that primary."""
     clock_drift_ppm: int = 10_000
     read_expiry_ns: int = 1000 * MILLISECOND_NS
-    """A backup refuses the reads that its primary has not answered for so long, or for twice the time that
-    the last answer took."""
+    """The minimum timeout of a backup's ReadIndex. It grows to twice the latest response time."""
     silent_ns: int = 1000 * MILLISECOND_NS
-    """To a replica that was not heard of for so long only heartbeats are sent, and no log is kept for it."""
+    """The silence after which a replica gets no retransmissions and no longer holds back compaction."""
     eager_commit: bool = True
-    """Tell every replica of a commit in the same turn; otherwise only those whose clients wait for one,
-    and the others within `commit_notify_ns`, unless an Append carries it first."""
+    """Whether to notify all replicas of a commit in the same turn. If false, replicas without waiting clients
+    are notified by the next Append, or within `commit_notify_ns`.
+    """
     commit_notify_ns: int = 2 * MILLISECOND_NS
     join_lag_entries: int = 100
-    """A joining replica that lacks no more counts from then on, so that it surely gets level."""
+    """The lag at which a joining replica starts to count for commits, so that it catches up under load."""
 
     def __post_init__(self) -> None:
         name = "primary-backup"
@@ -79,7 +77,9 @@ class PrimaryBackupOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown
 
     @property
     def lease_duration_ns(self) -> int:
-        """How long after sending a round that a member answered it keeps its promise: by the fastest clock
-        the declared bound allows it and the slowest it allows the primary."""
+        """The length of the primary's lease, counted from sending a round that the backups acknowledged.
+
+        This is `lease_ns` shortened for the worst allowed drift: a fast backup and a slow primary.
+        """
         drift_ppm = self.clock_drift_ppm
         return self.lease_ns * (1_000_000 - drift_ppm) // (1_000_000 + drift_ppm)

@@ -1,5 +1,4 @@
-"""What a replica writes to its journal, and how it reads it back after a crash; of the log's own
-records see `comity.replica.logged`."""
+"""Primary-backup WAL records and crash recovery. Entry records are in `comity.replica.logged.recovery`."""
 
 from __future__ import annotations
 
@@ -13,7 +12,7 @@ Nodes = tuple[Natural, ...]
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The view adopted, the last reign heard of in it, and the joining nodes that count."""
+    """The WAL record of the adopted view, its latest term (`reign`), and the counted joining nodes."""
 
     reign: Natural
     nodes: Nodes
@@ -23,14 +22,14 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Replacing(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """The state machine is about to be replaced by a snapshot of another history, which stands there."""
+    """The WAL record written before a snapshot at (index, reign) replaces diverged state."""
 
     index: Natural
     reign: Natural
 
 
 class Replaced(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """It was: the log holds nothing and starts after `index`, which may be lower than where it stood."""
+    """The WAL record written after diverged state was replaced: the log restarts, empty, after `index`."""
 
     index: Natural
     reign: Natural
@@ -38,21 +37,21 @@ class Replaced(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
 
 _encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(HardState | Appended | Base | Replacing | Replaced).decode
-"""The body of a record's data; raises `msgspec.DecodeError` for anything else."""
+"""The decoder of primary-backup WAL records. It raises `msgspec.DecodeError` on invalid input."""
 
 
 def hard_state_record(reign: int, view: View, counted: tuple[int, ...]) -> Record:
-    """The record of a view adopted."""
+    """Return the WAL record of an adopted view and term."""
     return Record(0, _encode(HardState(reign, view.nodes, view.joining, view.outgoing, counted)))
 
 
 def replacing_record(index: int, reign: int) -> Record:
-    """The record that announces the replacement of the state machine."""
+    """Return the WAL record that announces the replacement of the state machine."""
     return Record(0, _encode(Replacing(index, reign)))
 
 
 def replaced_record(index: int, reign: int) -> Record:
-    """The record of a log that begins anew."""
+    """Return the WAL record that restarts the log after `index`."""
     return Record(0, _encode(Replaced(index, reign)))
 
 
@@ -60,14 +59,14 @@ class Durable(msgspec.Struct):
     """A replica's durable state, consistent with its state machine."""
 
     reign: int
-    """0 where no view was ever adopted."""
+    """The recovered term, or 0 if no view was ever adopted."""
     view: View
     counted: tuple[int, ...]
     replay: LogRecovery
 
 
 def recover(recovered: Recovered) -> Durable:
-    """Read records back and fit the log to the durable state machine. Raises `UnusableRecord`."""
+    """Replay the WAL and reconcile the log with the durable state machine. Raises `UnusableRecord`."""
     hard_state, replay = HardState(0, (), (), (), ()), _Replay()
     for body in replay.read(recovered, decode, "primary-backup"):
         match body:
@@ -88,11 +87,10 @@ def recover(recovered: Recovered) -> Durable:
 
 
 class _Replay(LogRecovery):
-    """With the one thing that takes a log back."""
+    """Log recovery that also handles a rollback to a snapshot."""
 
     replacing: tuple[int, int] | None = None
-    """A snapshot of another history that was about to be taken over; anything appended since shows that it
-    was not."""
+    """The (index, term) of an announced replacement. A later entry record shows that it did not happen."""
 
     def entry(self, index: int, entry: Entry) -> None:
         self.replacing = None

@@ -1,4 +1,4 @@
-"""How simulations try a primary with backups."""
+"""Simulation profiles for primary-backup replication."""
 
 from __future__ import annotations
 

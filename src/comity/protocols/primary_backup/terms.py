@@ -1,10 +1,9 @@
-"""Reigns: one start of a primary within one epoch, as one number that grows.
+"""Primary-backup terms: the view's epoch and the primary's start count, packed into one integer.
 
-The control group's epoch says who is primary. Should that primary crash and come back before another view is
-given, it may have lost entries that it had sent already but not yet written: were it to number new ones
-alike, two different entries would look the same. So it counts its starts, durably, before it says anything,
-and (epoch, start) is what messages and entries carry: the epoch above, the start below. Within Vertical Paxos
-(Lamport, Malkhi & Zhou 2009) it is the ballot number.
+A primary that restarts within an epoch may have lost entries that it had already sent. If it reused its term,
+two different entries could have the same (term, index). So it durably increments the start count before
+sending anything. The term is the ballot number of Vertical Paxos (Lamport, Malkhi & Zhou 2009). Stored
+records call it `reign`.
 """
 
 from __future__ import annotations
@@ -15,15 +14,15 @@ MAX_EPOCH = (1 << 42) - 1
 
 
 def reign_of(epoch: int, start: int) -> int:
-    """The number of a reign; start 0: nobody has been heard of in that epoch."""
+    """Pack an epoch and a start count into a term. Start 0 means that the primary has not been heard yet."""
     return epoch << START_BITS | start
 
 
 def epoch_of(reign: int) -> int:
-    """The epoch of the view a reign belongs to."""
+    """Return the epoch part of a term."""
     return reign >> START_BITS
 
 
 def start_of(reign: int) -> int:
-    """Which start of its primary a reign is, from 1."""
+    """Return the start count of a term, which is 1 for the primary's first start in an epoch."""
     return reign & MAX_START

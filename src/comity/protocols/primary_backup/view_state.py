@@ -1,7 +1,6 @@
-"""The view that a replica has adopted, and what it makes of the replica (Vertical Paxos 2009).
+"""A primary-backup replica's adopted view and its role in that view (Vertical Paxos, 2009).
 
-A replica adopts a view by writing it down; from then on it refuses everything of an older epoch, and says
-nothing of the new one before it is durable.
+After adopting a view, a replica rejects all older epochs, and sends nothing until the view is durable.
 """
 
 from __future__ import annotations
@@ -15,12 +14,12 @@ from comity.replica.logged import DurabilityTracker
 
 
 class Role(enum.IntEnum):
-    """What a replica is in the view it adopted."""
+    """A replica's role in its adopted view."""
 
     OUTSIDE = 0
-    """Left out, or no view yet: it serves nothing."""
+    """Not in the view, or without a view. The replica serves nothing."""
     JOINING = 1
-    """Being brought up to date."""
+    """Catching up, and not yet a member."""
     BACKUP = 2
     PRIMARY = 3
 
@@ -32,7 +31,7 @@ PRIMARY = Role.PRIMARY
 
 
 class ViewState:
-    """View, reign and who counts: the hard state of a replica."""
+    """The hard state of a primary-backup replica: view, term and counted joining nodes."""
 
     def __init__(
         self, node: NodeId, known: tuple[Member, ...], durable: Durable, disk: DurabilityTracker
@@ -41,61 +40,62 @@ class ViewState:
         self.known = known
         self.disk = disk
         self.reign = durable.reign
-        """The latest reign heard of in the view; as primary, the own one."""
+        """The primary's latest known term in this view."""
         self.counted = durable.counted
-        """As primary: joining nodes that count for commitment until the epoch ends."""
+        """Primary only: the joining nodes that count for commits until the epoch ends."""
         self.first_index = 0
-        """As primary: the index of the entry that its reign began with."""
+        """Primary only: the index of the no-op that began this term."""
         self.stand(durable.view)
         self.written = (self.reign, self.view, self.counted)
-        """What was written last."""
+        """The hard state last written to the WAL. Equals the current state between calls."""
 
     def stand(self, view: View) -> None:
-        """The view is in force here."""
+        """Set the current view in memory, and derive the primary and membership from it."""
         self.view, self.epoch = view, view.epoch
         self.primary: NodeId = view.nodes[0] if view.nodes else 0
         learners = tuple(sorted(set(view.joining) - set(view.nodes)))
         self.members = Members(voters=tuple(sorted(view.nodes)), learners=learners, known=self.known)
 
     def adopt(self, view: View) -> None:
-        """From now on every older epoch is over."""
+        """Adopt and persist a newer view, which fences all older epochs."""
         self.stand(view)
         self.reign, self.counted = reign_of(view.epoch, 0), ()
         self.write()
 
     def write(self) -> None:
-        """View and reign, durable before anything is said under them."""
+        """Write the hard state to the WAL. Messages wait until it is durable."""
         self.written = (self.reign, self.view, self.counted)
         self.disk.write_hard_state(hard_state_record(*self.written))
 
     def begin_reign(self, reign: int) -> None:
-        """The primary has started (again)."""
+        """Adopt and persist a new term of the primary."""
         self.reign = reign
         self.write()
 
     def next_reign(self) -> int:
-        """Each start of a primary within an epoch is another reign."""
+        """Return the term for the primary's next start in this epoch."""
         return self.reign + 1
 
     def count(self, node: NodeId) -> None:
-        """A joining node counts from now on. A primary that forgot it would commit without it."""
+        """Count a joining node for commits, durably, so that a restarted primary still waits for it."""
         self.counted = (*self.counted, node)
         self.write()
 
     def fences(self, reign: int) -> bool:
-        """Whether a message of that reign is of an epoch that is over for this replica."""
+        """Return True if the term belongs to an epoch older than the current view's."""
         return epoch_of(reign) < self.epoch
 
     def role(self) -> Role:
-        """What the view makes of this replica."""
+        """Return this replica's role in the view."""
         if self.primary == self.node:
+            # A primary that has used up its start counts must wait for a new epoch.
             return OUTSIDE if start_of(self.reign) == MAX_START else PRIMARY
         if self.node in self.view.nodes:
             return BACKUP
         return JOINING if self.node in self.view.joining and self.view.nodes else OUTSIDE
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
+        """Describe a violated invariant of the hard state, or return ""."""
         if self.written != (self.reign, self.view, self.counted):
             return f"the view written is {self.written}, not {(self.reign, self.view, self.counted)}"
         return "" if epoch_of(self.reign) == self.epoch else f"reign {self.reign} is not of the view in force"
