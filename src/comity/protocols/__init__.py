@@ -1,9 +1,8 @@
-"""Replication protocols, a folder each; `load` finds them.
+"""The built-in replication protocols, one per package, and their discovery.
 
-A folder here is a protocol when its package has a `PROTOCOL` (a `replica.Protocol` or
-`replica.KeyedProtocol`). Nothing else needs to know of it: a new protocol is a new folder.
-How simulations try it and draw its messages, it may say in `trials.py` (see `replica.trials`).
-Protocols that live elsewhere are read by `outside`.
+A package here is a protocol if it exports `PROTOCOL`, a `comity.replica.Protocol` or `KeyedProtocol`. No
+other registration is needed. Its optional `sim_profiles.py` configures simulations and diagrams (see
+`comity.replica.sim_profiles`). Third-party protocols are loaded by `plugins`.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ __all__ = ["beside", "load"]
 
 
 def _folders() -> Iterator[tuple[str, Protocol | KeyedProtocol]]:
-    """Every package in this room that is a protocol, in alphabetical order."""
+    """Yield (package name, protocol) for each built-in protocol, ordered by package name."""
     for module in sorted(pkgutil.iter_modules(__path__), key=lambda module: module.name):
         folder = f"{__name__}.{module.name}"
         protocol = getattr(importlib.import_module(folder), "PROTOCOL", None) if module.ispkg else None
@@ -29,10 +28,7 @@ def _folders() -> Iterator[tuple[str, Protocol | KeyedProtocol]]:
 
 
 def load() -> dict[str, Protocol | KeyedProtocol]:
-    """Every protocol in this room, by name, in alphabetical order.
-
-    Raises `ValueError` where two folders claim one name.
-    """
+    """Return the built-in protocols by name. Raises `ValueError` if two have the same name."""
     found: dict[str, Protocol | KeyedProtocol] = {}
     for _, protocol in _folders():
         if protocol.name in found:
@@ -42,7 +38,7 @@ def load() -> dict[str, Protocol | KeyedProtocol]:
 
 
 def beside(module: str) -> dict[str, ModuleType]:
-    """The modules of that name in the folders of protocols, by protocol; some have none."""
+    """Import the submodule `module` of each protocol that has one, and return them by protocol name."""
     module = {"trials": "sim_profiles", "promise": "guarantees"}.get(module, module)  # Earlier names.
     return {
         protocol.name: importlib.import_module(f"{folder}.{module}")

@@ -1,6 +1,6 @@
-"""Protocols that are no part of comity. A *source* names one: a file, a folder, or an entry point.
+"""Loading of third-party protocols from a *source*: a file, a directory or an entry point name.
 
-Nothing is imported unless somebody names it, so what is wrong with one stops nobody else.
+A plugin is imported only when it is named, so a broken one affects no other.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from comity.protocols import load
 from comity.replica import KeyedProtocol, Protocol
 
 GROUP = "comity.protocols"
-"""Of entry points; each names a module."""
+"""The entry point group of protocol plugins. Each entry point names a module."""
 
 _FILE_NAMES = {"sim_profiles": ("sim_profiles", "trials")}
 """The names that a file in a plugin's package may have. Earlier releases read only `trials.py`."""
@@ -30,18 +30,18 @@ Declared = TypeVar("Declared")
 
 
 class UnusableProtocol(Exception):
-    """A source gives no protocol. The message says which, where in it, and why."""
+    """A plugin that cannot be loaded. The message gives its source and the reason."""
 
 
 class Plugin(NamedTuple):
-    """A protocol, and where it came from."""
+    """A loaded third-party protocol, with its source and module."""
 
     source: str
     module: ModuleType
     protocol: Protocol | KeyedProtocol
 
     def declared(self, name: str, kind: type[Declared], file: str) -> tuple[Declared, ...]:
-        """The tuple of that name beside `PROTOCOL`, or in that module of its folder; empty without one."""
+        """Return the tuple `name` from the plugin's module or its submodule `file`, or () if absent."""
         with blamed(self.source):
             module = self.module
             if not hasattr(module, name) and hasattr(module, "__path__"):
@@ -54,12 +54,12 @@ class Plugin(NamedTuple):
 
 
 def is_path(source: str) -> bool:
-    """Whether it names a file or a folder. A bare word never does, whatever lies in the working directory."""
+    """Return True if `source` is a path. A bare word never is, even if such a file exists."""
     return "/" in source or source.endswith(".py") or source in (".", "..")
 
 
 def check_name(name: str) -> None:
-    """Raise `UnusableProtocol` unless a new protocol may be called so."""
+    """Raise `UnusableProtocol` if `name` is malformed or belongs to a built-in protocol."""
     if not re.fullmatch(r"[a-z][a-z0-9-]{0,31}", name):
         raise UnusableProtocol(
             f"{name!r} is not a valid name: use up to 32 characters from a-z, 0-9 and '-', starting with a "
@@ -70,7 +70,7 @@ def check_name(name: str) -> None:
 
 
 def read(source: str) -> Plugin:
-    """Import a source, once in a process. Raises `UnusableProtocol`."""
+    """Import and validate the plugin at `source`. Raises `UnusableProtocol`."""
     with blamed(source):
         module = from_path(Path(source).resolve()) if is_path(source) else _installed(source)
         protocol = getattr(module, "PROTOCOL", None)
@@ -86,7 +86,7 @@ def read(source: str) -> Plugin:
 
 
 def with_outside(sources: Iterable[str]) -> tuple[dict[str, Protocol | KeyedProtocol], list[str]]:
-    """The protocols of comity and of these sources by name, and what is wrong with those that give none."""
+    """Return the built-in and plugin protocols by name, and an error message per unusable source."""
     protocols, troubles = load(), []
     for source in sources:
         try:
@@ -103,7 +103,7 @@ def with_outside(sources: Iterable[str]) -> tuple[dict[str, Protocol | KeyedProt
 
 @contextmanager
 def blamed(source: str) -> Iterator[None]:
-    """Whatever goes wrong meanwhile is an `UnusableProtocol` that names the source, and its line."""
+    """Convert exceptions in the block to an `UnusableProtocol` that names `source` and the failing line."""
     try:
         yield
     except UnusableProtocol as error:
@@ -136,8 +136,8 @@ def _is_protocol_code(file: Path) -> bool:
 
 
 def from_path(path: Path) -> ModuleType:
-    """Import a file or a folder, once in a process."""
-    # By its whole path: a file called queue.py hides nothing, and two called abd.py are two.
+    """Import a Python file or package directory, at most once per process."""
+    # Name the module by its full path, so that queue.py shadows nothing and equal file names do not clash.
     name = f"comity_outside_{blake2b(bytes(path), digest_size=8).hexdigest()}"
     if name in sys.modules:
         return sys.modules[name]

@@ -576,7 +576,7 @@ def test_a_checkpoint_is_what_a_journal_needs_to_begin_with() -> None:
 
 def test_compacting_beyond_what_was_applied_is_refused() -> None:
     cluster = led()
-    with pytest.raises(InvariantBroken, match="told to compact"):
+    with pytest.raises(InvariantBroken, match="asked to compact"):
         cluster[1].compact(0, 99)
 
 
@@ -826,7 +826,7 @@ def test_the_audit_notices_configurations_whose_majorities_need_not_meet() -> No
     target = members_of([3, 4, 5])
     core.configurations.held = [(0, core.members), (2, target)]
     core.configurations.members = target
-    with pytest.raises(InvariantBroken, match="need not meet"):
+    with pytest.raises(InvariantBroken, match="need not intersect"):
         core.check()
 
 

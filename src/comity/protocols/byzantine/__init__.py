@@ -1,4 +1,4 @@
-"""A log of 3f+1 replicas of which f may do anything: Tendermint (Buchman, Kwon & Milosevic 2018)."""
+"""Tendermint: a log that tolerates f Byzantine replicas out of 3f+1 (Buchman, Kwon & Milosevic 2018)."""
 
 from __future__ import annotations
 

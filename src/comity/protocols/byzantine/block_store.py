@@ -1,6 +1,6 @@
-"""What a replica keeps on its disk: decisions with their certificates, and its votes for the next one.
+"""A Tendermint replica's durable state: decided blocks with their certificates, and its current votes.
 
-Records may be read twice, and in any order: each says where it belongs.
+Each record names its height, so recovery tolerates duplicates and any order.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ SIGNATURE_BYTES = 70
 
 
 class Base(Message, frozen=True, tag=0):
-    """The state has everything up to that height, and this is the charter after it."""
+    """The WAL record of a compaction point: its height, and the charter in effect after it."""
 
     height: int
     charter: Charter
 
 
 class Decision(NamedTuple):
-    """A block that will never change, and the charter after it."""
+    """A decided block's commit certificate, and the charter in effect after that block."""
 
     certificate: Certificate
     charter: Charter
 
     @property
     def size(self) -> int:
-        """About how many bytes it has."""
+        """The approximate size in bytes."""
         return len(self.certificate.block) + SIGNATURE_BYTES * len(self.certificate.signatures)
 
 
@@ -53,29 +53,31 @@ _record = msgspec.msgpack.Decoder(Base | Vote | Certificate | DoubleVote)
 
 
 class BlockStore:
-    """That of one replica."""
+    """A replica's decided blocks, and the WAL records for its decisions, votes and locks."""
 
     def __init__(self, first: Charter) -> None:
         self.base = Base(0, first)
         self.decisions: deque[Decision] = deque()
         self.last = 0
-        """The height of the last one."""
+        """The height of the last decided block."""
         self.charter = first
-        """In force for the next."""
+        """The charter for the next height."""
         self.size = 0
         self.double_votes: dict[NodeId, DoubleVote] = {}
-        """One proof against each replica that was caught."""
+        """One proof of equivocation for each replica caught voting twice."""
         self.unwritten: list[Record] = []
-        """A decision waits here for the next vote: the precommits of a quorum keep it meanwhile."""
+        """The records not yet handed to the WAL. A decision can wait for the next vote's write, because a
+        quorum's precommits already preserve it.
+        """
         self.pressing = False
-        """Whether they are to be written in this turn."""
+        """Whether `unwritten` must be written in this turn."""
         self.count = 0
-        """Records since the start."""
+        """The number of records created since the replica started."""
         self._undecided: list[Record] = []
-        """Those about the next height."""
+        """The records of votes and locks at the undecided height."""
 
     def recover(self, records: Iterable[Record]) -> Height:
-        """Take over what the disk has; where this replica stood at the next height."""
+        """Rebuild the store from WAL records, and return the consensus state of the next height."""
         decided: dict[int, Certificate] = {}
         locks: dict[tuple[int, int], Certificate] = {}
         votes: set[Vote] = set()
@@ -109,7 +111,9 @@ class BlockStore:
         return height
 
     def resume(self, height: Height, locks: Sequence[Certificate], votes: Sequence[Vote]) -> None:
-        """Stand by what was said before the start."""
+        """Restore the locks and votes from before a restart, so that this replica does not
+        contradict them.
+        """
         self._undecided = [Record(height.number, encode(each)) for each in (*locks, *votes)]
         for lock in locks:
             height.lock(lock)
@@ -121,12 +125,12 @@ class BlockStore:
     # -- writing
 
     def promise(self, said: Vote | Certificate) -> None:
-        """Keep a vote, or a lock."""
+        """Queue a vote or a lock to be written in this turn."""
         self._undecided.append(self._write(said.height, said))
         self.pressing = True
 
     def decide(self, certificate: Certificate, locked: Certificate | None) -> list[Request]:
-        """Keep a decision, without its block where the lock has that; the requests in it."""
+        """Store a decided block and return its requests. The record omits a block already in `locked`."""
         has = locked is not None and (locked.round, locked.block) == (certificate.round, certificate.block)
         self._write(
             certificate.height, msgspec.structs.replace(certificate, block=b"") if has else certificate
@@ -136,13 +140,13 @@ class BlockStore:
         return self._append(certificate)
 
     def accuse(self, proof: DoubleVote) -> None:
-        """Keep a proof for ever."""
+        """Store a proof of equivocation permanently."""
         self.double_votes[proof.first.node] = proof
         self._write(0, proof)
         self.pressing = True
 
     def skip(self, base: Base) -> None:
-        """The state has come from others."""
+        """Discard all decisions and restart at `base`, after a state transfer."""
         self.base, self.last, self.charter = base, base.height, base.charter
         self.decisions, self.size, self._undecided = deque(), 0, []
         self._write(0, base)
@@ -165,20 +169,23 @@ class BlockStore:
         return self.unwritten[-1]
 
     def take(self) -> list[Record]:
-        """What is to be written now."""
+        """Return the records to write in this turn, if a write is needed."""
         if not self.pressing:
             return []
         taken, self.unwritten, self.pressing = self.unwritten, [], False
         return taken
 
-    # -- reading, and letting go
+    # -- reading and compaction
 
     def at(self, height: int) -> Decision:
-        """One above the base."""
+        """Return the decision at `height`, which must be above the base."""
         return self.decisions[height - self.base.height - 1]
 
     def compact(self, height: int, keep_bytes: int) -> None:
-        """Drop decisions up to there. The last stays: it may be that nobody else can prove it."""
+        """Drop decisions up to `height` while more than `keep_bytes` are stored.
+
+        The last decision always stays, because no other replica may have its certificate.
+        """
         while self.base.height < min(height, self.last - 1) and self.size > keep_bytes:
             decision = self.decisions.popleft()
             self.size -= decision.size
@@ -186,9 +193,9 @@ class BlockStore:
         self.pressing = True
 
     def checkpoint(self) -> list[Record]:
-        """What begins a segment of the journal."""
+        """Return the records that start a new WAL segment: the base and the equivocation proofs."""
         return [Record(0, encode(each)) for each in (self.base, *self.double_votes.values())]
 
     def entries(self) -> list[Record]:
-        """All other records that are needed still."""
+        """Return the records of the retained decisions and of the undecided height."""
         return [Record(each.height, encode(each)) for each, _ in self.decisions] + self._undecided

@@ -1,4 +1,4 @@
-"""Replicas at different heights: who is behind is sent the decisions that it lacks, with their proofs."""
+"""Catch-up between replicas at different heights, by sending the missing commit certificates."""
 
 from __future__ import annotations
 
@@ -11,37 +11,38 @@ from comity.replica import Effects, NodeId, Send
 
 Said = Vote | Proposal | Certificate
 AHEAD, KEPT = 3, 8
-"""Of heights so far ahead, the last so many messages of each peer are kept."""
+"""How many heights ahead messages are buffered, and how many per peer."""
 AT_ONCE = 64
-"""Decisions: their signatures are checked in one turn."""
+"""The maximum number of decisions per batch. The receiver verifies them all in one turn."""
 
 
 class CatchUp:
-    """Helps who is behind this replica, and asks who is ahead."""
+    """Sends decisions to lagging peers, requests them from peers ahead, and buffers early messages."""
 
     def __init__(self, ledger: BlockStore, effects: Callable[[], Effects]) -> None:
         self.ledger, self.effects = ledger, effects
         self.options = ledger.charter.options
         self.early: dict[NodeId, deque[Said]] = {}
         self._asked: dict[NodeId, int] = {}
-        """For which height each was last asked."""
+        """For each peer, our last decided height when we last asked it."""
         self._helped: dict[NodeId, tuple[int, int]] = {}
-        """Up to which height each was last sent decisions, and when."""
+        """For each peer, the last height sent to it and the time of sending."""
 
     def status(self) -> Status:
-        """Where this replica stands."""
+        """Return a message with this replica's next height and compaction point."""
         return Status(self.ledger.last + 1, self.ledger.base.height)
 
     def keep(self, peer: NodeId, message: Said) -> None:
-        """It is about a later height. Once an honest replica is there, this one has missed something."""
+        """Buffer a message for a later height, and request decisions if we appear to be behind."""
         near = message.height <= self.ledger.last + 1 + AHEAD
         if near:
             self.early.setdefault(peer, deque(maxlen=KEPT)).append(message)
+        # With more than f peers ahead, at least one is honest.
         if not near or len(self.early) > self.ledger.charter.liars:
             self.ask(peer)
 
     def due(self) -> tuple[NodeId, Said] | None:
-        """Take out a message whose height has come."""
+        """Remove and return a buffered (peer, message) whose height has been reached, or None."""
         for peer, messages in self.early.items():
             for at, message in enumerate(messages):
                 if message.height <= self.ledger.last + 1:
@@ -52,14 +53,16 @@ class CatchUp:
         return None
 
     def ask(self, peer: NodeId) -> None:
-        """Once a height; later all are asked again."""
+        """Request missing decisions from `peer`, at most once per height. The retry timer covers losses."""
         if self._asked.get(peer) != self.ledger.last:
             self._asked[peer] = self.ledger.last
             self.effects().send.append(Send(peer, self.status()))
 
     def help(self, now_ns: int, peer: NodeId, height: int, *, gone: bool) -> None:
-        """Send some decisions from that height on, unless they have just left; then how many more there
-        are. gone: the peer has left, and learns of nothing after that."""
+        """Send `peer` a batch of decisions from `height` on, unless just sent, followed by our status.
+
+        If the peer was removed from the group (`gone`), it gets no decisions after its removal.
+        """
         ledger, send = self.ledger, self.effects().send
         last, then_ns = self._helped.get(peer, (-1, 0))
         if height <= last and now_ns - then_ns < self.options.retry_ns // 2:

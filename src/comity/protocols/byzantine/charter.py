@@ -1,7 +1,7 @@
-"""The charter of a keyspace: who holds it and who may write, signed by an operator.
+"""The charter: an operator-signed definition of a Byzantine keyspace's replicas and clients.
 
-Nothing that the control group decides can change it. The next version is in force once the keyspace's own log
-has ordered it. A file has all versions, the first one first.
+The metadata group cannot change it. A new version takes effect once the keyspace's own log has ordered it. A
+charter file holds all versions, oldest first.
 """
 
 from __future__ import annotations
@@ -20,69 +20,70 @@ from comity.replica import NodeId
 Key = Annotated[bytes, msgspec.Meta(min_length=signatures.KEY_BYTES, max_length=signatures.KEY_BYTES)]
 MOST_REPLICAS = 64
 CHARTER_BYTES = 16_000
-"""A node takes no more from somebody who has not logged in."""
+"""The maximum encoded size of a charter, which must fit in a request from an unauthenticated client."""
 
 
 class CharterError(ValueError):
-    """A charter cannot be used: says why."""
+    """An invalid charter or key file."""
 
 
 class Replica(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A node that holds the keyspace."""
+    """A replica's public key and addresses in a charter."""
 
     key: Key = msgspec.field(name="key")
     peer: str = msgspec.field(name="peer")
     redis: str = msgspec.field(name="redis")
     open: bool = msgspec.field(name="open", default=False)
-    """Whether it signs the writes of its stock clients. Whoever can log in there may write then, and so may
-    this node."""
+    """Whether the replica signs writes for ordinary Redis clients. If so, the node itself and anyone who can
+    log in to it may write.
+    """
 
 
 class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One version."""
+    """One version of the signed definition of a Byzantine keyspace."""
 
     name: str = msgspec.field(name="name")
     identity: Key = msgspec.field(name="identity")
-    """Drawn once. All that is signed names it, and so is worth nothing in any other keyspace."""
+    """The keyspace's random ID. Every signature covers it, which prevents replay in another keyspace."""
     version: Annotated[int, msgspec.Meta(ge=1, le=1 << 31)] = msgspec.field(name="version", default=1)
     operator: Key = msgspec.field(name="operator")
-    """Signs the next version, and the first."""
+    """The public key that signs the next version. The first version is signed by its own operator key."""
     replicas: dict[Annotated[int, msgspec.Meta(ge=1, le=1 << 31)], Replica] = msgspec.field(name="replicas")
     clients: dict[str, Key] = msgspec.field(name="clients", default={})
-    """Who may give orders, by a name for people."""
+    """The public keys of the authorized clients, by display name."""
     options: ByzantineOptions = msgspec.field(name="options", default=ByzantineOptions())
     signature: bytes = msgspec.field(name="signature", default=b"")
 
     @property
     def liars(self) -> int:
-        """How many replicas may do anything: f."""
+        """The number of Byzantine replicas tolerated (f)."""
         return liars_among(len(self.replicas))
 
     @property
     def quorum(self) -> int:
-        """Any two sets of so many have an honest replica in common."""
+        """The quorum size. Any two quorums share an honest replica."""
         return quorum_of(len(self.replicas))
 
     def proposer(self, height: int, round_: int) -> NodeId:
-        """Each in turn: so nobody can keep a request out for long."""
+        """Return the round's proposer. It rotates, so that no replica can censor a request for long."""
         return sorted(self.replicas)[(height + round_) % len(self.replicas)]
 
     def witnessed(self, node: NodeId, digest: bytes, signature: bytes) -> bool:
-        """Whether that node is a replica, and has signed this."""
+        """Return True if `node` is a replica and `signature` is its valid signature of `digest`."""
         replica = self.replicas.get(node)
         return replica is not None and signatures.is_signed(replica.key, digest, signature)
 
     def digest(self) -> bytes:
-        """What the operator signs."""
+        """Return the digest that the operator signs."""
         unsigned = msgspec.to_builtins(msgspec.structs.replace(self, signature=b""), str_keys=True)
         return signatures.digest_of("charter", msgspec.msgpack.encode(unsigned, order="deterministic"))
 
     def signed(self, secret: bytes) -> Charter:
-        """With the operator's signature."""
+        """Return a copy signed with the operator's private key."""
         return msgspec.structs.replace(self, signature=signatures.sign(secret, self.digest()))
 
     def flaw(self, before: Charter | None) -> str:
-        """Why it cannot follow that one, or be the first; empty where it can."""
+        """Return why this version cannot follow `before` (None for the first), or "" if it is valid."""
         kept = before or self
         if self.version != (before.version + 1 if before else 1):
             return "its version number does not follow the previous version"
@@ -101,22 +102,22 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 def liars_among(replicas: int) -> int:
-    """Fewer than a third."""
+    """Return the number of Byzantine faults that `replicas` replicas tolerate: fewer than a third."""
     return (replicas - 1) // 3
 
 
 def quorum_of(replicas: int) -> int:
-    """2f+1 of 3f+1."""
+    """Return the quorum size for `replicas` replicas, which is 2f+1 for 3f+1."""
     return (replicas + liars_among(replicas)) // 2 + 1
 
 
 def write_charters(versions: Sequence[Charter]) -> bytes:
-    """As a file has them: JSON."""
+    """Encode charter versions as the JSON of a charter file."""
     return msgspec.json.format(msgspec.json.encode(versions), indent=1) + b"\n"
 
 
 def read_charters(data: bytes) -> list[Charter]:
-    """All versions, each signed as it has to be. Raises `CharterError`."""
+    """Decode a charter file and verify its chain of versions. Raises `CharterError`."""
     try:
         versions = msgspec.json.decode(data, type=list[Charter])
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -132,7 +133,7 @@ def read_charters(data: bytes) -> list[Charter]:
 
 
 def amended(charter: Charter, data: bytes) -> Charter:
-    """The charter in force after an amendment was ordered: the same, unless that is its next version."""
+    """Return the charter in `data` if it is a valid next version of `charter`, otherwise `charter`."""
     try:
         following = msgspec.json.decode(data, type=Charter)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -141,7 +142,7 @@ def amended(charter: Charter, data: bytes) -> Charter:
 
 
 def read_secret(data: bytes) -> bytes:
-    """A secret, as a file has it: hexadecimal. Raises `CharterError`."""
+    """Decode a hexadecimal private key file. Raises `CharterError`."""
     if not re.fullmatch(rb"[0-9a-f]{64}", data.strip()):
         raise CharterError("not a valid key: expected 64 hexadecimal digits")
     return bytes.fromhex(data.decode())

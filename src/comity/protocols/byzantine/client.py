@@ -1,7 +1,7 @@
-"""A client that trusts no replica (Castro & Liskov 1999, 4.1), without I/O.
+"""A sans-I/O client that trusts no single replica (Castro & Liskov 1999, 4.1).
 
-It signs an order, gives it to all replicas, and believes an answer that f+1 of them have signed. Reads are
-ordered like writes.
+It signs each request, sends it to all replicas, and accepts a reply once f+1 have signed the same one. Reads
+go through consensus like writes.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ MOST_COMMANDS = 10_000
 
 
 class SignedRequest(Message, frozen=True):
-    """Commands that are carried out together, once. The nonce of its request names the session."""
+    """A batch of commands to execute together, at most once. The enclosing request's nonce is the session."""
 
     sequence: Natural
-    """Grows within a session. 0 is a greeting, which a replica answers by itself."""
+    """The sequence number within the session. 0 is a handshake, which a replica answers locally."""
     seen: Natural
-    """A height that was decided before: by that an old order is known, once its session is forgotten."""
+    """A height decided before this request was made, used to reject replays after the session is evicted."""
     protocol: Literal[2, 3]
     commands: Annotated[list[list[bytes]], msgspec.Meta(max_length=MOST_COMMANDS)]
 
 
 class SignedReply(Message, frozen=True):
-    """What one replica says became of an order."""
+    """One replica's signed reply to a client request."""
 
     request: Short
     height: Natural
     replies: Annotated[list[bytes], msgspec.Meta(max_length=MOST_COMMANDS)] | None
-    """None where nothing was done at that height, for it may have been done before."""
+    """The replies, or None if the request was skipped because it may have been executed earlier."""
     node: Natural
     signature: Short = b""
 
     def digest(self) -> bytes:
-        """What is signed. The digest of the request names the keyspace."""
+        """Return the digest to sign. It covers the keyspace through the request's digest."""
         return signatures.digest_of("testimony", self.request, self.height, self.replies)
 
     def signed(self, secret: bytes) -> bytes:
-        """As it is sent."""
+        """Sign the reply and return it encoded."""
         return encode(msgspec.structs.replace(self, signature=signatures.sign(secret, self.digest())))
 
 
@@ -55,20 +55,23 @@ TESTIMONY = msgspec.msgpack.Decoder(SignedReply)
 
 
 class BftClient:
-    """One session, with one order at a time."""
+    """A client session with at most one request in flight."""
 
     def __init__(self, charter: Charter, secret: bytes, session: bytes) -> None:
         self.charter, self.secret, self.session = charter, secret, session
         self.key = signatures.key_of(secret)
         self.sequence = self.seen = 0
         self.said: dict[NodeId, bytes] = {}
-        """The digest of what each replica has answered."""
+        """The digest of each replica's reply to the current request."""
         self._request = b""
         self.greeting = self._signed(SignedRequest(0, 0, 2, []))[1]
-        """The first command on a connection, instead of a login."""
+        """The handshake command that replaces a login on a new connection."""
 
     def order(self, commands: list[list[bytes]], protocol: Literal[2, 3] = 2) -> list[bytes]:
-        """The command to give to all replicas. An order before it is done before it, or never."""
+        """Sign `commands` and return the command to send to all replicas.
+
+        Any earlier request of this session is executed before this one, or never.
+        """
         self.sequence += 1
         self.said = {}
         self._request, words = self._signed(SignedRequest(self.sequence, self.seen, protocol, commands))
@@ -81,7 +84,7 @@ class BftClient:
         return digest, [COMMAND, self.charter.name.encode(), encode(request)]
 
     def hear(self, data: bytes) -> SignedReply | None:
-        """Take an answer; it is returned when it is the one with which there are enough."""
+        """Record a replica's reply, and return it once f+1 replicas have signed the same one."""
         testimony: SignedReply | None = read(TESTIMONY, data)
         if testimony is None or not self.is_about_this(testimony):
             return None
@@ -95,9 +98,9 @@ class BftClient:
         return testimony
 
     def is_about_this(self, testimony: SignedReply) -> bool:
-        """Whether it answers the order under way."""
+        """Return True if the reply is for the request in flight."""
         return bool(self._request) and testimony.request == self._request
 
     def witnesses(self, digest: bytes) -> int:
-        """How many replicas have said the same."""
+        """Return the number of replicas whose reply has `digest`."""
         return list(self.said.values()).count(digest)

@@ -1,4 +1,4 @@
-"""One replica. Its parts keep the books; the rules are here, with their lines in algorithm 1 of the paper."""
+"""The Tendermint state machine of one replica. "Line N" refers to algorithm 1 of the paper."""
 
 from __future__ import annotations
 
@@ -55,34 +55,37 @@ from comity.replica import (
 )
 
 SELDOM = 8
-"""A replica that stays where it is repeats itself after 1, 2 and 4 times `retry_ns`, then after each so
-many."""
+"""A stalled replica resends its votes after 1, 2 and 4 retry intervals, and then at multiples of this. It
+also limits the requests resent per interval.
+"""
 
 
 class ByzantineCore(Core):
-    """One replica of one chartered group. An entry of its log is an encoded `Block`."""
+    """A Tendermint replica. Each log entry is an encoded `Block`."""
 
     def __init__(self, context: CoreContext, options: ByzantineOptions, recovered: Recovered) -> None:
         super().__init__()
         self.context, self.options, self.node = context, options, context.node
         self.versions = read_charters(context.charter)
-        """Of the charter, as this node was given them. The log says which is in force."""
+        """The charter versions that this node was given. The log determines which one is in effect."""
         self.identity = self.versions[0].identity
         self.key = signatures.key_of(context.secret) if context.secret else b""
         self.stream = context.stream("byzantine")
         self.ledger = BlockStore(self.versions[0])
         self.height = self.ledger.recover(recovered.records)
         self.delivered = recovered.applied
-        """The state may be ahead of the ledger: such heights are decided again, and not applied again."""
+        """The highest applied height. It may be ahead of the block store, whose missing heights are then
+        decided again but not reapplied.
+        """
         self.pool = Mempool(options.block_bytes)
         self.laggards = CatchUp(self.ledger, lambda: self.effects)
         self.lender = StateTransferServer(self.node, context.secret, options, lambda: self.effects)
         self.borrower = StateTransferClient(options, self.stream, lambda: self.effects)
         self.undurable: deque[tuple[int, Vote]] = deque()
-        """Own votes, which count once so many records are durable."""
+        """Our own votes, each with the record count that must be durable before it is counted."""
         self.barriers: dict[bytes, RequestId] = {}
         self.away: set[NodeId] = set()
-        """Who has missed its turn and not voted since: its proposal is not waited for."""
+        """The peers that missed a proposal or exited, and have not voted since. We skip waiting for them."""
         self.dropped = 0
         self._stirred = True
         self._retried_ns = self._stalls = self._rests = 0
@@ -102,14 +105,14 @@ class ByzantineCore(Core):
         }
 
     def _adopt(self) -> None:
-        """Go by the charter that the ledger has come to."""
+        """Switch to the block store's current charter, and recompute the peers."""
         self.charter = charter = self.ledger.charter
         self.newest: Charter = max(charter, self.versions[-1], key=lambda each: each.version)
         self.votes = self.node in charter.replicas and charter.replicas[self.node].key == self.key
         known = {node: each for version in self.versions for node, each in version.replicas.items()}
         known |= {**self.ledger.base.charter.replicas, **charter.replicas, **self.newest.replicas}
         self.heard = frozenset(known) - {self.node}
-        """Who has left may be the only one to know that, or the only one not to."""
+        """All current and former peers. A removed one may have, or need, the decision that removed it."""
         self.peers = sorted({*charter.replicas, *self.newest.replicas} - {self.node})
         addresses = [Member(node, known[node].peer, known[node].redis) for node in self.peers]
         self._members = Members(tuple(sorted(charter.replicas)), known=tuple(addresses))
@@ -118,20 +121,20 @@ class ByzantineCore(Core):
     # -- the turn
 
     def start(self, now_ns: int) -> None:
-        """Tell the others where this replica stands."""
+        """Broadcast this replica's status."""
         self.retry(now_ns)
 
     def wake(self, now_ns: int) -> None:
-        """`take` sees what is due."""
+        """Schedule a `take`, which handles all timers."""
         self._stirred = True
 
     @property
     def busy(self) -> bool:
-        """Whether a rule may hold now that did not before."""
+        """Whether an input may have enabled a rule, or there are effects to return."""
         return self._stirred or bool(self.effects)
 
     def take(self, now_ns: int) -> Effects:
-        """Follow the rules as far as they lead."""
+        """Apply the consensus rules until none is enabled, and return the turn's effects."""
         while self.advance(now_ns):
             pass
         self.deliver(now_ns)
@@ -147,15 +150,18 @@ class ByzantineCore(Core):
         return self.options.retry_ns if waits or self.ledger.unwritten else self.options.idle_ns
 
     def broadcast(self, message: object) -> None:
-        """Tell all what binds nobody here."""
+        """Send a message to all peers at once, without waiting for the disk."""
         self.effects.send += [Send(peer, message) for peer in self.peers]
 
     def announce(self, message: object) -> None:
-        """Tell all what this replica has to stand by after a crash."""
+        """Send a message to all peers once this turn's WAL records are durable."""
         self.effects.send_durable += [Send(peer, message) for peer in self.peers]
 
     def retry(self, now_ns: int) -> None:
-        """Links lose messages, which the paper's gossip does not: say again what has led to nothing."""
+        """Run the retry timer: resend status, votes and requests that have led to no progress.
+
+        The paper assumes reliable gossip, but peer connections here can lose messages.
+        """
         self._retried_ns, stalls = now_ns, self._stalls
         self._stalls += 1
         self._rests += 1
@@ -180,19 +186,19 @@ class ByzantineCore(Core):
     # -- requests
 
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
-        """Every open replica takes proposals, and signs them."""
+        """Sign `payload` and submit it for ordering. Only replicas that the charter marks as open may."""
         taken = self.ask(messages.BATCHES, payload)
         self.effects.reply.append(Reply(request, Accepted(0) if taken else Refused(REASON_OVERLOADED)))
 
     def read(self, now_ns: int, request: RequestId) -> None:
-        """A request that is made now is decided after all that was decided before."""
+        """Order a barrier request, whose height is then the read index."""
         if digest := self.ask(messages.BARRIER, b""):
             self.barriers[digest] = request
         else:
             self.effects.reply.append(Reply(request, Refused(REASON_OVERLOADED)))
 
     def ask(self, kind: Literal[0, 1, 2], payload: bytes) -> bytes:
-        """Have something ordered in this replica's name; its digest, empty where it is not taken."""
+        """Sign and submit a request as this replica. Return its digest, or b"" if it was rejected."""
         request = Request(kind, self.node, self.key, self.stream.word().to_bytes(8, "big"), payload)
         if not is_allowed(self.charter, request):
             return b""
@@ -200,19 +206,20 @@ class ByzantineCore(Core):
         request = msgspec.structs.replace(request, signature=signatures.sign(self.context.secret, digest))
         if not self.submit(digest, request):
             return b""
+        # If we are about to propose, the request reaches the peers in our block.
         if self.height.said or self.charter.proposer(self.height.number, self.height.round) != self.node:
             self.broadcast(request)
         return digest
 
     def submit(self, digest: bytes, request: Request) -> bool:
-        """Take a request whose signature is checked; False where it is not allowed, or too much waits."""
+        """Add a verified request to the mempool. Return False if it is unauthorized or there is no room."""
         self._stirred = True
         return is_allowed(self.charter, request) and self.pool.add(self.node, digest, request)
 
-    # -- what peers say
+    # -- messages from peers
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """What is not as it has to be is counted and dropped."""
+        """Dispatch a peer's message. Invalid messages are counted and dropped."""
         handler = self.handlers.get(type(message))
         heard = self.heard if type(message) in (Certificate, messages.Status) else self.peers
         if handler is None or sender not in heard:
@@ -223,26 +230,26 @@ class ByzantineCore(Core):
             self.decide(self.height.decision)
 
     def is_due(self, sender: NodeId, message: Said) -> bool:
-        """Whether it is about the height that is to be decided; what comes early is kept."""
+        """Return True if `message` is for the current height. Messages for later heights are buffered."""
         if message.height > self.height.number:
             self.laggards.keep(sender, message)
         return message.height == self.height.number
 
     def passes(self, sound: bool) -> bool:
-        """Note what came of a check."""
+        """Count a failed validation, or schedule a turn after a successful one. Return `valid`."""
         self.dropped += not sound
         self._stirred |= sound
         return sound
 
     def on_request(self, now_ns: int, sender: NodeId, request: Request) -> None:
-        """Keep it for this replica's turn to propose."""
+        """Verify a peer's request and add it to the mempool."""
         digest = request.digest(self.identity)
         wanted = self.votes and digest not in self.pool.decided
         if wanted and self.passes(self.pool.is_sound(self.charter, digest, request)):
             self.pool.add(sender, digest, request)
 
     def on_vote(self, now_ns: int, sender: NodeId, vote: Vote) -> None:
-        """Count it."""
+        """Verify and count a prevote or precommit."""
         self.away.discard(sender)
         if (
             self.is_due(sender, vote)
@@ -252,7 +259,9 @@ class ByzantineCore(Core):
             self.count(vote)
 
     def on_proposal(self, now_ns: int, sender: NodeId, proposal: Proposal) -> None:
-        """Keep it, if it is of whose turn it is."""
+        """Record a proposal if it is signed by its round's proposer, and count it as that replica's
+        prevote.
+        """
         vote = proposal.vote
         if self.is_due(sender, proposal) and self.passes(
             (vote.node, vote.step) == (self.charter.proposer(vote.height, vote.round), PREVOTE)
@@ -263,7 +272,7 @@ class ByzantineCore(Core):
             self.count(vote)
 
     def on_certificate(self, now_ns: int, sender: NodeId, certificate: Certificate) -> None:
-        """It holds by itself, whatever else those in it have told this replica."""
+        """Verify and accept a quorum certificate, even if its signers sent us conflicting votes."""
         if self.is_due(sender, certificate) and self.passes(
             self.height.is_quorum(votes := certificate.votes())
         ):
@@ -272,7 +281,7 @@ class ByzantineCore(Core):
             self.height.certified(certificate, votes[0].block)
 
     def count(self, vote: Vote) -> None:
-        """A genuine vote."""
+        """Count a verified vote, or report equivocation if it conflicts with an earlier one."""
         earlier = self.height.earlier(vote)
         if earlier is None:
             self.height.count(vote)
@@ -280,7 +289,7 @@ class ByzantineCore(Core):
             self.accuse(DoubleVote(earlier, vote))
 
     def accuse(self, proof: DoubleVote) -> None:
-        """Keep the first proof against a replica, and pass it on."""
+        """Store and broadcast the first valid proof of equivocation against a replica."""
         vote = proof.first
         if vote.node not in self.ledger.double_votes and self.passes(proof.holds(self.charter)):
             self.ledger.accuse(proof)
@@ -290,7 +299,7 @@ class ByzantineCore(Core):
             )
 
     def on_status(self, now_ns: int, sender: NodeId, status: messages.Status) -> None:
-        """Whoever of the two is behind gets what it lacks."""
+        """Compare heights with a peer: send it decisions, request decisions, or start a state transfer."""
         if status.height < self.height.number:
             self.laggards.help(now_ns, sender, status.height, gone=sender not in self.peers)
         elif status.base >= self.height.number:
@@ -299,31 +308,32 @@ class ByzantineCore(Core):
             self.laggards.ask(sender)
 
     def on_wanted(self, now_ns: int, sender: NodeId, wanted: messages.SnapshotWanted) -> None:
-        """Only where the log will not do."""
+        """Serve a snapshot request, but only if the peer's next height has been compacted here."""
         if self.key and 0 < wanted.height <= self.ledger.base.height:
             self.lender.wanted(now_ns, sender, wanted)
             self.ledger.pressing = self._stirred = True
 
     def on_offer(self, now_ns: int, sender: NodeId, offer: messages.SnapshotOffer) -> None:
-        """Only from who has made it: a liar would pass on old ones, whose chunks nobody has any more."""
+        """Accept a snapshot offer only from its signer. A Byzantine peer could replay expired offers."""
         if offer.node == sender:
             self.borrower.offered(now_ns, self.newest, offer)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
-        """It will not propose."""
+        """Stop waiting for proposals from a peer that has exited."""
         self.away |= {peer} & self.heard
         self._stirred = True
 
     # -- the rules
 
     def advance(self, now_ns: int) -> bool:
-        """Follow one rule; False where none holds. A height begins when there is something to decide."""
+        """Apply one enabled consensus rule. Return False if there is none."""
         height = self.height
         if height.decision is not None:
             self.decide(height.decision)
         elif self.laggards.early and (early := self.laggards.due()):
             self.receive(now_ns, *early)
         elif not self.votes or not (height.reached or height.said or self.pool):
+            # A height starts only when there is something to decide.
             return False
         elif (later := height.honest_round()) > height.round:
             self.begin_round(later)
@@ -344,25 +354,30 @@ class ByzantineCore(Core):
         return True
 
     def waited(self, now_ns: int, first_ns: int) -> bool:
-        """Whether the time of this step is over, which begins when this is first asked."""
+        """Return True if the current step has timed out. The first call starts the timer."""
         height = self.height
         if height.until_ns == NEVER:
             height.until_ns = now_ns + first_ns + height.round * first_ns // 2
         return now_ns >= height.until_ns
 
     def begin_round(self, round_: int) -> None:
-        """Line 11."""
+        """Enter a new round (line 11)."""
         self.height.enter(round_)
         self.forward()
 
     def forward(self) -> None:
-        """A liar may have shown its prevote to one replica only, which is locked now. All have to see what it
-        has seen, else nobody proposes what it may vote for."""
+        """Broadcast the latest prevote certificate that we know of.
+
+        A Byzantine voter may have let only one replica see a quorum and lock. Unless the others see that
+        quorum too, they never propose a block that the locked replica can vote for.
+        """
         if self.height.valid is not None:
             self.broadcast(self.height.valid)
 
     def prevote(self, now_ns: int) -> bool:
-        """Lines 14 to 33, and 57; whether it has voted."""
+        """Propose or prevote for the current round if possible (lines 14 to 33, 57). Return True if
+        we voted.
+        """
         height = self.height
         proposer, proposal = (
             self.charter.proposer(height.number, height.round),
@@ -376,6 +391,7 @@ class ByzantineCore(Core):
             self.vote(PREVOTE, digest_of(block), block)
         elif proposal is not None and height.allows(digest := proposal.vote.block):
             self.vote(PREVOTE, digest if digest in height.prevoted or self.is_valid(proposal.block) else NIL)
+        # Skip the timeout in early rounds only, in case the proposer is merely slow.
         elif proposal is None and proposer in self.away and height.round <= self.charter.liars:
             self.vote(PREVOTE, NIL)
         elif self.waited(now_ns, self.options.propose_ns):
@@ -386,7 +402,7 @@ class ByzantineCore(Core):
         return True
 
     def is_valid(self, data: bytes) -> bool:
-        """valid(v): it is not from the future, and has only what somebody has asked for who may."""
+        """Return the paper's valid(v): the block's time and size are in range and its requests authorized."""
         block = messages.read_block(data)
         return (
             block is not None
@@ -398,8 +414,9 @@ class ByzantineCore(Core):
         )
 
     def vote(self, step: Literal[1, 2], digest: bytes, block: bytes = b"") -> None:
-        """Vote, and with a block propose it. Nobody counts that before it is durable, nor does this
-        replica."""
+        """Sign and send a vote, as a proposal if `block` is given. No replica counts it until it is
+        durable.
+        """
         height = self.height
         vote = Vote(height.number, height.round, step, digest, self.node)
         signature = signatures.sign(self.context.secret, vote.digest(self.identity))
@@ -415,7 +432,7 @@ class ByzantineCore(Core):
         self._stalls = 0
 
     def decide(self, certificate: Certificate) -> None:
-        """Line 49."""
+        """Commit the certified block, complete its read barriers, and move to the next height (line 49)."""
         digests = [each.digest(self.identity) for each in self.ledger.decide(certificate, self.height.locked)]
         self.pool.remove(digests)
         for digest in digests:
@@ -432,7 +449,7 @@ class ByzantineCore(Core):
         self._stirred = True
 
     def deliver(self, now_ns: int) -> None:
-        """Have what is decided applied, once."""
+        """Emit the decided blocks that have not been applied yet."""
         while self.delivered < self.ledger.last and not self._is_paused():
             self.delivered += 1
             certificate, charter = self.ledger.at(self.delivered)
@@ -445,45 +462,47 @@ class ByzantineCore(Core):
     # -- disk
 
     def persisted(self, now_ns: int, records: int) -> None:
-        """Own votes count now."""
+        """Count our own votes that have become durable."""
         while self.undurable and self.undurable[0][0] <= records:
             if (vote := self.undurable.popleft()[1]).height == self.height.number:
                 self.height.count(vote)
                 self._stirred = True
 
     def compact(self, now_ns: int, index: int) -> None:
-        """What follows a checkpoint is kept longer."""
+        """Compact the block store, keeping the blocks after a served checkpoint up to `max_log_bytes`."""
         self.ledger.compact(min([index, *self.lender.checkpoints]), self.options.keep_log_bytes)
         self.ledger.compact(index, self.options.max_log_bytes)
 
     def compaction_index(self) -> int:
-        """The height of the base."""
+        """Return the highest compacted height."""
         return self.ledger.base.height
 
     def checkpoint(self) -> Sequence[Record]:
-        """The base with its charter, and proofs of lies."""
+        """Return the records that start a new WAL segment: the base and the equivocation proofs."""
         return self.ledger.checkpoint()
 
     def entries(self, most_bytes: int) -> Sequence[Record]:
-        """Decisions, and votes for the next one."""
+        """Return the records of decisions and current votes, or none if several decisions exceed
+        the limit.
+        """
         return (
             self.ledger.entries() if self.ledger.size <= most_bytes or len(self.ledger.decisions) < 2 else ()
         )
 
     def snapshot_chunk(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
-        """See `StateTransferServer`."""
+        """Pass a chunk that the host has read to the state transfer server."""
         self.lender.read(now_ns, request, chunk)
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """See `StateTransferClient`."""
+        """Fetch the next chunk, now that the host has staged one."""
         self.borrower.staged(now_ns)
 
     def snapshot_refused(self, now_ns: int) -> None:
-        """Ask anew."""
+        """Abandon the state transfer. A later status message starts another."""
         self.borrower.end()
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
-        """Go on behind it, under the charter that came with it."""
+        """Resume consensus after the installed snapshot, under the charter that came with it."""
         assert self.borrower.believed is not None
         if index > self.ledger.last:
             self.ledger.skip(Base(index, self.borrower.believed.charter))
@@ -492,20 +511,20 @@ class ByzantineCore(Core):
         self.borrower.end()
         self.broadcast(self.laggards.status())
 
-    # -- looking inside
+    # -- introspection
 
     def check(self) -> None:
-        """The books agree with one another."""
+        """Raise `InvariantBroken` if the height, the block store and the applied index are inconsistent."""
         height, ledger = self.height, self.ledger
         if not height.number - 1 == ledger.last == ledger.base.height + len(ledger.decisions):
             raise InvariantBroken(
-                f"height {height.number} is being decided, and the ledger ends at {ledger.last}"
+                f"height {height.number} is being decided, but the block store ends at {ledger.last}"
             )
         if self.delivered < ledger.base.height:
             raise InvariantBroken(f"decisions up to {ledger.base.height} are gone, {self.delivered} applied")
 
     def status(self) -> Mapping[str, Any]:
-        """With the proofs of double votes, which anybody can check against the charter."""
+        """Return the replica's status, including equivocation proofs that anyone can verify."""
         return {
             "role": "replica" if self.votes else "onlooker",
             "leader": 0,
@@ -520,10 +539,10 @@ class ByzantineCore(Core):
 
     @property
     def members(self) -> Members:
-        """As the charter has them."""
+        """The replicas named in the current charter."""
         return self._members
 
     @property
     def leader(self) -> NodeId:
-        """Nobody: each proposes in turn."""
+        """Always 0, because the proposer rotates."""
         return 0

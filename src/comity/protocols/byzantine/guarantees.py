@@ -1,4 +1,4 @@
-"""What a Byzantine keyspace promises."""
+"""The consistency and availability guarantees of a Byzantine keyspace."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, 
 from comity.replica.guarantees import QUORUM, counted, spelled, weaker_reads
 
 TRIPS = (1.5, 2)
-"""The request to whose turn it is, the proposal, prevotes, precommits."""
+"""The round trips of a request: one message to the proposer, then proposal, prevotes and precommits."""
 
 
 def promise(options: ByzantineOptions, replicas: int) -> Guarantees:
-    """More than two thirds sign every block, and reads are in blocks too."""
+    """Return the guarantees of a Byzantine keyspace with these options and this many replicas."""
     liars, quorum = liars_among(replicas), quorum_of(replicas)
     weaker = weaker_reads(quorum, TRIPS)
     return Guarantees(

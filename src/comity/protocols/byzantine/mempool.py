@@ -1,4 +1,4 @@
-"""Requests that wait for a block, by who brought them: nobody can crowd another's out."""
+"""Requests waiting for a block, queued per source replica so that no source can starve another."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from comity.protocols.byzantine.messages import AMENDMENT, BARRIER, BATCHES, BLO
 from comity.replica import NodeId
 
 BLOCKS = 4
-"""So many blocks' worth may wait of what one replica has brought."""
+"""The capacity of each source's queue, in blocks."""
 MOST_BYTES = {BARRIER: 0, AMENDMENT: CHARTER_BYTES}
 REMEMBERED = 4096
-"""So many that were decided are not taken again. The state knows all, and does none twice."""
+"""The number of decided digests kept to filter duplicates. The state machine deduplicates the rest."""
 
 
 def is_allowed(charter: Charter, request: Request) -> bool:
-    """Whether who it names may ask for that."""
+    """Return True if `charter` authorizes the request's signer, kind and size."""
     if len(request.payload) > MOST_BYTES.get(request.kind, charter.options.block_bytes):
         return False
     if request.kind == ORDER:
@@ -29,7 +29,7 @@ def is_allowed(charter: Charter, request: Request) -> bool:
 
 
 class Mempool:
-    """Those of one replica, by their digests. The signatures of all are checked."""
+    """A replica's verified requests that are not yet decided, by source and digest."""
 
     def __init__(self, block_bytes: int) -> None:
         self.block_bytes = block_bytes
@@ -40,14 +40,14 @@ class Mempool:
         return any(self.queues.values())
 
     def is_sound(self, charter: Charter, digest: bytes, request: Request) -> bool:
-        """Whether it may be in a block."""
+        """Return True if `request` is authorized and validly signed, so that it may be in a block."""
         return is_allowed(charter, request) and (
             any(queue.get(digest) == request for queue in self.queues.values())
             or signatures.is_signed(request.key, digest, request.signature)
         )
 
     def add(self, source: NodeId, digest: bytes, request: Request) -> bool:
-        """Keep it until it is decided; False where there is no room."""
+        """Queue a request unless it is already decided. Return False if the source's queue is full."""
         queue = self.queues.setdefault(source, {})
         size = sum([len(each.payload) for each in queue.values()])
         if len(queue) >= BLOCKS * BLOCK_REQUESTS or size >= BLOCKS * self.block_bytes:
@@ -57,7 +57,7 @@ class Mempool:
         return True
 
     def block(self) -> list[Request]:
-        """As many as a block holds, from each source in turn. The next time another one is first."""
+        """Select the requests for a block, round-robin across sources, and rotate the first source."""
         chosen: dict[bytes, Request] = {}
         room = self.block_bytes
         rows = zip_longest(*[queue.items() for queue in self.queues.values()])
@@ -71,7 +71,7 @@ class Mempool:
         return list(chosen.values())
 
     def remove(self, digests: Iterable[bytes]) -> None:
-        """These are decided."""
+        """Remove decided requests, and remember their digests."""
         for digest in digests:
             self.decided[digest] = None
             if len(self.decided) > REMEMBERED:
@@ -80,7 +80,7 @@ class Mempool:
                 queue.pop(digest, None)
 
     def revise(self, charter: Charter) -> None:
-        """Let go of what a new charter does not allow."""
+        """Drop the requests that a new charter does not authorize."""
         self.queues = {
             source: {digest: request for digest, request in queue.items() if is_allowed(charter, request)}
             for source, queue in self.queues.items()

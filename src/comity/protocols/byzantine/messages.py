@@ -1,4 +1,4 @@
-"""What replicas say. Whatever counts is signed; over which link it came says only whom to answer."""
+"""Tendermint's messages and their codec. Trust comes from signatures, not from the peer connection."""
 
 from __future__ import annotations
 
@@ -18,45 +18,45 @@ PREVOTE: Final = 1
 PRECOMMIT: Final = 2
 """The steps of a round."""
 NIL = b""
-"""A vote for no block."""
+"""The digest in a vote for no block."""
 
 BATCHES: Final = 0
-"""Commands of the stock clients of an open replica."""
+"""The request kind for commands that an open replica signs for ordinary Redis clients."""
 BARRIER: Final = 1
-"""Nothing: a replica wants to know that it has all that was decided before."""
+"""The request kind for an empty read barrier."""
 AMENDMENT: Final = 2
-"""The next version of the charter."""
+"""The request kind for the next version of the charter."""
 ORDER: Final = 3
-"""Commands of a client that the charter names, see `asking`."""
+"""The request kind for commands signed by a client in the charter; see `client`."""
 
 MOST_BYTES = 8 << 20
-"""Of a message."""
+"""The maximum encoded size of a message."""
 BLOCK_REQUESTS = 256
-"""Each has one signature, and up to a thousand commands."""
+"""The maximum number of requests in a block. Each has one signature and may hold many commands."""
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """How all are written."""
+    """The base class of Tendermint's messages and records, which are encoded as arrays."""
 
 
 class Request(Message, frozen=True, tag=1):
-    """Something to be ordered."""
+    """A signed request to be ordered in a block."""
 
     kind: Literal[0, 1, 2, 3]
     node: Natural
-    """The replica that asks, 0 for a client."""
+    """The requesting replica, or 0 for a client."""
     key: Short
     nonce: Short
     payload: bytes
     signature: Short = b""
 
     def digest(self, identity: bytes) -> bytes:
-        """What is signed, and what it is known by."""
+        """Return the digest that is signed and that identifies the request."""
         return digest_of("request", identity, self.kind, self.node, self.key, self.nonce, self.payload)
 
 
 class Block(Message, frozen=True):
-    """What is decided at one height."""
+    """The value decided at one height: the proposer's timestamp and a list of requests."""
 
     stamp_ms: Natural
     requests: Annotated[list[Request], msgspec.Meta(max_length=BLOCK_REQUESTS)]
@@ -69,29 +69,29 @@ class Vote(Message, frozen=True, tag=2):
     round: Natural
     step: Literal[1, 2]
     block: Short
-    """Its digest, or `NIL`."""
+    """The block's digest, or `NIL`."""
     node: Natural
     signature: Short = b""
 
     def digest(self, identity: bytes) -> bytes:
-        """What is signed."""
+        """Return the digest that the voter signs."""
         return digest_of("vote", identity, self.height, self.round, self.step, self.block)
 
 
 class Proposal(Message, frozen=True, tag=3):
-    """A block, with the prevote for it of whose turn it is."""
+    """A proposed block, with the proposer's prevote for it."""
 
     vote: Vote
     block: bytes
 
     @property
     def height(self) -> int:
-        """For which it is meant."""
+        """The height for which the block is proposed."""
         return self.vote.height
 
 
 class Certificate(Message, frozen=True, tag=4):
-    """The votes of a quorum for a block. Prevotes allow a lock on it, precommits decide it."""
+    """A quorum's signed votes for a block. Prevotes allow a lock on it, and precommits decide it."""
 
     height: Natural
     round: Natural
@@ -100,19 +100,19 @@ class Certificate(Message, frozen=True, tag=4):
     signatures: Annotated[list[tuple[Natural, Short]], msgspec.Meta(max_length=MOST_REPLICAS)]
 
     def votes(self) -> list[Vote]:
-        """One by one."""
+        """Expand the certificate into individual votes."""
         block = digest_of(self.block)
         return [Vote(self.height, self.round, self.step, block, *each) for each in self.signatures]
 
 
 class DoubleVote(Message, frozen=True, tag=5):
-    """Two votes of one replica in one step: proof, for anybody, that it lies."""
+    """A proof of equivocation: two conflicting signed votes by one replica in the same step."""
 
     first: Vote
     second: Vote
 
     def holds(self, charter: Charter) -> bool:
-        """Whether it proves that."""
+        """Return True if both votes are validly signed by one replica and conflict."""
         both = self.first, self.second
         return (
             len({(vote.node, vote.height, vote.round, vote.step) for vote in both}) == 1
@@ -122,14 +122,14 @@ class DoubleVote(Message, frozen=True, tag=5):
 
 
 class Status(Message, frozen=True, tag=6):
-    """The sender is to decide this height next, and has the decisions above `base`."""
+    """A replica's position: it decides `height` next, and retains the decisions above `base`."""
 
     height: Natural
     base: Natural
 
 
 class SnapshotWanted(Message, frozen=True, tag=7):
-    """Keep your state as of the next height that is a multiple of `stride`, and say what it is."""
+    """A request to take a checkpoint at the next multiple of `stride`, and reply with an offer."""
 
     height: Natural
     attempt: Natural
@@ -137,7 +137,7 @@ class SnapshotWanted(Message, frozen=True, tag=7):
 
 
 class SnapshotOffer(Message, frozen=True, tag=8):
-    """The state as of a height is these chunks, by their digests."""
+    """A replica's signed list of the chunk digests of its state at `height`."""
 
     height: Natural
     charter: Charter
@@ -146,20 +146,20 @@ class SnapshotOffer(Message, frozen=True, tag=8):
     signature: Short = b""
 
     def digest(self, identity: bytes) -> bytes:
-        """What is signed."""
+        """Return the digest that the replica signs."""
         charter = self.charter.digest(), self.charter.signature
         return digest_of("state", identity, self.height, charter, self.chunks)
 
 
 class SnapshotFetch(Message, frozen=True, tag=9):
-    """Send the chunk with that number."""
+    """A request for chunk `number` of the checkpoint at `height`."""
 
     height: Natural
     number: Natural
 
 
 class SnapshotPiece(Message, frozen=True, tag=10):
-    """A chunk."""
+    """One chunk of a checkpoint."""
 
     cursor: bytes
     next_cursor: bytes
@@ -167,7 +167,7 @@ class SnapshotPiece(Message, frozen=True, tag=10):
 
 
 def is_genuine(charter: Charter, said: Vote | SnapshotOffer) -> bool:
-    """Whether the replica that it names has signed it."""
+    """Return True if a vote or offer is validly signed by the replica that it names."""
     return charter.witnessed(said.node, said.digest(charter.identity), said.signature)
 
 
@@ -188,7 +188,7 @@ _message = msgspec.msgpack.Decoder(
 
 
 def read(decoder: msgspec.msgpack.Decoder[Any], data: bytes | memoryview) -> Any:
-    """None where these bytes are no such thing."""
+    """Decode `data`, or return None if it is malformed."""
     try:
         return decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -196,7 +196,7 @@ def read(decoder: msgspec.msgpack.Decoder[Any], data: bytes | memoryview) -> Any
 
 
 def read_block(data: bytes) -> Block | None:
-    """None where it is none."""
+    """Decode a block, or return None if it is malformed."""
     block: Block | None = read(_block, data)
     return block
 

@@ -1,4 +1,4 @@
-"""What the charter of a Byzantine keyspace may choose. All replicas go by the same."""
+"""The options of a Byzantine keyspace, which its charter fixes for all replicas."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ MIB = 1 << 20
 
 
 class ByzantineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """No time here decides what is agreed on, only how soon."""
+    """Tendermint's timeouts and size limits. The timeouts affect liveness only, never safety."""
 
     propose_ns: int = 200 * MILLISECOND_NS
-    """So long the first round waits for its proposal, and each later one for half as long more."""
+    """The proposal timeout in the first round. Each later round adds half of it."""
     vote_ns: int = 30 * MILLISECOND_NS
-    """The same for further votes, once a quorum has voted and does not agree."""
+    """The timeout for further votes after a quorum has voted without agreeing. It grows likewise."""
     retry_ns: int = 100 * MILLISECOND_NS
-    """What has led to nothing for so long is sent again."""
+    """The retransmission interval."""
     idle_ns: int = 1000 * MILLISECOND_NS
-    """So often a replica that has nothing to do says how far it is."""
+    """The interval at which an idle replica broadcasts its status."""
     ahead_ms: int = 1000
-    """The time of a block, by which keys expire, may be so far ahead of the clock of who votes for it."""
+    """How far a block's timestamp, which drives key expiry, may be ahead of a voter's clock."""
     block_bytes: int = 4 * MIB
-    """Of the requests in one block, and so of the longest command."""
+    """The maximum total size of the requests in a block, and therefore of a command."""
     keep_log_bytes: int = 1 * MIB
-    """So much of the log is kept for replicas that are behind, though the state has it."""
+    """The size of the log tail that compaction keeps for lagging replicas."""
     max_log_bytes: int = 64 * MIB
-    """And so much for one that is being sent the state."""
+    """The maximum log size kept for a replica that is receiving a state transfer."""
     chunk_bytes: int = 256 << 10
-    """Of state, or of the log, that such a replica is sent at a time."""
+    """The size of a batch of state or decisions sent to a lagging replica."""
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:

@@ -1,4 +1,4 @@
-"""Ed25519 (RFC 8032), which needs no randomness to sign. A secret is 32 bytes, and so is its public key."""
+"""Ed25519 signatures (RFC 8032), which are deterministic. Private and public keys are 32 bytes each."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ _public = lru_cache(1024)(Ed25519PublicKey.from_public_bytes)
 
 
 def digest_of(*parts: object) -> bytes:
-    """A name for these values, in this order, which no others have."""
+    """Return the SHA-256 digest of the MessagePack encoding of `parts`."""
     return sha256(_encode(parts)).digest()
 
 
 def key_of(secret: bytes) -> bytes:
-    """The public key."""
+    """Return the public key for the private key `secret`."""
     return _private(secret).public_key().public_bytes_raw()
 
 
 def sign(secret: bytes, digest: bytes) -> bytes:
-    """The signature of a digest."""
+    """Sign `digest` with the private key `secret`."""
     return _private(secret).sign(digest)
 
 
 def is_signed(key: bytes, digest: bytes, signature: bytes) -> bool:
-    """Whether who has the secret of that key has signed a digest."""
+    """Return True if `signature` is valid for `digest` under the public key `key`."""
     try:
         _public(key).verify(signature, digest)
     except (InvalidSignature, ValueError):

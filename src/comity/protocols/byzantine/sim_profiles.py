@@ -1,4 +1,4 @@
-"""How simulations try a Byzantine keyspace, and draw its messages."""
+"""Simulation profiles and diagram styles for Tendermint."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The state, for a replica that needs what no log holds any more: both ends of the way.
+"""State transfer to a replica whose missing blocks have been compacted.
 
-As in Castro & Liskov (1999, 4.3), but checkpoints are taken only when somebody asks. Replicas keep their
-state as of the same height and sign the digests of its chunks. What f+1 have signed is believed, and each
-chunk is held against that before it is kept, whoever sent it.
+As in Castro & Liskov (1999, 4.3), except that checkpoints are taken on demand. Replicas take a checkpoint at
+the same height and sign the digests of its chunks. The receiver trusts a list that f+1 have signed, and
+verifies each chunk against it.
 """
 
 from __future__ import annotations
@@ -25,18 +25,19 @@ from comity.protocols.byzantine.signatures import digest_of
 from comity.replica import Effects, NodeId, SeededRng, Send, SnapshotChunk, SnapshotRead, SnapshotWrite
 
 TERM = 1
-"""Of every entry: replicas may decide one block in different rounds."""
+"""The term of every entry. It cannot be the round, since replicas may decide a block in different rounds."""
 SELF = 0
-"""Instead of a peer: the chunk is read for its digest."""
+"""The peer ID of a chunk read that only computes the chunk's digest."""
 ANEW, KEPT, PATIENCE = 5, 100, 10
-"""In units of `retry_ns`: no sooner may a replica have another checkpoint taken; so long one is kept that
-nobody asks for; so long the first attempt waits for offers that agree."""
+"""In units of `retry_ns`: the minimum interval between one peer's checkpoints, the lifetime of an unused
+checkpoint, and the first timeout for matching offers.
+"""
 REST = 5
-"""Nor sooner than so many times as long as the last one took: a liar may ask without end."""
+"""A peer must also wait this many times the duration of its last checkpoint, which limits abuse."""
 
 
 class Checkpoint(msgspec.Struct, eq=False):
-    """The state as of one height, which the host keeps."""
+    """A snapshot that the host keeps at one height, with its chunks' cursors and digests."""
 
     height: int
     charter: Charter
@@ -44,12 +45,12 @@ class Checkpoint(msgspec.Struct, eq=False):
     cursors: list[bytes] = []
     chunks: list[bytes] = []
     offer: SnapshotOffer | None = None
-    """There once all chunks were read."""
+    """The signed offer, or None until all chunks have been hashed."""
     took_ns: int = 0
 
 
 class Loan(msgspec.Struct, eq=False):
-    """What one replica has asked for."""
+    """The server's state of one peer's state transfer."""
 
     wanted: SnapshotWanted
     began_ns: int
@@ -59,7 +60,7 @@ class Loan(msgspec.Struct, eq=False):
 
 
 class StateTransferServer:
-    """Keeps a checkpoint for each replica that asks."""
+    """Takes checkpoints for the peers that request one, and serves their chunks."""
 
     def __init__(
         self, node: NodeId, secret: bytes, options: ByzantineOptions, effects: Callable[[], Effects]
@@ -68,10 +69,10 @@ class StateTransferServer:
         self.loans: dict[NodeId, Loan] = {}
         self.checkpoints: dict[int, Checkpoint] = {}
         self.opening = 0
-        """Until the host has the state as of this height, nothing more is applied."""
+        """The height of a checkpoint that the host has yet to open, or 0. Applying pauses until it has."""
 
     def wanted(self, now_ns: int, peer: NodeId, message: SnapshotWanted) -> None:
-        """A replica asks, perhaps once more."""
+        """Register a peer's snapshot request, or send it the offer if its checkpoint is ready."""
         loan = self.loans.get(peer)
         if loan is None or (loan.wanted.attempt != message.attempt and self._is_over(now_ns, loan)):
             self.loans[peer] = Loan(message, now_ns, now_ns)
@@ -88,7 +89,9 @@ class StateTransferServer:
         return taken.offer is not None and not loan.reading and now_ns - loan.began_ns >= least_ns
 
     def reached(self, now_ns: int, height: int, charter: Charter, *, idle: bool) -> None:
-        """The host is given everything up to there. idle: and nothing has come for a while."""
+        """Take a checkpoint at the just-applied `height` if a waiting request's stride matches, or
+        if `idle`.
+        """
         for loan in self.loans.values():
             if loan.checkpoint is None and (idle or not height % loan.wanted.stride):
                 if height not in self.checkpoints:
@@ -98,14 +101,14 @@ class StateTransferServer:
                 loan.checkpoint = self.checkpoints[height]
 
     def fetch(self, now_ns: int, peer: NodeId, message: SnapshotFetch) -> None:
-        """A replica wants a chunk: one at a time."""
+        """Read the requested chunk for `peer`, unless a read for it is already in progress."""
         loan, taken = self.loans.get(peer), self.checkpoints.get(message.height)
         if loan and taken and not loan.reading and message.number < len(taken.cursors):
             loan.heard_ns, loan.reading, loan.checkpoint = now_ns, True, taken
             self.effects().snapshot.append(SnapshotRead(peer, taken.height, taken.cursors[message.number]))
 
     def read(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
-        """The host's answer."""
+        """Send a chunk that the host has read, or hash it for the checkpoint's offer."""
         if (request.peer, request.snapshot) == (SELF, self.opening):
             self.opening = 0
         if loan := self.loans.get(request.peer):
@@ -134,7 +137,7 @@ class StateTransferServer:
         )
 
     def expire(self, now_ns: int) -> None:
-        """Let go of what nobody asks for."""
+        """Discard inactive transfers, and the finished checkpoints that no transfer uses."""
         since_ns = now_ns - KEPT * self.options.retry_ns
         self.loans = {peer: loan for peer, loan in self.loans.items() if loan.heard_ns > since_ns}
         lent = [loan.checkpoint for loan in self.loans.values()]
@@ -144,12 +147,12 @@ class StateTransferServer:
 
 
 class StateTransferClient:
-    """Asks all replicas for their state, and takes over what enough of them agree on."""
+    """Requests a checkpoint from all replicas, and installs the one that f+1 of them have signed."""
 
     def __init__(self, options: ByzantineOptions, stream: SeededRng, effects: Callable[[], Effects]) -> None:
         self.options, self.stream, self.effects = options, stream, effects
         self.needed = 0
-        """The height that somebody says no log has; 0 for none."""
+        """Our next height, if a peer has reported it as compacted; otherwise 0."""
         self.believed: SnapshotOffer | None = None
         self.staging = self.installing = False
         self._offers: dict[NodeId, bytes] = {}
@@ -158,7 +161,9 @@ class StateTransferClient:
         self._until_ns = 0
 
     def retry(self, now_ns: int, height: int, peers: Iterable[NodeId]) -> None:
-        """Ask again for what is missing. Where offers do not agree, have them made further ahead."""
+        """Retry a chunk from the next source, or request offers again, with a larger stride after a
+        timeout.
+        """
         if self.staging:
             return
         if self.believed is not None and (self.believed.height < height or self._silences > PATIENCE):
@@ -178,7 +183,7 @@ class StateTransferClient:
             self.end()
 
     def offered(self, now_ns: int, charter: Charter, offer: SnapshotOffer) -> None:
-        """A replica says what its state is."""
+        """Record a signed offer, and start fetching once f+1 offers match."""
         if self.believed is not None or not 0 < self.needed <= offer.height or not is_genuine(charter, offer):
             return
         said = self._offers[offer.node] = offer.digest(charter.identity)
@@ -188,7 +193,7 @@ class StateTransferClient:
             self._fetch(now_ns)
 
     def are_enough(self, charter: Charter, witnesses: int) -> bool:
-        """Whether one of so many is honest."""
+        """Return True if `witnesses` replicas must include an honest one."""
         return witnesses > charter.liars
 
     def _fetch(self, now_ns: int) -> None:
@@ -197,11 +202,11 @@ class StateTransferClient:
         self.effects().send.append(Send(self._sources[0], SnapshotFetch(self.believed.height, self._number)))
 
     def is_next(self, piece: SnapshotPiece) -> bool:
-        """Whether it is the chunk that was signed."""
+        """Return True if `piece` matches the next signed chunk digest."""
         return self.believed is not None and digest_of(piece) in self.believed.chunks[self._number :][:1]
 
     def arrived(self, piece: SnapshotPiece) -> None:
-        """Have the host keep a chunk, if it is the next one."""
+        """Have the host stage `piece` if it is the expected chunk."""
         if self.believed is not None and not self.staging and self.is_next(piece):
             self.staging, self.installing, self._silences = True, not piece.next_cursor, 0
             chunk = SnapshotChunk(
@@ -210,13 +215,13 @@ class StateTransferClient:
             self.effects().snapshot.append(SnapshotWrite(chunk))
 
     def staged(self, now_ns: int) -> None:
-        """The host has kept it."""
+        """Fetch the next chunk, now that the host has staged the previous one."""
         self.staging = False
         self._number += 1
         self._fetch(now_ns)
 
     def end(self) -> None:
-        """It is there, or of no use any more."""
+        """Reset after the transfer has finished or been abandoned."""
         self.believed, self._offers = None, {}
         self.staging = self.installing = False
         self.needed = self._attempts = self._until_ns = 0

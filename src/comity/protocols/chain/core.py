@@ -120,7 +120,7 @@ class ChainCore(LoggedCore):
             return
         flaw = flaw_of_view(view)
         if not flaw and view.epoch <= self.log.last_term:
-            flaw = f"this replica holds entries of epoch {self.log.last_term}: give out a later one"
+            flaw = f"this replica holds entries of epoch {self.log.last_term}, so it needs a later one"
         if flaw:
             self.context.note("chain.view_refused", epoch=view.epoch, reason=flaw)
             return
@@ -602,15 +602,15 @@ class ChainCore(LoggedCore):
         if 0 < self.incoming.installing <= log.commit:
             return f"snapshot {self.incoming.installing} is installed, but {log.commit} is applied"
         if place != place_of(self.node, chain.view) or tuple(self.followers.progress) != place.successors:
-            return f"it does not stand where the view says, or sends to {tuple(self.followers.progress)}"
+            return f"the position or successors disagree with the view: {tuple(self.followers.progress)}"
         if not set(self.reported) <= set(chain.counted) <= set(chain.view.joining):
             return f"{self.reported} were reported, {chain.counted} count, {chain.view.joining} join"
         if set(self.reported) & set(self.to_report) or (self.reported and not place.is_tail):
-            return f"{self.reported} were reported as caught up, and are still to be, or not by the tail"
+            return f"{self.reported} are reported as caught up while still pending, or by a non-tail"
         if place.is_head and not self.in_step() and not self.incoming.installing:
             return "a head without an entry of its epoch"
         if self.peer_reads and not place.is_tail:
-            return "it is not the tail, and others wait for its commit index"
+            return "a non-tail has deferred version queries"
         for peer in self.followers.peers:
             if peer.inflight and peer.inflight[-1][0] > log.durable:
                 return f"successor {peer.node} was sent {peer.inflight[-1][0]} of {log.durable} durable"

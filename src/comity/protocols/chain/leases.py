@@ -152,10 +152,10 @@ class Leases:
     def flaw(self) -> str:
         """Describe a violated invariant of the lease state, or return ""."""
         if (self.due_ns != NEVER) != bool(self.chain.place.others):
-            return "heartbeats are due to nobody, or not due to somebody"
+            return "the heartbeat timer must be set exactly when there are peers"
         if self.until_ns != NEVER and any(
             self.granted_ns.get(node, self.until_ns) + self.options.lease_ns < self.until_ns
             for node in self.chain.grantors()
         ):
-            return "its lease outlasts a promise"
+            return "the lease outlasts one of its grants"
         return ""

@@ -87,7 +87,7 @@ def flaw_of_view(view: View) -> str:
     if not 0 < view.epoch <= 1 << 62:
         return f"epoch {view.epoch} is not in [1, 2**62]"
     if len(set(view.nodes)) != len(view.nodes) or len(set(view.joining)) != len(view.joining):
-        return "a node stands in it twice"
+        return "a node is listed twice"
     return ""
 
 

@@ -135,4 +135,4 @@ class VersionQueries:
         """Describe a violated invariant of the query state, or return ""."""
         if bool(self.asked or self.waiting) != (self.retry_ns != NEVER):
             return "reads wait without a deadline, or a deadline without reads"
-        return "others are asked about no reads" if self.answers and not self.asked else ""
+        return "a version query is in flight without reads" if self.answers and not self.asked else ""

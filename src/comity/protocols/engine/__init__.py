@@ -1,4 +1,4 @@
-"""Engine: another system holds the keys, and commands are functions on a value under compare-and-set."""
+"""Keyspaces stored in an external backend, with commands executed by read and compare-and-set."""
 
 from __future__ import annotations
 

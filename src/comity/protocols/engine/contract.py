@@ -1,7 +1,8 @@
-"""What comity asks of another system that is to hold a keyspace: rows in order, and compare-and-set.
+"""The interface of an external backend (an "engine"): ordered rows with compare-and-set.
 
-A group has a *space* there: rows, and one number, its *fence*. A call names the epoch in which it was made,
-and the engine compares that with the fence in the same atomic step in which it reads or writes.
+Each replication group has a *space* in the backend, which holds its rows and a fencing epoch, the *fence*.
+Every call carries an epoch, which the backend compares with the fence atomically with the read or write. A
+*place* is the key of a row.
 """
 
 from __future__ import annotations
@@ -12,55 +13,55 @@ from typing import Any, NamedTuple, Protocol
 from xxhash import xxh3_64_digest
 
 ABSENT = 0
-"""The version of a row that is not there."""
+"""The version of a row that does not exist."""
 ANY = -1
-"""Whatever version a row has."""
+"""The expected version that makes a write unconditional."""
 ERASED = (1 << 63) - 1
-"""The fence of a space that is no more."""
+"""The fence of an erased space, which rejects every epoch."""
 ANSWER_BYTES = 4 << 20
-"""The last row of an answer may go beyond it."""
+"""The soft size limit of a response. Its last row may exceed the limit."""
 PATIENCE_S = 3.0
-"""A call ends within about so long."""
+"""The approximate timeout of a backend call, in seconds."""
 
 VALUES, MARKS = b"k", b"m"
-"""How places begin: of keys, and of the marks that say which have changed while they leave."""
+"""The row key prefixes of client values, and of the markers for keys changed during a migration."""
 PLACE_BYTES = 9
 
 
 def place_of(key: bytes, area: bytes = VALUES) -> bytes:
-    """Where a key is: in the order of SCAN."""
+    """Return the backend's row key for `key`. Row keys sort in SCAN order."""
     return area + xxh3_64_digest(VALUES + key) + key
 
 
 def end_of(area: bytes) -> bytes:
-    """The first place behind an area."""
+    """Return the exclusive upper bound of the row keys with the prefix `area`."""
     return bytes([area[0] + 1])
 
 
 class EngineError(Exception):
-    """A call has failed, and may or may not have taken effect, or may yet."""
+    """A failed backend call. Unless a subclass says otherwise, its outcome is indeterminate."""
 
 
 class Unavailable(EngineError):
-    """Nothing was done; it may work later."""
+    """A temporary failure. The call had no effect and may be retried."""
 
 
 class Rejected(EngineError):
-    """Nothing was done, nor will be until somebody changes something."""
+    """A permanent failure. The call had no effect, and will fail until an operator intervenes."""
 
 
 class Fenced(EngineError):
-    """Nothing was done: the fence is above the epoch."""
+    """A call that had no effect because its epoch is below the fence."""
 
 
 class Space(NamedTuple):
-    """Which rows a call is about, and when it was made."""
+    """The name of a group's rows in the backend, and the caller's epoch."""
 
     name: str
     epoch: int
 
     def check(self, fence: int | None) -> None:
-        """Raise unless that fence, None for none, lets it pass."""
+        """Raise `Fenced` if `fence` is above this epoch, or `Rejected` if the space is missing (None)."""
         if fence is None:
             raise Rejected(
                 "the keyspace's data is missing; check whether the backend was emptied or the URL "
@@ -71,8 +72,11 @@ class Space(NamedTuple):
 
 
 class Row(NamedTuple):
-    """Read, it has the version that its last write gave it; to be written, the one that it must have then.
-    value: None for no row. expires_ms: from when on nobody needs it, 0 for never."""
+    """A row read from the backend, or to be written to it.
+
+    `version` is the current version in a read, and the expected one in a write. A `value` of None means no
+    row. `expires_ms` is the time from which the row may be deleted, or 0 for never.
+    """
 
     place: bytes
     value: bytes | None
@@ -81,22 +85,22 @@ class Row(NamedTuple):
 
 
 class Abilities(NamedTuple):
-    """What an engine can do."""
+    """The features and limits of a backend."""
 
     linearizable_reads: bool
     compare_and_set: bool
     keys_at_once: int
-    """Rows in one atomic step, beside the fence."""
+    """The maximum number of rows in one atomic call, not counting the fence."""
     watch: bool
-    """Whether it has `changes`. Without, clients can keep nothing that they have read."""
+    """Whether the backend implements `changes`, which client-side caching requires."""
     expiry: bool
-    """Whether it deletes rows by their `expires_ms`. Without, nodes sweep."""
+    """Whether the backend deletes rows at `expires_ms`. If not, the nodes sweep expired rows."""
     key_bytes: int
     value_bytes: int
-    """Of one value; a write of several rows has no more in all."""
+    """The maximum size of one value, and of all values in one write."""
 
     def check(self) -> None:
-        """Raise `Rejected` where no keyspace can be built on them."""
+        """Raise `Rejected` if the backend lacks a feature that comity requires."""
         needed = {
             "linearizable reads": self.linearizable_reads,
             "compare-and-set": self.compare_and_set,
@@ -109,8 +113,11 @@ class Abilities(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """What the configuration of an engine means. loses: whether an acknowledged write may be lost by a crash
-    or a fail-over. loss: when. remarks: what else one should know."""
+    """The result of inspecting a backend's configuration.
+
+    `loses` is True if a crash or failover may lose an acknowledged write, and `loss` describes when.
+    `remarks` holds further notes for the operator.
+    """
 
     version: str
     settings: dict[str, str]
@@ -120,36 +127,43 @@ class Findings(NamedTuple):
 
 
 class Engine(Protocol):
-    """One system at one URL. Calls block, come from several threads, and raise `EngineError`."""
+    """A backend driver for one URL. Its calls block, must be thread-safe, and raise `EngineError`."""
 
     abilities: Abilities
 
     def inspect(self) -> Findings:
-        """Look at its configuration."""
+        """Report the backend's version and its durability settings."""
 
     def fence(self, space: Space) -> None:
-        """Make the space if it is new, and raise its fence to the epoch; never lower it."""
+        """Create the space if needed, and raise its fence to `space.epoch`. Never lower the fence."""
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
-        """A row for each place; or for the first ones, two at least unless one has `ANSWER_BYTES`."""
+        """Return one row per key in `places`.
+
+        A prefix may be returned instead: at least two rows, unless the first reaches `ANSWER_BYTES`.
+        """
 
     def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
-        """The first rows from one place up to another; none only where there are none."""
+        """Return up to `most` rows with keys in [start, end). An empty result means that the range
+        is empty.
+        """
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
-        """In one step write those rows that have the version named; which these were. No place comes twice,
-        and what is deleted names a version that was read. An engine may write none because one has another
-        version."""
+        """Atomically write the rows whose expected version matches, and return whether each was written.
+
+        Row keys are distinct, and a deletion always names a version that was read. A backend may also write
+        none of the rows if one does not match.
+        """
 
     def changes(self, space: Space) -> list[bytes] | None:
-        """The places that were written since this was last called; None where that is not known."""
+        """Return the row keys written since the previous call, or None if they are unknown."""
 
     def erase(self, name: str) -> bool:
-        """Delete rows of a space, as many as can be in one call; whether none is left. The fence stays."""
+        """Delete a batch of the rows of space `name`, keeping its fence. Return True if none remain."""
 
     def close(self) -> None:
-        """Nothing more is asked."""
+        """Release the driver's connections."""
 
 
 Ask = Callable[[Callable[[Engine], Any], Callable[[Any], None], Callable[[EngineError], None]], None]
-"""(one call of an engine, who is told its result, who is told its failure): a shell makes the call."""
+"""A function that has the I/O driver run a backend call: (call, on_result, on_error)."""

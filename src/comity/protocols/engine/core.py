@@ -1,7 +1,7 @@
-"""Commands on keys that an engine holds: read the values, work out the next ones, compare and set.
+"""Execution of commands on an external backend: read the values, apply the commands, compare-and-set.
 
-All keys that wait go in one read and one write, and all commands on a key in one change of it. A key that
-another node has changed in between is read again. A write whose outcome is unknown is never repeated.
+Waiting keys are batched into one read and one write, and all commands on a key into one change. A key that
+another node changed in between is read again. A write with an unknown outcome is never retried.
 """
 
 from __future__ import annotations
@@ -51,29 +51,30 @@ from comity.replica.keyed import Cells, RegisterSemantics
 AGAIN_NS = 100_000_000
 FENCED = Refused("fenced")
 LARGE_BYTES, LARGE_KEYS = 16 << 10, 1000
-"""Of so many keys with so much it is remembered how much they had."""
+"""The size above which a value's size is remembered, and the maximum number of keys remembered."""
 
 Outcomes = dict[RequestId, Outcome]
 
 
 class Semantics(RegisterSemantics, Protocol):
-    """What an engine needs to know beside."""
+    """Register semantics with the additional queries that an external backend needs."""
 
     def overwrites(self, payload: Any) -> bool:
-        """Whether it is blind, and certain to leave a value."""
+        """Return True if `payload` is a blind write that always leaves a value, so no read is needed."""
 
     def expiry(self, value: bytes | None) -> tuple[int, int]:
-        """When the first of a value expires, and when all of it has; 0 for never."""
+        """Return the times (ms) at which the first part and the whole of `value` expire, 0 for never."""
 
 
 class EngineCore(KeyedCore):
-    """What one node does for one space. It has no state that outlives it, and sends no messages."""
+    """One node's executor for a group in an external backend. It has no durable state and no peers."""
 
     ask: Ask
     space = Space("", 0)
     marking = False
-    """Whether the keys are about to leave: each write then says so to who carries them. The host keeps these
-    three true."""
+    """Whether a migration is under way, so that each write must also mark its key as changed. The host sets
+    `ask`, `space` and `marking`.
+    """
 
     def __init__(
         self, context: CoreContext, options: EngineOptions, cells: Cells, semantics: Semantics
@@ -82,19 +83,21 @@ class EngineCore(KeyedCore):
         self.context, self.options, self.semantics = context, options, semantics
         self.abilities: Abilities | None = None
         self.trouble = ""
-        """What the last call failed with."""
+        """The error of the last backend call, or "" if it succeeded."""
         self.sizes: OrderedDict[bytes, int] = OrderedDict()
         self.fading: list[bytes] = []
-        """Keys that were read and will change by themselves; the host takes them."""
+        """The keys just read that have a TTL. The host drains this list."""
         self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
         self._view = context.view
         self._keys: dict[RequestId, bytes] = {}
         self._waiting: dict[bytes, OrderedDict[RequestId, KeyOperation]] = {}
-        """By key, all that is not answered."""
+        """All unanswered operations, by key."""
         self._ready: OrderedDict[bytes, None] = OrderedDict()
-        """Keys that wait for a call."""
+        """The keys that wait for a backend call."""
         self._taken: dict[bytes, int] = {}
-        """Those that are in one, with the last request that had come: a later one must not get its value."""
+        """The keys in a backend call, each with the last request it covers. Later requests need a
+        fresh read.
+        """
         self._sent: set[RequestId] = set()
         self._flying = 0
         self._rests = False
@@ -102,14 +105,14 @@ class EngineCore(KeyedCore):
     # -- operations
 
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
-        """It goes with the next call."""
+        """Queue an operation for the next backend call."""
         key = self._keys[request] = operation.key
         self._waiting.setdefault(key, OrderedDict())[request] = operation
         if key not in self._taken:
             self._ready[key] = None
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
-        """Only what is in a write may happen."""
+        """Cancel a timed-out request. Its outcome is unknown if it may be part of a write already sent."""
         sent = request in self._sent or request not in self._keys
         self._forget(request)
         return Unknown("deadline") if sent else self._unanswered(self.trouble or "the request timed out")
@@ -126,7 +129,7 @@ class EngineCore(KeyedCore):
                 self._ready.pop(key, None)
 
     def _settle(self, key: bytes, outcomes: Outcomes) -> None:
-        """A key is in no call any more. What is left of it waits for another."""
+        """Finish a key's backend call: reply with `outcomes`, and requeue any remaining operations."""
         del self._taken[key]
         for request, outcome in outcomes.items():
             self._forget(request)
@@ -137,12 +140,12 @@ class EngineCore(KeyedCore):
     # -- calls
 
     def take(self, now_ns: int) -> Effects:
-        """Begin as many calls as may be under way."""
+        """Start backend calls for the ready keys, up to the `in_flight` limit, and return the effects."""
         if self._rests:
             self._rests, self.deadline_ns = False, now_ns + AGAIN_NS
         most = self.abilities.keys_at_once // 2 if self.abilities else 1  # The other half is for marks.
         for _ in range(self.options.in_flight - self._flying):
-            # Beside another call only a full one is worth its cost.
+            # While another call is in flight, only a full batch is worth sending.
             if len(self._ready) >= (most if self._flying else 1) and self.deadline_ns == NEVER:
                 self._begin(list(islice(self._ready, most)))
         if self._ready and not self._flying:
@@ -153,7 +156,7 @@ class EngineCore(KeyedCore):
         for key in keys:
             del self._ready[key]
             self._taken[key] = next(reversed(self._waiting[key]))
-        # A read finds out whether an engine is back, and leaves nothing in doubt where it is not.
+        # After a failure, read even before a blind write. A failed read leaves no outcome in doubt.
         unknown = [key for key in keys if self.trouble or not self._overwritten(key)]
         space, places = self.space, list(map(place_of, unknown))
         if self.abilities is None:
@@ -164,11 +167,11 @@ class EngineCore(KeyedCore):
             self._change(keys, [], [])
 
     def expired(self, row: Row) -> bool:
-        """Whether nothing is left of it."""
+        """Return True if the whole value of `row` has expired."""
         return 0 < self.semantics.expiry(row.value)[1] <= self.context.wall_ms()
 
     def _overwritten(self, key: bytes) -> bool:
-        """Whether what the key holds is of no interest to any that waits for it."""
+        """Return True if all operations waiting on `key` overwrite it, so that it need not be read."""
         return all(self.semantics.overwrites(each.payload) for each in self._waiting[key].values())
 
     def _call(self, keys: list[bytes], call: Callable[[Any], Any], then: Callable[[Any], None]) -> None:
@@ -189,7 +192,9 @@ class EngineCore(KeyedCore):
             self._settle(key, {})
 
     def _change(self, keys: list[bytes], unknown: list[bytes], found: list[Row]) -> None:
-        """Answer what changes nothing, and write the rest, as far as one call has room."""
+        """Apply the operations to the rows read: reply if nothing changed, and write what fits in
+        one call.
+        """
         assert self.abilities is not None
         known, unread = dict(zip(unknown, found, strict=False)), set(unknown[len(found) :])
         rows: list[Row] = []
@@ -215,14 +220,14 @@ class EngineCore(KeyedCore):
             self._write(rows, pending)
 
     def _work_out(self, key: bytes, value: bytes | None, work: int) -> tuple[bytes | None, Outcomes, int]:
-        """The next value, the answers that go with it, and how many more bytes may be looked at."""
+        """Apply a key's operations to `value`. Return (new value, outcomes, remaining byte budget `work`)."""
         assert self.abilities is not None
         now_ms, last, most = self.context.wall_ms(), self._taken[key], self.abilities
         first_ms, last_ms = self.semantics.expiry(value)
         if first_ms:
             self.fading.append(key)
         if 0 < last_ms <= now_ms:
-            # Deleted before anybody is told, or a node whose clock is behind would show it again.
+            # Delete it before replying, or a node with a slower clock would show it again.
             value = None
         outcomes: Outcomes = {}
         for request, operation in self._waiting[key].items():
@@ -288,44 +293,44 @@ class EngineCore(KeyedCore):
     # -- the rest of the contract
 
     def start(self, now_ns: int) -> None:
-        """There is nothing to recover."""
+        """Do nothing: there is no local state to recover."""
 
     def view(self, now_ns: int, view: View) -> None:
-        """Which nodes serve makes no difference to the engine."""
+        """Record the view, which does not affect the backend."""
         self._view = view
 
     def wake(self, now_ns: int) -> None:
-        """The engine was left alone for long enough."""
+        """End the backoff after a failed backend call."""
         if now_ns >= self.deadline_ns:
             self.deadline_ns = NEVER
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """Nodes have nothing to tell one another."""
+        """Ignore the message: nodes do not communicate in this protocol."""
 
     def persisted(self, now_ns: int, writes: int) -> None:
-        """Nothing is written here."""
+        """Do nothing: this core writes nothing to the WAL."""
 
     def client_value(self, cell: bytes) -> bytes | None:
-        """A row holds nothing else."""
+        """Return `cell` unchanged, because a row holds only the client's value."""
         return cell
 
     @property
     def current(self) -> View:
-        """The view in force."""
+        """The current view."""
         return self._view
 
     @property
     def settled(self) -> int:
-        """No state has to move."""
+        """The current epoch, because a view change moves no data."""
         return self._view.epoch
 
     def check(self) -> None:
-        """Every key that is waited for is in a call, or waits for one."""
+        """Raise `InvariantBroken` unless every key with waiting operations is in a call or ready for one."""
         if self._waiting.keys() - self._taken.keys() != self._ready.keys() or (
             self._taken and not self._flying
         ):
-            raise InvariantBroken(f"keys of {self.context.group} wait for nothing")
+            raise InvariantBroken(f"keys of {self.context.group} are neither in a call nor queued")
 
     def status(self) -> Mapping[str, Any]:
-        """For people."""
+        """Return the space's name, the last error and the call counters."""
         return {"role": "asks the engine", "space": self.space.name, "trouble": self.trouble, **self.counts}

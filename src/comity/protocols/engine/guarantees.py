@@ -1,4 +1,4 @@
-"""What a keyspace in another engine promises: no more than that engine keeps."""
+"""The guarantees of a keyspace in an external backend, which are at most those of the backend."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from comity.replica.guarantees import ANYWHERE
 
 
 def promise(options: EngineOptions, replicas: int) -> Guarantees:
-    """Nodes keep nothing: any one of them that reaches the engine serves."""
+    """Return the guarantees of an external keyspace, which any node that reaches the backend can serve."""
     return Guarantees(
         levels=(LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL),
         partition="C",

@@ -1,4 +1,4 @@
-"""The options of a keyspace in another engine."""
+"""The options of a keyspace in an external backend."""
 
 from __future__ import annotations
 
@@ -13,14 +13,17 @@ EXAMPLES = "etcd://host:2379 or postgresql://user@host/database"
 
 
 def has_password(url: str) -> bool:
-    """Whether it looks so."""
-    head = url if len(url) <= 1100 else f"{url[:1100]}@"  # A token may end in what is not looked at.
+    """Return True if `url` appears to contain a password or secret."""
+    head = url if len(url) <= 1100 else f"{url[:1100]}@"  # The truncated part may have the "@".
     return any(PASSWORD.search(text) for text in (head, unquote(head)))
 
 
 class EngineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """url: of the engine; its scheme names the driver. in_flight: calls that a node has under way for one
-    shard; commands that come meanwhile gather for the next."""
+    """The options of a keyspace in an external backend.
+
+    The scheme of `url` selects the driver. `in_flight` limits a node's concurrent backend calls per shard;
+    further commands are batched for the next call.
+    """
 
     url: str = ""
     in_flight: int = 2

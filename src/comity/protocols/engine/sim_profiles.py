@@ -1,4 +1,4 @@
-"""How simulations try a keyspace in another engine: theirs is `simulator.engine`."""
+"""Simulation profiles for keyspaces in an external backend, which use a simulated one."""
 
 from __future__ import annotations
 

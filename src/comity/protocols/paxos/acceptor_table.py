@@ -180,5 +180,5 @@ class AcceptorTable:
             return f"a value {held.value!r} and ballot {held.accepted} do not agree"
         mark = mark_of(decode_register(held.value).marks, self.common.node)
         if mark > self.common.counter.value:
-            return f"its history has ballot {mark} of this node, which was never drawn"
+            return f"its history has ballot {mark} of this node, which was never issued"
         return ""

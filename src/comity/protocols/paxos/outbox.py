@@ -174,5 +174,5 @@ class Outbox:
         if counter.durable > counter.reserved:
             return f"ballots up to {counter.durable} are durable, {counter.reserved} reserved"
         if self.gated and self.gated[0][0] <= self.common.disk.synced:
-            return "answers to itself wait for what is durable"
+            return "local responses are held although their write is durable"
         return ""

@@ -61,7 +61,7 @@ class Proposer:
     def propose(self, value: bytes | None, following: Ballot = NONE) -> None:
         """Set this ballot's value. It can be set only once."""
         if self.proposed:
-            raise ValueError("a ballot has one value: draw another ballot to propose another")
+            raise ValueError("a ballot has one value: use a new ballot to propose another")
         self.proposed = True
         self.value = value
         self.following = following

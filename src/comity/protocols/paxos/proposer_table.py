@@ -471,7 +471,7 @@ class ProposerTable:
                 return f"key {key!r}: {flaw}"
         for key, cached in self.cache.latest(LOOKED_AT):
             if cached.following > counter:
-                return f"key {key!r}: the promise {cached.following} is for a ballot never drawn"
+                return f"key {key!r}: the promise {cached.following} is for a ballot that was never issued"
             if key in self.slots and self.slots[key].proposer is not None:
                 return f"key {key!r}: a cached promise outlived the round that uses it"
         return ""

@@ -163,5 +163,5 @@ class Reconfigurer:
         if self.settled > epoch:
             return f"settled in {self.settled}, a later view than its own"
         if self.move is not None and self.settled == epoch:
-            return "keys move into a view that is settled"
+            return "a migration is running in a settled view"
         return ""

@@ -135,7 +135,7 @@ class Slot(Timed):
             return f"operations run in phase {self.phase.name}"
         if proposer is not None:
             if proposer.ballot[1] != node or proposer.ballot[0] > counter:
-                return f"ballot {proposer.ballot} was never drawn here"
+                return f"ballot {proposer.ballot} was never issued by this node"
             if proposer.proposed != (self.phase is Phase.ACCEPT):
                 return "a value is proposed outside phase 2, or none in it"
             if proposer.chosen:

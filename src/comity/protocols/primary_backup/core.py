@@ -235,7 +235,7 @@ class PrimaryBackupCore(LoggedCore):
             return
         if view.epoch > MAX_EPOCH or len(set(view.nodes)) != len(view.nodes):
             raise self.history.broken(
-                f"view {view.epoch} of nodes {view.nodes} is none: nodes come once, epochs end"
+                f"view {view.epoch} of nodes {view.nodes} has duplicate nodes or too large an epoch"
             )
         self.history.remember("view", now_ns, view.epoch, view.nodes, view.joining)
         self.retire()
@@ -677,31 +677,31 @@ class PrimaryBackupCore(LoggedCore):
         if flaw := adopted.flaw() or self.rounds.flaw():
             return flaw
         if epoch_of(log.last_term) > adopted.epoch:
-            return f"an entry of reign {log.last_term} under reign {adopted.reign}"
+            return f"an entry of term {log.last_term} under term {adopted.reign}"
         if bool(incoming.last) > bool(incoming.installing) or (incoming.installing and not incoming.arriving):
-            return "the last chunk of no snapshot is kept back, or one that nobody sent is installed"
+            return "a last chunk is held without an install, or an install has no snapshot"
         if self.role is PRIMARY:
             return self.flaw_of_primary()
         if self.rounds.due_ns != NEVER or self.followers.peers or self.joining.declared or self.superseded:
-            return "leadership outlived the primary"
+            return "a non-primary has primary state"
         if self.role is OUTSIDE:
             waits = self.asked.waiting or self.asked.asked
-            return "reads wait where nothing is served" if waits else ""
+            return "reads are waiting on a replica outside the view" if waits else ""
         if self.node not in (*view.nodes[1:], *view.joining):
-            return "it follows in a view it is no part of"
+            return "a backup is not in its view"
         if self.options.sync and incoming.diverged:
-            return "it has applied what a sync primary does not have"
+            return "a backup has diverged in sync mode"
         return ""
 
     def flaw_of_primary(self) -> str:
         """Describe a violated invariant of the primary role, or return ""."""
         adopted, log, first = self.adopted, self.log, self.adopted.first_index
         if adopted.primary != self.node or not start_of(adopted.reign) or self.rounds.due_ns == NEVER:
-            return "it leads a view that is not its own, or has not started, or does not tick"
+            return "the primary is not the view's, has no term, or has no heartbeat timer"
         if self.asked.asked or self.incoming.installing or self.incoming.diverged:
-            return "a primary that asks another for reads, or whose state machine is being replaced"
+            return "the primary has a ReadIndex in flight, is installing a snapshot, or has diverged"
         if not 0 < first <= log.last or log.last_term != adopted.reign:
-            return f"no entry of its reign: first {first}, last {log.last}"
+            return f"no entry of its term: first {first}, last {log.last}"
         if first <= log.commit > log.durable:
             return f"committed up to {log.commit}, durable up to {log.durable}"
         return self.joining.flaw()

@@ -82,8 +82,8 @@ class IncomingHistory(IncomingSnapshot):
         primary, commit = self.adopted.primary, self.log.commit
         if self.sync:
             raise self.disk.history.contradicted(
-                f"entry {index} is committed, but is another for the primary {primary}: "
-                "a view was given whose primary was not a member, or caught up, in the one before"
+                f"entry {index} is committed, but conflicts with the log of primary {primary}: "
+                "the primary was neither a member nor caught up in the previous view"
             )
         self.diverged = True
         self.disk.history.remember("diverged", index, commit, "primary", primary)

@@ -76,7 +76,7 @@ class Joining:
         if self.options.sync and commit >= self.adopted.first_index:
             behind = [peer.node for peer in self.deciding if peer.match < commit and not peer.retracted]
             if any(node in self.adopted.view.nodes or node in self.declared for node in behind):
-                return f"replicas {behind} count and lack what is committed (up to {commit})"
+                return f"replicas {behind} are required but lack committed entries (up to {commit})"
         if not set(self.declared) <= set(self.adopted.counted):
-            return "a joining replica is declared and does not count"
+            return "a joining replica is declared caught up but not counted"
         return "" if self.losses.secured == held else f"the backups hold {held}, not {self.losses.secured}"

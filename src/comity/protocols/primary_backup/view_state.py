@@ -98,4 +98,4 @@ class ViewState:
         """Describe a violated invariant of the hard state, or return ""."""
         if self.written != (self.reign, self.view, self.counted):
             return f"the view written is {self.written}, not {(self.reign, self.view, self.counted)}"
-        return "" if epoch_of(self.reign) == self.epoch else f"reign {self.reign} is not of the view in force"
+        return "" if epoch_of(self.reign) == self.epoch else f"term {self.reign} is not of the current epoch"

@@ -103,7 +103,7 @@ class Configurations:
         """
         members, (previous_index, previous) = self.members, self.held[0]
         if members is not self.held[-1][1] or previous_index > commit:
-            return f"the newest configuration is not in force, or {previous_index} counts as committed"
+            return f"the latest configuration is not active, or {previous_index} is wrongly marked committed"
         if any(members.votes(node) for node in members.learners):
             return "a learner has a vote"
         for index, later in self.held[1:]:
@@ -112,7 +112,7 @@ class Configurations:
             known = previous_index > 0 or first_index  # A joining node's bootstrap membership may be stale.
             entering = later.outgoing == previous.voters and not previous.joint
             if known and later.voters != previous.voters and not entering:
-                return f"majorities of configurations {previous_index} and {index} need not meet"
+                return f"majorities of configurations {previous_index} and {index} need not intersect"
             previous_index, previous = index, later
         if first_index and sum(index > first_index for index, _ in self.held[1:]) > 1:
             return "two membership changes overlap"

@@ -722,25 +722,25 @@ class RaftCore(LoggedCore):
         if flaw := parts or self.configurations.flaw(log.commit, self.first_index):
             return flaw
         if elections.changed or self.standing != elections.standing():
-            return f"nobody acted on {elections.standing()}"
+            return f"unhandled change to {elections.standing()}"
         if 0 < self.incoming.installing <= log.commit:
             return f"snapshot {self.incoming.installing} is installed, but {log.commit} is applied"
         if elections.role is not LEADER:
             if not log.commit <= log.matched:
                 return f"commit {log.commit} <= matched {log.matched}"
             if rounds.due_ns != NEVER or self.handover.successor or self.followers.peers:
-                return "leadership outlived the leader"
-            return "reads wait for nobody" if self.asked.asked and not elections.leader else ""
+                return "a non-leader has leader state"
+            return "reads are in flight without a leader" if self.asked.asked and not elections.leader else ""
         own = self.followers.progress.get(self.node)
         if own is None or own.match > log.durable:
-            return "it counts itself for more than is durable"
+            return "the leader's own match index exceeds its durable index"
         if not 0 < self.first_index <= log.last or log.last_term != elections.term:
             return f"no entry of its term: first {self.first_index}, last {log.last}"
-        return "a leader asks another for reads" if self.asked.asked else ""
+        return "a leader has a ReadIndex request in flight" if self.asked.asked else ""
 
     def deep_check(self) -> None:
         """Check all invariants, including those that need a scan of the log."""
         super().deep_check()
         fresh = Configurations(self.members, Recovered(applied=self.log.commit), self.log)
         if fresh.held[1:] != self.configurations.held[1:]:
-            raise self.history.broken("the configurations are not those in the log")
+            raise self.history.broken("the configurations differ from those in the log")

@@ -429,7 +429,7 @@ class Elections:
         ):
             return f"{self.role.name} votes for {self.vote}, or counts a vote of its own that is not durable"
         if self.role in {PRE_CANDIDATE, CANDIDATE} and self.leader:
-            return "a candidate that follows"
+            return "a candidate has a leader"
         if self.role is PRE_CANDIDATE and not self.options.pre_vote:
             return "a pre-candidate without pre-vote"
         return ""

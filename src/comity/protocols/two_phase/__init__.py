@@ -1,4 +1,4 @@
-"""Two-phase commit over groups that are replicated themselves: nobody's crash blocks it."""
+"""Non-blocking two-phase commit across replicated groups."""
 
 from comity.protocols.two_phase.core import CommitProtocol
 from comity.protocols.two_phase.messages import Decided, Name, Request, Step

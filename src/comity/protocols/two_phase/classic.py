@@ -1,8 +1,8 @@
-"""Two-phase commit as it was first written down (Gray 1978, §5.8.3.3): for the laboratory, to see it block.
+"""Classic two-phase commit (Gray 1978, §5.8.3.3), used in simulations to show how it blocks.
 
-One coordinator asks all participants, writes down that all have said yes, and tells them. Whoever has said
-yes must not go back on it, and only the coordinator knows whether the others have. Participants that hear
-nothing ask it and one another; where all have said yes and none was told, that is of no use.
+The coordinator collects votes, logs the decision, and announces it. A participant that voted yes cannot abort
+on its own. If it hears nothing, it asks the coordinator and the other participants. That does not help if the
+coordinator is down, all voted yes, and none has received the decision.
 """
 
 from __future__ import annotations
@@ -13,45 +13,45 @@ import msgspec
 
 
 class Prepare(msgspec.Struct, frozen=True):
-    """Can you do your part, whatever happens? participants: all who are asked."""
+    """The coordinator's request for a vote, with the list of all participants."""
 
     participants: tuple[int, ...]
 
 
 class Vote(msgspec.Struct, frozen=True):
-    """The answer, which is final."""
+    """A participant's vote, which is final."""
 
     yes: bool
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """Do it, or leave it."""
+    """The decision to commit or abort."""
 
     committed: bool
 
 
 class Inquiry(msgspec.Struct, frozen=True):
-    """What has become of it?"""
+    """A participant's request for the outcome."""
 
 
 Message = Prepare | Vote | Outcome | Inquiry
 
 
 class Coordinator:
-    """Of one transaction. recorded: what its disk says of it after a start: None where nothing is there."""
+    """The coordinator of one transaction. `recorded` is the decision recovered from disk, if any."""
 
     def __init__(self, participants: Iterable[int], recorded: bool | None = None) -> None:
         self.participants = tuple(participants)
         self.committed = recorded
-        """None until that is written down. Nobody may be told before."""
+        """The decision, or None until it is logged. It must not be announced earlier."""
         self.votes: dict[int, bool] = {}
 
     def ask(self) -> list[tuple[int, Message]]:
-        """The first phase."""
+        """Return the Prepare messages of phase 1."""
         return [(participant, Prepare(self.participants)) for participant in self.participants]
 
     def voted(self, participant: int, yes: bool) -> bool | None:
-        """What is to be written down now, None for nothing yet."""
+        """Record a vote, and return the decision to log now, or None if there is none to log."""
         if self.committed is not None or participant not in self.participants:
             return None
         self.votes[participant] = yes
@@ -60,21 +60,21 @@ class Coordinator:
         return True if len(self.votes) == len(self.participants) else None
 
     def decided(self, committed: bool) -> list[tuple[int, Message]]:
-        """The second phase: it is written down."""
+        """Record the logged decision, and return the Outcome messages of phase 2."""
         self.committed = committed
         return [(participant, Outcome(committed)) for participant in self.participants]
 
     def started_again(self) -> list[tuple[int, Message]]:
-        """After a crash. Where nothing is written down nobody was told anything: it is aborted."""
+        """Announce the recovered decision after a crash, presuming abort if none was logged."""
         return self.decided(bool(self.committed))
 
     def asked(self) -> list[Message]:
-        """Somebody wants to know."""
+        """Answer an Inquiry with the outcome, or with nothing if it is undecided."""
         return [] if self.committed is None else [Outcome(self.committed)]
 
 
 class Participant:
-    """In one transaction."""
+    """A participant in one transaction."""
 
     def __init__(self, node: int, able: bool = True) -> None:
         self.node = node
@@ -85,11 +85,11 @@ class Participant:
 
     @property
     def locked(self) -> bool:
-        """Whether it has said yes and does not know the outcome: its keys belong to nobody until then."""
+        """Whether the participant voted yes and does not know the outcome, so its keys stay locked."""
         return bool(self.voted) and self.committed is None
 
     def prepare(self, participants: Collection[int]) -> Vote:
-        """Vote. Who was asked by another before, and had not voted, has refused."""
+        """Return this participant's vote. It is no if an Inquiry arrived before the Prepare."""
         if self.voted is None:
             self.voted = self.able and self.committed is None
             self.others = tuple(other for other in participants if other != self.node)
@@ -98,11 +98,11 @@ class Participant:
         return Vote(self.voted)
 
     def told(self, committed: bool) -> None:
-        """By the coordinator, or by another who was told."""
+        """Record the outcome received from the coordinator or another participant."""
         self.committed = committed
 
     def asked(self) -> list[Message]:
-        """Another participant has heard nothing. Who has not voted refuses; who waits as well is silent."""
+        """Answer an Inquiry: abort if we have not voted, and stay silent if we are in doubt too."""
         if self.voted is None:
             self.voted = self.committed = False
         return [] if self.committed is None else [Outcome(self.committed)]

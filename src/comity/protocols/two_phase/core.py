@@ -1,9 +1,8 @@
-"""Two-phase commit (Gray 1978) in which the votes are kept by replicated groups (Gray & Lamport 2006).
+"""Two-phase commit (Gray 1978) with the votes stored in replicated groups (Gray & Lamport 2006).
 
-The coordinator of the classical protocol alone knows the outcome, and when it dies at the wrong moment all
-participants wait for it with their keys locked. Here the outcome follows from the votes, which no single
-crash loses: a transaction is committed when every participant has voted yes, and not when one has refused. So
-anybody may ask for the votes and see to the rest; several may do so at once, and all find the same.
+In the classic protocol only the coordinator knows the outcome, so its crash blocks the participants. Here the
+outcome follows from the replicated votes: commit if all are yes, abort if one is no. Any node can therefore
+collect the votes and finish a transaction, and concurrent attempts reach the same result.
 """
 
 from __future__ import annotations
@@ -15,14 +14,14 @@ from comity.replica import NEVER
 
 MILLISECOND_NS = 1_000_000
 AGAIN_NS = 20 * MILLISECOND_NS
-"""A request that nobody could take is sent again after this, and then after twice as long each time."""
+"""The initial retry delay of a failed request. It doubles with each failure."""
 MOST_AGAIN_NS = 500 * MILLISECOND_NS
 QUIET_NS = 500 * MILLISECOND_NS
-"""So often participants are told what they may forget, where they do not hear it with something else."""
+"""The interval at which participants are sent the floor, if no other request has carried it."""
 
 
 class TxnState:
-    """One transaction, as far as whoever sees to it knows."""
+    """The state of one transaction at the node that coordinates or resolves it."""
 
     __slots__ = (
         "again_ns",
@@ -39,28 +38,28 @@ class TxnState:
     def __init__(self, participants: Sequence[int], *, own: bool, in_turn: bool = False) -> None:
         self.participants = tuple(participants)
         self.in_turn = in_turn
-        """Whether they vote one after the other."""
+        """Whether the participants are prepared one at a time."""
         self.own = own
-        """Whether this is its coordinator."""
+        """Whether this node began the transaction, as opposed to resolving it for another."""
         self.step = Step.PREPARE if own else Step.ASK
         self.votes: dict[int, bool] = {}
         self.committed: bool | None = None
-        """None until that is certain."""
+        """The outcome, or None while it is undecided."""
         self.told: set[int] = set()
-        """Participants that have done what the step asks for."""
+        """The participants that have acknowledged the current step."""
         self.waits: dict[int, int] = {}
-        """When those are asked again that could not be reached."""
+        """The retry time for each participant whose request failed."""
         self.again_ns = AGAIN_NS
 
     @property
     def missing(self) -> list[int]:
-        """Participants that still have to answer."""
+        """The participants that have not responded to the current step."""
         answered: Iterable[int] = self.votes if self.committed is None else self.told
         return [participant for participant in self.participants if participant not in answered]
 
 
 class CommitProtocol:
-    """The transactions that one node sees to. Its own it numbers; others' it only brings to an end."""
+    """The two-phase commit state of the transactions that one node coordinates or resolves."""
 
     def __init__(self, node: int, incarnation: int) -> None:
         self.node = node
@@ -70,18 +69,21 @@ class CommitProtocol:
         self.decided: list[Decided] = []
         self._number = 0
         self._live: dict[int, None] = {}
-        """Numbers of own ones that are not over, the lowest first."""
+        """The numbers of this node's unfinished transactions, in ascending order."""
         self._owed: dict[int, int] = {}
-        """By participant, up to which number it was told that all are over."""
+        """The last floor sent to each participant."""
         self._owed_ns = NEVER
         self._again_ns = NEVER
-        """When somebody is to be asked again, or before."""
+        """A lower bound on the time of the next retry."""
 
-    # -- what is to be seen to
+    # -- starting and resolving transactions
 
     def begin(self, participants: Sequence[int], *, in_turn: bool = False) -> Name:
-        """A transaction of this node: have all vote. in_turn: one after the other. Where all who want the
-        same keys do that, and in the same order, one of them always gets through."""
+        """Start a transaction, send the prepare requests, and return its ID.
+
+        With `in_turn`, participants are prepared one at a time. If all contending transactions do that in the
+        same order, one of them always succeeds.
+        """
         self._number += 1
         self._live[self._number] = None
         name = (self.node, self.incarnation, self._number)
@@ -89,89 +91,89 @@ class CommitProtocol:
         return name
 
     def resolve(self, name: Name, participants: Sequence[int], committed: bool | None = None) -> None:
-        """A participant has not heard of this one for long: find out what has become of it, unless that is
-        known, and have all of them know."""
+        """Take over an in-doubt transaction: find its outcome, unless given, and tell all participants."""
         if name in self.affairs:
             return
-        affair = TxnState(participants, own=False)
-        self._start(name, affair)
+        txn = TxnState(participants, own=False)
+        self._start(name, txn)
         if committed is not None:
-            self._decide(name, affair, committed)
+            self._decide(name, txn, committed)
 
     def give_up(self, name: Name) -> None:
-        """It takes too long: who has not voted yet is to refuse."""
-        affair = self.affairs.get(name)
-        if affair is not None and affair.committed is None and affair.step is Step.PREPARE:
-            affair.step, affair.in_turn = Step.ASK, False
-            affair.waits.clear()
-            self._ask(name, affair)
+        """Time out the prepare phase, forcing the participants that have not voted to vote no."""
+        txn = self.affairs.get(name)
+        if txn is not None and txn.committed is None and txn.step is Step.PREPARE:
+            txn.step, txn.in_turn = Step.ASK, False
+            txn.waits.clear()
+            self._ask(name, txn)
 
-    def _start(self, name: Name, affair: TxnState) -> None:
-        self.affairs[name] = affair
-        self._ask(name, affair)
+    def _start(self, name: Name, txn: TxnState) -> None:
+        self.affairs[name] = txn
+        self._ask(name, txn)
 
-    # -- what participants answer
+    # -- responses from participants
 
     def voted(self, name: Name, participant: int, *, yes: bool) -> None:
-        """A vote, which is final."""
-        affair = self.affairs.get(name)
-        if affair is None or affair.committed is not None or participant in affair.votes:
+        """Record a participant's final vote, and decide once the outcome is certain."""
+        txn = self.affairs.get(name)
+        if txn is None or txn.committed is not None or participant in txn.votes:
             return
-        affair.votes[participant] = yes
-        affair.waits.pop(participant, None)
+        txn.votes[participant] = yes
+        txn.waits.pop(participant, None)
         if not yes:
-            self._decide(name, affair, committed=False)
-        elif len(affair.votes) == len(affair.participants):
-            self._decide(name, affair, committed=True)
-        elif affair.in_turn:
-            self._ask(name, affair)
+            self._decide(name, txn, committed=False)
+        elif len(txn.votes) == len(txn.participants):
+            self._decide(name, txn, committed=True)
+        elif txn.in_turn:
+            self._ask(name, txn)
 
     def knows(self, name: Name, committed: bool) -> None:
-        """A participant was told the outcome by somebody else."""
-        affair = self.affairs.get(name)
-        if affair is not None and affair.committed is None:
-            self._decide(name, affair, committed)
+        """Adopt an outcome that a participant has already learned from another node."""
+        txn = self.affairs.get(name)
+        if txn is not None and txn.committed is None:
+            self._decide(name, txn, committed)
 
     def did(self, now_ns: int, name: Name, participant: int, step: Step) -> None:
-        """A participant has done what was decided, or has forgotten it."""
-        affair = self.affairs.get(name)
-        if affair is None or affair.step is not step:
+        """Record that a participant completed the DECIDE or FORGET `step`, and advance once all have."""
+        txn = self.affairs.get(name)
+        if txn is None or txn.step is not step:
             return
-        affair.told.add(participant)
-        affair.waits.pop(participant, None)
-        if affair.missing:
+        txn.told.add(participant)
+        txn.waits.pop(participant, None)
+        if txn.missing:
             return
-        if affair.own or step is Step.FORGET:
-            self._end(now_ns, name, affair)
+        # Our own transactions need no FORGET round, because a later floor covers them.
+        if txn.own or step is Step.FORGET:
+            self._end(now_ns, name, txn)
         else:
-            affair.step = Step.FORGET
-            affair.told.clear()
-            self._ask(name, affair)
+            txn.step = Step.FORGET
+            txn.told.clear()
+            self._ask(name, txn)
 
     def failed(self, now_ns: int, name: Name, participant: int) -> None:
-        """A participant could not be reached, or could not do it now."""
-        affair = self.affairs.get(name)
-        if affair is not None and participant in affair.missing:
-            affair.waits[participant] = now_ns + affair.again_ns
-            self._again_ns = min(self._again_ns, now_ns + affair.again_ns)
-            affair.again_ns = min(2 * affair.again_ns, MOST_AGAIN_NS)
+        """Schedule a retry, with exponential backoff, of a participant's failed request."""
+        txn = self.affairs.get(name)
+        if txn is not None and participant in txn.missing:
+            txn.waits[participant] = now_ns + txn.again_ns
+            self._again_ns = min(self._again_ns, now_ns + txn.again_ns)
+            txn.again_ns = min(2 * txn.again_ns, MOST_AGAIN_NS)
 
     # -- time
 
     @property
     def due_ns(self) -> int:
-        """When `wake` wants to be called."""
+        """The time at which `on_timer` should next be called."""
         return min(self._owed_ns, self._again_ns)
 
     def wake(self, now_ns: int) -> None:
-        """Ask again whom it is time for."""
+        """Resend the requests that are due, and send the floor to participants that lack it."""
         if now_ns >= self._again_ns:
-            for name, affair in self.affairs.items():
-                due = [participant for participant, at_ns in affair.waits.items() if at_ns <= now_ns]
+            for name, txn in self.affairs.items():
+                due = [participant for participant, at_ns in txn.waits.items() if at_ns <= now_ns]
                 for participant in due:
-                    del affair.waits[participant]
-                    self.requests.append(self._request(name, affair, participant))
-            waits = [min(affair.waits.values()) for affair in self.affairs.values() if affair.waits]
+                    del txn.waits[participant]
+                    self.requests.append(self._request(name, txn, participant))
+            waits = [min(txn.waits.values()) for txn in self.affairs.values() if txn.waits]
             self._again_ns = min(waits, default=NEVER)
         if now_ns >= self._owed_ns:
             floor = self.floor
@@ -182,41 +184,41 @@ class CommitProtocol:
                 self.requests.append(Request(name, participant, Step.FORGET, floor=floor))
             self._owed_ns = now_ns + QUIET_NS if self._owed else NEVER
 
-    # -- inside
+    # -- internals
 
     @property
     def floor(self) -> int:
-        """All own transactions up to this number are over."""
+        """The number up to which all of this node's transactions have finished."""
         return next(iter(self._live), self._number + 1) - 1
 
-    def _request(self, name: Name, affair: TxnState, participant: int) -> Request:
+    def _request(self, name: Name, txn: TxnState, participant: int) -> Request:
         floor = 0
-        if affair.own:
+        if txn.own:
             floor = self._owed[participant] = self.floor
-        return Request(name, participant, affair.step, bool(affair.committed), floor)
+        return Request(name, participant, txn.step, bool(txn.committed), floor)
 
-    def _ask(self, name: Name, affair: TxnState) -> None:
-        asked = affair.missing[:1] if affair.in_turn and affair.committed is None else affair.missing
-        self.requests += [self._request(name, affair, participant) for participant in asked]
+    def _ask(self, name: Name, txn: TxnState) -> None:
+        asked = txn.missing[:1] if txn.in_turn and txn.committed is None else txn.missing
+        self.requests += [self._request(name, txn, participant) for participant in asked]
 
-    def _decide(self, name: Name, affair: TxnState, committed: bool) -> None:
-        affair.committed, affair.step = committed, Step.DECIDE
-        affair.waits.clear()
+    def _decide(self, name: Name, txn: TxnState, committed: bool) -> None:
+        txn.committed, txn.step = committed, Step.DECIDE
+        txn.waits.clear()
         self.decided.append(Decided(name, committed))
-        self._ask(name, affair)
+        self._ask(name, txn)
 
-    def _end(self, now_ns: int, name: Name, affair: TxnState) -> None:
+    def _end(self, now_ns: int, name: Name, txn: TxnState) -> None:
         del self.affairs[name]
-        if affair.own:
+        if txn.own:
             del self._live[name[2]]
             self._owed_ns = min(self._owed_ns, now_ns + QUIET_NS)
 
     def flaw(self) -> str:
-        """What contradicts itself; empty where nothing does."""
-        for name, affair in self.affairs.items():
-            yes = [participant for participant, vote in affair.votes.items() if vote]
-            if affair.committed and affair.votes and not all(affair.votes.values()):
-                return f"transaction {name} is committed by {yes}, and not by all of {affair.participants}"
-            if affair.own and name[2] <= self.floor:
-                return f"transaction {name} is not over, and participants may forget it"
+        """Describe a violated invariant of the transaction states, or return ""."""
+        for name, txn in self.affairs.items():
+            yes = [participant for participant, vote in txn.votes.items() if vote]
+            if txn.committed and txn.votes and not all(txn.votes.values()):
+                return f"transaction {name} is committed by {yes}, and not by all of {txn.participants}"
+            if txn.own and name[2] <= self.floor:
+                return f"transaction {name} is unfinished, but at or below the floor"
         return ""

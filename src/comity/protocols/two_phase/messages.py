@@ -1,4 +1,4 @@
-"""What whoever sees to a transaction asks of its participants, and what it finds out."""
+"""The requests that a transaction coordinator sends to participants, and its decisions."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ import enum
 import msgspec
 
 Name = tuple[int, int, int]
-"""Of a transaction: the node that began it, which start of that node it was, and a number from 1."""
+"""A transaction ID: (coordinating node, its incarnation, sequence number from 1)."""
 
 
 class Step(enum.IntEnum):
-    """What a participant is asked for."""
+    """The type of a request to a participant."""
 
     PREPARE = 1
-    """Try what is to be done, lock the keys, and vote."""
+    """Evaluate the commands, lock the keys, and vote."""
     ASK = 2
-    """Say how you have voted. Who has not refuses, for ever."""
+    """Report the vote. A participant that has not voted must vote no, permanently."""
     DECIDE = 3
-    """It is committed, or it is not: do it or leave it, and unlock the keys."""
+    """Commit or abort, and unlock the keys."""
     FORGET = 4
-    """All participants know what has become of it: nobody will ask any more."""
+    """Discard the outcome, which all participants now know."""
 
 
 class Request(msgspec.Struct, frozen=True):
-    """To be repeated until it is answered: all that it asks for may be asked for twice.
+    """An idempotent request to a participant, retried until it is answered.
 
-    floor: the transactions of the same start of a node up to this number are over, at all participants.
+    All transactions of the same coordinator incarnation up to number `floor` have finished everywhere.
     """
 
     name: Name
@@ -37,7 +37,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Decided(msgspec.Struct, frozen=True):
-    """It will never be otherwise."""
+    """The final outcome of a transaction."""
 
     name: Name
     committed: bool

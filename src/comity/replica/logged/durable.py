@@ -118,7 +118,7 @@ class DurableLog(Log):
         This lets the leader skip whole terms (Raft 5.3). Raises `Contradiction` if `index` is committed.
         """
         if index <= self.commit:
-            what = f"entry {index} is committed, but is another for the leader"
+            what = f"entry {index} is committed, but conflicts with the leader's log"
             raise self.disk.history.contradicted(what)
         at = self.last_at_or_below(index, term)
         self.disk.history.remember("reject", index, term, "hint", at)
@@ -163,7 +163,7 @@ class DurableLog(Log):
         """
         history = self.disk.history
         if index > self.commit:
-            raise history.broken(f"told to compact up to {index}, but only {self.commit} is applied")
+            raise history.broken(f"asked to compact up to {index}, but only {self.commit} is applied")
         floor = self.compactable(index, held, keep_bytes, most_bytes)
         if floor > self.base:
             self.compact(floor)
@@ -211,7 +211,7 @@ class DurableLog(Log):
         if self.durable > self.last:
             return f"durable up to {self.durable}, but the log ends at {self.last}"
         if self.unsynced and self.unsynced[0][0] <= self.disk.synced:
-            return "entries that are durable wait for their fsync"
+            return "durable entries are still marked as unsynced"
         if self.compacted > self.base:
             return f"compacted up to {self.compacted}, but the base is {self.base}"
         return self.disk.flaw() or super().flaw()
@@ -219,5 +219,5 @@ class DurableLog(Log):
     def flaw_within(self) -> str:
         """Scan the entries and describe a violated invariant, or return ""."""
         if self.uncommitted_bytes != sum(map(size_of, self.after(self.commit))):
-            return "the uncommitted bytes are not counted right"
+            return "the count of uncommitted bytes is wrong"
         return super().flaw_within()

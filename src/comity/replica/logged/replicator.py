@@ -216,7 +216,7 @@ class Replicator:
             if flaw := peer.flaw(self.log.last):
                 return f"follower {peer.node}: {flaw}"
             if peer.commit_sent > self.log.commit:
-                return f"follower {peer.node} was told of commit {peer.commit_sent} of {self.log.commit}"
+                return f"follower {peer.node} was sent commit {peer.commit_sent}, above {self.log.commit}"
         return ""
 
     def status(self) -> dict[str, Any]:

@@ -554,7 +554,7 @@ def test_illegal_messages_are_counted_and_dropped() -> None:
 
 def test_a_predecessor_with_another_committed_entry_contradicts_the_replica() -> None:
     world = world_of(view=View(3, (1, 2, 3)))
-    with pytest.raises(Contradiction, match="is committed, but is another"):
+    with pytest.raises(Contradiction, match="is committed, but conflicts with"):
         world.receive(2, 1, Append(3, 2, 2, 2, []))
 
 

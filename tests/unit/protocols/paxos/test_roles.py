@@ -75,7 +75,7 @@ def test_one_promise_counts_once() -> None:
 def test_a_ballot_has_one_value() -> None:
     proposer = Proposer((7, 1), majority_of(3))
     proposer.propose(b"x")
-    with pytest.raises(ValueError, match="draw another ballot"):
+    with pytest.raises(ValueError, match="use a new ballot"):
         proposer.propose(b"y")
 
 

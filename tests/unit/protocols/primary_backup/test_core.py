@@ -225,7 +225,7 @@ def test_a_sync_replica_gives_up_no_committed_entries() -> None:
     made.run(200 * MS)
     made.give_view(2, View(2, (4, 2)))  # 4 was never a member
     made.after(MS, lambda: made.give_view(4, View(2, (4, 2))))
-    with pytest.raises(Contradiction, match="a view was given whose primary was not a member"):
+    with pytest.raises(Contradiction, match="the primary was neither a member nor caught up"):
         made.run(100 * MS)
 
 
