@@ -1,8 +1,8 @@
 """comity: a replicated key-value store that speaks the Redis protocol.
 
-Every keyspace chooses its own guarantee, and every guarantee is tested. `comity.open(path)` embeds
-one node in this process; `comity up` starts a cluster, and `comity.Client` speaks to one; `comity simulate`,
-`comity chaos` and `comity check` test those guarantees.
+Each keyspace chooses its own guarantees. `comity.open(path)` embeds a node in this process, `comity up`
+starts a cluster, and `comity.Client` connects to one. `comity simulate`, `comity chaos` and `comity check`
+test the guarantees.
 """
 
 from __future__ import annotations

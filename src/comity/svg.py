@@ -1,7 +1,7 @@
-"""Pictures as SVG: elements whose words are escaped and whose numbers are short, and one look for all.
+"""Helpers for generating SVG diagrams in a common style, with escaped text and rounded numbers.
 
-Pictures are drawn in light colours; `DARK` says what becomes of each grey where the reader's screen is dark.
-Colours that carry a meaning read well on both and stay. What must stay white is written `white`.
+Diagrams use light colours, and `DARK` maps each grey to its dark-mode equivalent. Other colours work in both
+modes. Write `white` for anything that must stay white.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ DARK = {
     "#dee2e6": "#3a424b",
     "#f1f3f5": "#262d35",
 }
-"""Grey on a light page -> grey on a dark one, from the ground to the strongest ink and back."""
+"""The dark-mode replacement for each grey."""
 
 _COLOUR = re.compile(r"#[0-9a-f]{3,6}\b")
 _RULE = re.compile(r"[^{}]+\{[^{}]*\}")
@@ -34,13 +34,15 @@ _NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
 
 class Markup(str):
-    """Text that is SVG already. Any other text is escaped where it is put into an element."""
+    """A string that is already SVG markup. Any other string is escaped when it is put into an element."""
 
     __slots__ = ()
 
 
 def element(name: str, *inside: str, **attributes: str | float) -> Markup:
-    """An element. An attribute's name has `_` for `-`, one at its end is dropped, and "" leaves it out."""
+    """Return an SVG element. In attribute names, `_` becomes `-` or is dropped at the end; "" values are
+    omitted.
+    """
     given = "".join(
         f' {key.rstrip("_").replace("_", "-")}="{_attribute(value)}"'
         for key, value in attributes.items()
@@ -55,7 +57,7 @@ def _attribute(value: str | float) -> str:
 
 
 def _escaped(words: str) -> str:
-    """Words as XML text; characters that XML has no place for are shown as such."""
+    """Escape text for XML, replacing characters that XML forbids with U+FFFD."""
     return escape(_NOT_XML.sub("\ufffd", words))
 
 
@@ -64,22 +66,22 @@ def _told(words: str) -> list[Markup]:
 
 
 def rect(x: float, y: float, width: float, height: float, told: str = "", **style: str | float) -> Markup:
-    """A rectangle. told: what it says to who points at it."""
+    """Return a rectangle with an optional tooltip."""
     return element("rect", *_told(told), x=x, y=y, width=width, height=height, **style)
 
 
 def circle(x: float, y: float, radius: float, told: str = "", **style: str | float) -> Markup:
-    """A circle. told: what it says to who points at it."""
+    """Return a circle with an optional tooltip."""
     return element("circle", *_told(told), cx=x, cy=y, r=radius, **style)
 
 
 def path(d: str, told: str = "", **style: str | float) -> Markup:
-    """A path. told: what it says to who points at it."""
+    """Return a path with an optional tooltip."""
     return element("path", *_told(told), d=d, **style)
 
 
 def text(x: float, y: float, words: str, kind: str = "", anchor: str = "", **style: str | float) -> Markup:
-    """Words at a place. kind: a class of the style. anchor: middle or end, of x."""
+    """Return a text element with the CSS class `kind`. `anchor` may be "middle" or "end"."""
     return element("text", words, x=x, y=y, class_=kind, text_anchor=anchor, **style)
 
 
@@ -91,7 +93,9 @@ def document(
     style: str = "",
     dark: Mapping[str, str] = DARK,
 ) -> str:
-    """The SVG of a picture, on a card. style, dark: rules and colours beside `STYLE` and `DARK`."""
+    """Return a complete SVG document on a rounded card. `style` extends `STYLE`, and `dark` extends
+    `DARK`.
+    """
     sheet = STYLE + style
     lines = [
         element("title", title),
@@ -106,7 +110,7 @@ def document(
 
 
 def _in_the_dark(sheet: str, dark: Mapping[str, str]) -> str:
-    """The rules for a dark page: those that name a colour, and one for each grey that an element names."""
+    """Return the dark-mode CSS: every rule with a mapped colour, and rules for grey fills and strokes."""
 
     def darkened(rule: str) -> str:
         return _COLOUR.sub(lambda colour: dark.get(colour[0], colour[0]), rule)

@@ -1,3 +1,3 @@
-"""The version of comity, where the package and its rooms can both read it."""
+"""The version of comity, in a module that any subpackage can import."""
 
 __version__ = "0.1.0"

@@ -1,8 +1,8 @@
-"""Back-ups, and new clusters made of what is left of old ones.
+"""Continuous backup, point-in-time recovery, and salvage after a loss of quorum.
 
-    nodes -> taker -> spool -> archive -> replay ---> image -> founding: a new cluster
-                          data directories -> survivors -^       `-> beside: a keyspace of a live one
+    nodes -> capture -> spool -> archive -> replay -> image -> bootstrap: a new cluster
+                      data directories -> salvage -^       `-> restore_online: a keyspace in a live cluster
 
-`service` is the process that takes a back-up. `packs` is what it writes, `targets` where to. What nodes do
-for it is in `comity.node.dispatch`.
+`service` is the backup process. `format` defines the segments ("packs") that it writes, and `targets` the
+places that store them. The node's side of the protocol is in `comity.node.commands.backup`.
 """

@@ -1,7 +1,7 @@
-"""The back-up of one cluster at its target: a label, and packs.
+"""A cluster's backup at a target: one label object that names the cluster, and the packs.
 
-An object is a line that tells its form, its body, and a checksum (XXH3, 128 bits) of its name and both. The
-body is msgpack, compressed by zstd, and where there is a key sealed with AES-GCM under its name.
+An object consists of a header line, a body, and a 128-bit XXH3 checksum of its name, header and body. The
+body is zstd-compressed msgpack. With a key, it is encrypted with AES-GCM and bound to the object's name.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ LABEL = "label"
 PLAIN, SEALED = b"comity back-up 1 plain", b"comity back-up 1 sealed"
 CHECKSUM_BYTES = 16
 MOST_BYTES = 1 << 30
-"""Of a body: one entry or value of any size that a node takes may end a pack."""
+"""The limit on a decompressed body. A pack may end with the largest entry or value that a node accepts."""
 AHEAD = 8
 GAP_MS = 5000
-"""Moments that are further apart have a gap between them, which is told of."""
+"""Recovery points that are at least this far apart are reported as having a gap between them."""
 
 Kept = TypeVar("Kept")
 
@@ -48,18 +48,18 @@ def _checksum(name: str, data: bytes | memoryview) -> bytes:
 
 
 def is_intact(name: str, data: bytes) -> bool:
-    """Whether an object is as it was written under that name."""
+    """Return True if an object's checksum matches its name and content."""
     return _checksum(name, memoryview(data)[:-CHECKSUM_BYTES]) == data[-CHECKSUM_BYTES:]
 
 
 def passing_cipher() -> Cipher:
-    """For what only this process is to read again."""
+    """Return a cipher with random keys, for temporary data that only this process reads."""
     draw = secrets.token_bytes
     return Cipher({1: draw(KEY_BYTES)}, draw(2 * KEY_BYTES), draw(START_BYTES))
 
 
 class Archive:
-    """key: b"" for none. Everything raises `BackupError`."""
+    """Reads and writes the objects of one backup, encrypted unless `key` is empty. Raises `BackupError`."""
 
     def __init__(self, target: Target, key: bytes = b"") -> None:
         self.target = target
@@ -68,7 +68,7 @@ class Archive:
         self._cipher = Cipher({1: own[:KEY_BYTES]}, own, secrets.token_bytes(START_BYTES)) if key else None
 
     def encode(self, name: str, value: object) -> bytes:
-        """An object of that name."""
+        """Serialize, compress, encrypt and checksum `value` as the object `name`."""
         body = zstd.compress(msgspec.msgpack.encode(value), 1)
         data = b"\n".join((SEALED, self._cipher.seal(body, name.encode())) if self._cipher else (PLAIN, body))
         return data + _checksum(name, data)
@@ -97,7 +97,7 @@ class Archive:
             raise DamageError(f"{place} cannot be read: {error}") from None
 
     def claim(self, cluster: str) -> None:
-        """Begin to be the back-up of a cluster, or go on with that."""
+        """Label the target as this cluster's backup. Fails if it belongs to another cluster."""
         if self._read(LABEL, str) not in (None, cluster):
             raise BackupError(
                 f"{self.url} holds the backup of another cluster (a restored cluster counts as a new "
@@ -106,7 +106,7 @@ class Archive:
         self.target.put(LABEL, self.encode(LABEL, cluster))
 
     def listing(self) -> dict[Name, int]:
-        """All packs, in order, with their sizes."""
+        """Return the names of all packs, in order, with their sizes."""
         label = self._read(LABEL, str)
         found = {name: size for text, size in self.target.sizes().items() if (name := name_of(text))}
         if label is None and not found:
@@ -114,7 +114,7 @@ class Archive:
         return dict(sorted(found.items()))
 
     def pack(self, name: Name) -> Pack:
-        """One of the listing."""
+        """Fetch and decode one pack."""
         pack = self._read(str(name), Pack)
         if pack is None:
             raise DamageError(f"{self.url}/{name} is missing")
@@ -123,7 +123,7 @@ class Archive:
         return pack
 
     def packs(self, names: Sequence[Name]) -> Iterator[Pack]:
-        """In their order; some are fetched ahead."""
+        """Yield the packs in order, prefetching in parallel."""
         with ThreadPoolExecutor(AHEAD) as pool:
             coming: deque[Future[Pack]] = deque()
             for name in names:
@@ -133,7 +133,7 @@ class Archive:
             yield from (each.result() for each in coming)
 
     def check(self, names: Sequence[Name], advance: Callable[[int, int], None]) -> None:
-        """Read all of a listing, in which none may be missing."""
+        """Read every listed pack, and fail if one is corrupt or a pack number is missing."""
         for before, name in pairwise(names):
             if before.run == name.run and before.number + 1 != name.number:
                 raise DamageError(f"{self.url}/{name.run}-{before.number + 1:010d}-* is missing")
@@ -141,7 +141,7 @@ class Archive:
             advance(done, len(names))
 
     def needed(self, names: Iterable[Name], moment: Name, first: int) -> list[Name]:
-        """The packs from a number up to that of a moment."""
+        """Return the packs from number `first` up to a recovery point. Fails if one is missing."""
         known = {name.number: name for name in names if name.run == moment.run}
         for number in range(first, moment.number):
             if number not in known:
@@ -155,13 +155,13 @@ class Archive:
 
 
 def newest(names: Iterable[Name], at_ms: int, *kinds: str) -> Name | None:
-    """The last moment of these kinds that is not after a time."""
+    """Return the latest recovery point of these kinds at or before `at_ms`."""
     fitting = (name for name in names if name.kind in kinds and name.at_ms <= at_ms)
     return max(fitting, key=lambda name: name.at_ms, default=None)
 
 
 def spans(names: Iterable[Name]) -> list[tuple[int, int]]:
-    """From when to when whole moments can be restored, as far as names in their order tell."""
+    """Return the time ranges that complete recovery points cover, judging by the sorted pack names."""
     found: list[tuple[int, int]] = []
     last, unbroken = ("", 0), 0
     for name in names:
@@ -175,12 +175,12 @@ def spans(names: Iterable[Name]) -> list[tuple[int, int]]:
 
 
 def expired(names: Sequence[Name], horizon_ms: int, run: str) -> list[Name]:
-    """The packs without which every time since the horizon can still be restored. run: the one of now."""
+    """Return the packs that no recovery point since `horizon_ms` needs. `run` is the current backup run."""
     oldest = newest(names, horizon_ms, WHOLE)
     firsts: dict[str, int] = {}
     for name in names:
         if name == oldest or (name.kind != DATA and (name.at_ms > horizon_ms or oldest is None)):
             firsts[name.run] = min(name.first, firsts.get(name.run, name.first))
-    # A later run may be at its first snapshots, and this process not know that it was replaced.
+    # A later run may have replaced this process unnoticed, and still be taking its first snapshots.
     firsts = {name.run: 0 for name in names if name.run >= run} | firsts
     return [name for name in names if name.run not in firsts or name.number < firsts[name.run]]

@@ -1,7 +1,7 @@
-"""From an image to the data directory of a new cluster of one node.
+"""Creates the data directory of a new single-node cluster from a restored image.
 
-It has the keyspaces, users, settings and functions of the old one, and nothing of its identity: another key,
-so that old nodes are refused, and numbers above all that the old one can have given out.
+The new cluster has the old one's keyspaces, users, settings and functions, but a new identity. Its cluster
+key differs, so old nodes are rejected, and its IDs are above any that the old cluster can have allocated.
 """
 
 from __future__ import annotations
@@ -40,15 +40,19 @@ from comity.store.meta import EMPTY, encode_meta
 
 SKIPPED_GROUPS = 1 << 20
 INDEXES_PER_S = 1 << 12
-"""No log grows faster over its life: one that begins at so many for each second since 1970 is ahead."""
+"""An upper bound on a log's average growth rate. A log that starts at this rate times the Unix time is ahead
+of every older log.
+"""
 AT_ONCE, AT_ONCE_BYTES = 1000, 512 << 10
 PATIENCE_NS = 600 * 10**9
 
 
 def successor(image: Image, node: int, version: int) -> Catalogue:
-    """The catalogue of the new cluster: no move is under way, and one node has everything. Groups keep how
-    many replicas they want, and get them as members are added. Protocols from outside the tree give way
-    to Raft: their files need not be here, and they need not be able to grow."""
+    """Return the new cluster's catalogue, with every group on one node and no migrations.
+
+    Groups keep their desired replica counts and grow as members are added. Plugin protocols are replaced by
+    Raft, because their source may be missing and they may not support membership changes.
+    """
     old, alone, known = image.catalogue, (node,), load()
     placed = {name: each for name, each in old.placed().items() if image.engines or name not in image.foreign}
     used = {number for shards in placed.values() for number in shards.groups}
@@ -98,8 +102,10 @@ def successor(image: Image, node: int, version: int) -> Catalogue:
 def found(
     image: Image, settings: ServerConfig, record: list[Line], advance: Advance = lambda *_: None
 ) -> dict[str, int]:
-    """Make the directory of these settings, which must be new; how many keys each keyspace was given. record:
-    how it came about, for its audit log. Raises `BackupError`, `StartError`, `OSError`."""
+    """Restore an image into the new data directory in `settings`. Return the key count of each keyspace.
+
+    `record` describes the restore for the audit log. Raises `BackupError`, `StartError` and `OSError`.
+    """
     settings = replace(settings, admin="", bounds={"request_deadline_ns": PATIENCE_NS})
     return uvloop.run(_found(image, settings, record, advance))
 
@@ -129,7 +135,7 @@ async def _found(
 
 
 def _begin(node: Node, image: Image, record: list[Line]) -> None:
-    """Write the state with which the control group begins."""
+    """Write the metadata group's initial state, the cluster key and the first audit records."""
     host, control = node.read(), image.machines[0]
     index = max(int(time.time()) * INDEXES_PER_S, control.applied + (1 << 32))
     catalogue = decided(successor(image, node.settings.node, index), record[0].at_ms, record[0].what)
@@ -152,7 +158,7 @@ def _begin(node: Node, image: Image, record: list[Line]) -> None:
 
 
 def _portions(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[bytes]]]]:
-    """(how many keys begin in them, commands for one group)."""
+    """Yield batches of restore commands for one group each, as (number of new keys, commands)."""
     commands: list[list[bytes]] = []
     keys, size, last = 0, 0, None
     for machine, key, cell in image.cells(keyspace):

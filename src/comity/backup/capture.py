@@ -1,4 +1,7 @@
-"""Takes moments of a cluster: a barrier, then everything up to it. Between moments it fetches snapshots."""
+"""Captures recovery points: sets a barrier across all logs, then fetches everything up to it.
+
+Snapshots are fetched between recovery points.
+"""
 
 from __future__ import annotations
 
@@ -25,31 +28,34 @@ from comity.node.runtime.backup_messages import (
 
 GREETING_S = 0.3
 HOLD_S = 0.035
-"""Who is not at the barrier by then is done without: the others go on after 50 ms in any case."""
+"""Nodes that have not reached the barrier by then are left out. The others resume after 50 ms regardless."""
 PAUSE_S, PAUSES = 0.01, 50
-"""Between two looks for entries that are not committed yet, and how many of these there are."""
+"""The pause between polls for entries that are not committed yet, and the maximum number of pauses."""
 REGISTERS_S = 2.0
 PARTIAL_S = 3.0
-"""After so long without a whole moment, those are kept in which some group is behind."""
+"""After this long without a complete recovery point, points with lagging groups are stored too."""
 SAMPLES = 4
 
 
 class BackupCapture:
-    """Of one run. seeds: addresses of some nodes. progress: what to tell them."""
+    """Captures the recovery points and snapshots of one backup run.
+
+    `seeds` are the addresses of some nodes, and `progress` supplies the status that is reported to them.
+    """
 
     def __init__(
         self, nodes: Nodes, seeds: Collection[str], packer: Packer, progress: Callable[[], Progress]
     ) -> None:
         self.nodes, self.seeds, self.packer, self.progress = nodes, seeds, packer, progress
         self.dismissed = False
-        """Whether the nodes that have answered last want another back-up, or none."""
+        """Whether the nodes that last responded are configured for another backup run, or for none."""
         self.trouble = ""
-        """Why the last moment was not whole."""
+        """Why the last recovery point was incomplete."""
         self.warning = ""
         """Why the last recovery point may miss acknowledged writes of a leaderless keyspace."""
         self._whole_s = nodes.now_s()
         self._news = 0
-        """The first version of the catalogue of which nodes are to tell their groups."""
+        """The lowest catalogue version for which nodes should send their list of groups."""
         self._addresses: dict[int, str] = {}
         self._known: dict[str, int] = {}
         self._groups: dict[int, Group] = {}
@@ -62,7 +68,9 @@ class BackupCapture:
         return {**self._logs, **self._registers}
 
     def greet(self) -> dict[str, Greeting]:
-        """Tell all nodes how it goes; those that take part, each under one address."""
+        """Report progress to all nodes. Return the replies of those that take part in this run, by
+        address.
+        """
         seeded = {self._known.get(seed, seed): seed for seed in self.seeds}
         addresses = {
             *seeded.values(),
@@ -98,7 +106,7 @@ class BackupCapture:
         }
 
     def take(self) -> bool:
-        """Try for a moment; False where the next try should be soon."""
+        """Try to capture a recovery point. Return False if the next attempt should follow soon."""
         nodes, present = self.nodes, self.greet()
         if not present:
             self.trouble = f"no node is available ({nodes.trouble})"
@@ -120,10 +128,10 @@ class BackupCapture:
             cut_off[number] = cut_off_replicas(group, [present[at] for at in copy.answered])
         at_ms = nodes.wall_ms() + 1 if self._registers else cut_ms
         self._fetch()
-        # A node that was started anew may have given an index to another entry; a new group may have keys.
+        # A restarted node may have reused an index for another entry, and a new group may have keys.
         after = self.greet()
         lives = all(at in after and after[at].incarnation == present[at].incarnation for at in standings)
-        # One that is cut off has groups still that are no more.
+        # A partitioned node may still list groups that were deleted.
         recent = [standings.get(at, {}) for at, each in after.items() if each.version + 1 >= self._news]
         if unknown := any(told.keys() - self._logs.keys() for told in recent):
             self._news -= 1
@@ -148,7 +156,7 @@ class BackupCapture:
         return {at: standings for at, standings in told.items() if held.get(at)}
 
     def _fetch(self) -> None:
-        """Bring all logs to their goals, as far as they get there soon."""
+        """Fetch every log up to its target position, pausing only briefly for uncommitted entries."""
         sampled = pauses = 0
         for log in self._logs.values():
             sampled += sampled < SAMPLES and log.sample()
@@ -164,7 +172,7 @@ class BackupCapture:
                 log.take(entries)
             if all(entries == [] for entries in answers):
                 pauses += 1
-                for log in behind:  # Followers hear late that the last entries are committed.
+                for log in behind:  # Followers learn the commit index late, so try another replica.
                     log.sources.append(log.sources.pop(0))
                 self.nodes.rest(PAUSE_S)
         for log in self._logs.values():
@@ -188,16 +196,16 @@ class BackupCapture:
         return True
 
     def renew(self) -> None:
-        """Have new snapshots taken of all groups."""
+        """Schedule a new snapshot of every group."""
         for copy in self._copies.values():
             copy.renew()
 
     def step(self) -> int | None:
-        """Go on with a snapshot, one after the other; how many bytes that were, None where none is wanted."""
+        """Fetch the next piece of a snapshot. Return its size in bytes, or None if no snapshot is pending."""
         copy = self._renewing
         if copy is None or not copy.renews or copy.number not in self._groups:
             waiting = [each for each in self._copies.values() if each.renews]
             copy = self._renewing = min(waiting, key=lambda each: each.base is not None, default=None)
-        # A node lends one snapshot at a time, and can walk over registers beside that.
+        # A node serves one log snapshot at a time, but can scan leaderless keyspaces alongside it.
         copy = next((each for each in self._registers.values() if each.base is None and each.renews), copy)
         return None if copy is None else copy.step()

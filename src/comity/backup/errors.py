@@ -1,4 +1,4 @@
-"""What can go wrong, and how times are told in that."""
+"""Backup errors, and the time format of their messages."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from datetime import UTC, datetime
 
 
 class BackupError(Exception):
-    """Says what was wrong, where, and what to do."""
+    """A failed backup or restore. The message gives the cause and a remedy."""
 
 
 class TargetError(BackupError):
-    """The place of a back-up cannot be used now."""
+    """The backup target is currently unusable."""
 
 
 class DamageError(BackupError):
-    """A back-up is not as it was written. Nothing is made of it."""
+    """The backup is corrupt or incomplete, and nothing is restored from it."""
 
 
 def when(at_ms: int) -> str:
-    """A time in UTC, as `--at` takes it."""
+    """Format Unix milliseconds as UTC, in the form that `--at` accepts."""
     return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d %H:%M:%S}.{at_ms % 1000:03d}"

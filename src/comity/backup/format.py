@@ -1,6 +1,6 @@
-"""What a back-up consists of: packs, numbered within their run, each with pieces of any groups.
+"""The backup format: a sequence of segments ("packs"), numbered within their run, with data of any groups.
 
-A pack may end with a moment. All that this needs is in the packs from its `first` up to itself.
+A pack may end with a recovery point. Restoring that point needs the packs from number `first` up to this one.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ _NAME = re.compile(r"(\w{1,40})-(\d{10})-(\d{1,10})-(\d{1,14})\.(whole|partial|d
 
 
 class Name(NamedTuple):
-    """Of a pack. A listing tells what can be restored, and what can go. at_ms: of its moment, or 0."""
+    """The name of a pack, which alone determines what can be restored and what has expired.
+
+    `at_ms` is the time of the pack's recovery point, or 0 if it has none.
+    """
 
     run: str
     number: int
@@ -35,25 +38,25 @@ class Name(NamedTuple):
 
 
 def name_of(text: str) -> Name | None:
-    """None for what is no pack."""
+    """Parse an object name, or return None if it is not the name of a pack."""
     found = _NAME.fullmatch(text)
     return Name(found[1], int(found[2]), int(found[3]), int(found[4]), found[5]) if found else None
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
-    """Something of a group."""
+    """The base class of the records in a pack. Each belongs to one group."""
 
     group: int
 
 
 class Entries(Piece, frozen=True, tag="Entries"):
-    """The next of a log."""
+    """The next consecutive entries of a log."""
 
     entries: list[Committed]
 
 
 class Chunk(Piece, frozen=True, tag="Chunk"):
-    """A part of a snapshot of a log. serial: which attempt it belongs to."""
+    """A chunk of a snapshot. `serial` identifies the snapshot attempt."""
 
     serial: int
     cursor: bytes
@@ -61,14 +64,14 @@ class Chunk(Piece, frozen=True, tag="Chunk"):
 
 
 class DigestSample(Piece, frozen=True, tag="Sampled"):
-    """What a live replica has had at an entry: a replay has to have the same there."""
+    """A live replica's state digest at a log position, which a replay must reproduce."""
 
     position: Position
     digest: bytes
 
 
 class KeyedValues(Piece, frozen=True, tag="Keys"):
-    """Registers as they were read."""
+    """Current values read from a leaderless keyspace."""
 
     values: Values
 
@@ -77,16 +80,21 @@ AnyPiece = Entries | Chunk | DigestSample | KeyedValues
 
 
 class Base(msgspec.Struct, frozen=True, array_like=True):
-    """What a group is made from: pieces from the pack `first` on. serial: of the snapshot among them, 0 where
-    it begins with nothing."""
+    """The starting point for restoring a group: the records from pack `first` on.
+
+    `serial` identifies the snapshot among them, or is 0 if the group starts empty.
+    """
 
     first: int
     serial: int = 0
 
 
 class GroupManifest(msgspec.Struct, frozen=True, array_like=True):
-    """A group in a moment. base: None where nothing of it can be restored. exact: whether it is as of the
-    moment."""
+    """The state of one group in a recovery point.
+
+    `base` is None if the group cannot be restored. `exact` is False if its copy lags behind the recovery
+    point.
+    """
 
     group: Group
     base: Base | None
@@ -97,8 +105,11 @@ class GroupManifest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RestorePoint(msgspec.Struct, frozen=True, array_like=True):
-    """Logs are as of one instant between since_ms and cut_ms; each register is as of one between since_ms and
-    at_ms."""
+    """A recovery point.
+
+    All logs are as of one instant between `since_ms` and `cut_ms`. Each key of a leaderless keyspace is as of
+    some instant between `since_ms` and `at_ms`.
+    """
 
     since_ms: int
     cut_ms: int
@@ -107,7 +118,7 @@ class RestorePoint(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Pack(msgspec.Struct, frozen=True, array_like=True):
-    """format: the newest that its writer reads."""
+    """One backup segment. `format` is the newest cluster format version that its writer supports."""
 
     format: int
     pieces: list[AnyPiece]
@@ -115,7 +126,7 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Packer:
-    """Gathers pieces, and hands out packs."""
+    """Collects records into packs, and passes each finished pack to `write`."""
 
     def __init__(self, run: str, write: Callable[[Name, Pack], None]) -> None:
         self.run = run
@@ -125,20 +136,20 @@ class Packer:
         self.pieces: list[AnyPiece] = []
 
     def add(self, piece: AnyPiece, size: int) -> None:
-        """One of about that many bytes."""
+        """Add a record of about `size` bytes, and finish the pack if it is full."""
         self.pieces.append(piece)
         self._size += size
         if self._size >= PACK_BYTES:
             self.fresh()
 
     def fresh(self) -> int:
-        """The number of a pack that has nothing of before now."""
+        """Finish the current pack unless it is empty, and return the number of the next."""
         if self.pieces:
             self._close(Name(self.run, self._number, 0, 0, DATA), None)
         return self._number
 
     def end_with(self, moment: RestorePoint, first: int) -> None:
-        """first: the oldest pack that this or a later moment needs."""
+        """Finish the current pack with a recovery point. `first` is the oldest pack that is still needed."""
         kind = WHOLE if all(share.exact for share in moment.shares.values()) else PARTIAL
         self._close(Name(self.run, self._number, first, moment.at_ms, kind), moment)
 

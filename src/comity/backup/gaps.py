@@ -1,4 +1,4 @@
-"""The acknowledged writes that a whole recovery point of a leaderless keyspace may miss."""
+"""Detects acknowledged writes that a complete recovery point of a leaderless keyspace may miss."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from comity.replica import LINEARIZABLE
 
 
 def reads_may_be_stale(group: Group) -> bool:
-    """Whether the backup's read of a key may miss an acknowledged write.
+    """Return True if the backup's read of a key may miss an acknowledged write.
 
     The backup reads at the strongest level of the protocol, which for `paxos` is always linearizable.
     """
@@ -19,7 +19,9 @@ def reads_may_be_stale(group: Group) -> bool:
 
 
 def cut_off_replicas(group: Group, answered: Collection[Greeting]) -> tuple[int, ...]:
-    """The replicas that may hold the only copies of an acknowledged write, given those that answered."""
+    """Return the replicas that may hold the only copies of an acknowledged write, given those that
+    answered.
+    """
     present = {each.node: each.heard for each in answered}
     absent = {node for node in group.nodes if node not in present}
     if not reads_may_be_stale(group):
@@ -38,7 +40,7 @@ def cut_off_replicas(group: Group, answered: Collection[Greeting]) -> tuple[int,
 
 
 def warning_for(shares: Iterable[GroupManifest]) -> str:
-    """One line about all keyspaces that have replicas cut off, or "" if there are none."""
+    """Return a one-line warning about all keyspaces with unreachable replicas, or "" if there are none."""
     nodes: dict[str, set[int]] = {}
     for share in shares:
         if share.cut_off:
@@ -51,7 +53,7 @@ def warning_for(shares: Iterable[GroupManifest]) -> str:
 
 
 def restore_notes(name: str, shares: Collection[GroupManifest]) -> list[str]:
-    """What `comity restore` says about writes that a keyspace may miss."""
+    """Return the notes that `comity restore` prints about writes that a keyspace may miss."""
     if warning := warning_for(shares):
         return [warning]
     if any(reads_may_be_stale(share.group) for share in shares):

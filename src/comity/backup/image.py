@@ -1,4 +1,4 @@
-"""What a cluster held at some time: a state machine for each of its groups, in this process."""
+"""A cluster's data at one point in time, as one in-process state machine per group."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from comity.store.layout import HASH_BYTES, Cell
 from comity.store.state_machine import StateMachine
 
 NOBODY = (0, 0)
-"""For whom a replay answers."""
+"""An origin that matches no node, so that a replay produces no replies."""
 FLUSH_BYTES = 32 << 20
 
 
 def apply(machine: StateMachine, entry: Committed) -> None:
-    """An entry, as a node does."""
+    """Apply a committed log entry to a state machine, as a node would."""
     if entry.kind != EntryKind.COMMAND:
         machine.advance(entry.index, entry.term)
     elif isinstance(machine, ByzantineStateMachine):
@@ -34,14 +34,14 @@ def apply(machine: StateMachine, entry: Committed) -> None:
 
 
 def carry_out(machine: StateMachine, commands: list[list[bytes]]) -> None:
-    """Commands that are in no log, as its next entry. No node has the number 0."""
+    """Apply commands as a synthetic next log entry, proposed by the unused node ID 0."""
     index = machine.applied + 1
     batch = encode_batch(0, 1, index, 0, 2, commands, machine.sealed)
     machine.apply(index, machine.applied_term, encode_proposal(0, [batch]))
 
 
 def flush(machine: StateMachine) -> None:
-    """Free the memory that changes take."""
+    """Write a state machine's dirty data to its storage engine, to free memory."""
     if (job := machine.begin_flush()) is not None:
         job.run()
         machine.end_flush(job)
@@ -49,24 +49,27 @@ def flush(machine: StateMachine) -> None:
 
 @dataclass(eq=False)
 class Image:
-    """A group without a machine has nothing. undecided: transactions that were between votes and outcome.
-    samples: of live replicas, which were found again."""
+    """The restored state of all groups of a cluster. A group without a state machine is empty.
+
+    `undecided` counts the in-doubt transactions that were resolved, and `samples` the digests that were
+    verified.
+    """
 
     groups: dict[int, Group]
     machines: dict[int, StateMachine] = field(default_factory=dict)
     undecided: int = 0
     samples: int = 0
     engines: bool = False
-    """Whether a cluster that is made of it takes over what the old one has in other engines."""
+    """Whether a cluster restored from this image takes over the old cluster's data in external backends."""
 
     @cached_property
     def catalogue(self) -> Catalogue:
-        """As the control group had it."""
+        """The catalogue in the restored metadata group."""
         return Reader().read(self.machines[0].catalogue[1])[0]
 
     @cached_property
     def placed(self) -> dict[str, Shards]:
-        """By keyspace, who had its keys."""
+        """The shard map of each keyspace whose data is in the image."""
         fixed = {
             group.name: Shards(WHOLE, (b"",), (number,))
             for number, group in self.groups.items()
@@ -77,18 +80,18 @@ class Image:
 
     @cached_property
     def foreign(self) -> dict[str, str]:
-        """The keyspaces of which it has no keys, each with the URL of the engine that has."""
+        """The keyspaces stored in external backends, each with its backend URL."""
         groups = (group for name in self.catalogue.placed() for group in self.catalogue.groups_of(name))
         return {group.keyspace: group.options["url"] for group in groups if group.space}
 
     def keyspace_of(self, key: bytes) -> str:
-        """To which a key belonged."""
+        """Return the name of the keyspace that a key belonged to."""
         prefix, colon, _ = key.partition(b":")
         name = prefix.decode("utf-8", "surrogateescape")
         return name if colon and (name in self.placed or name in self.foreign) else DEFAULT
 
     def decide(self) -> None:
-        """End open transactions as the nodes would have: done where all have voted yes, else undone."""
+        """Resolve in-doubt transactions: commit if all participants prepared or one committed, else abort."""
         ledgers = {number: machine.context.ledger for number, machine in self.machines.items()}
         votes = {
             name: vote.participants for ledger in ledgers.values() for name, vote in ledger.votes.items()
@@ -103,7 +106,7 @@ class Image:
                 carry_out(self.machines[number], [encode_decide(name, participants, committed, 0)])
 
     def cells(self, keyspace: str) -> Iterator[tuple[StateMachine, bytes, Cell]]:
-        """Its keys. Those that a move had copied and not switched, or switched and not cleared, come once."""
+        """Yield each key of a keyspace once, even if an unfinished migration left it in two groups."""
         for number in self.placed[keyspace].groups:
             if (machine := self.machines.get(number)) is None:
                 continue
@@ -115,6 +118,6 @@ class Image:
                     context.rotate()
 
     def count(self, keyspace: str) -> int:
-        """About how many keys it had."""
+        """Return the approximate number of keys in a keyspace."""
         machines = (self.machines.get(number) for number in self.placed[keyspace].groups)
         return sum(machine.context.keys for machine in machines if machine is not None)

@@ -1,5 +1,7 @@
-"""The copy of a keyspace without a log: all holders say which keys were written, and these are read as a
-client would. Now and then all keys are, after which older packs can go."""
+"""Backs up a leaderless keyspace: replicas report the changed keys, which are then read like any client's.
+
+A periodic scan of all keys makes older packs obsolete.
+"""
 
 from __future__ import annotations
 
@@ -16,21 +18,24 @@ from comity.replica import LINEARIZABLE
 MOST_WANTED = 1_000_000
 MOST_RECENT = MOST_WANTED // 4
 RECENT_S = 10.0
-"""A write that one holder has reported may reach its quorum this much later: twice the request deadline."""
+"""A write that one replica has reported may reach its quorum this much later: twice the request deadline."""
 KEY_BYTES = 1024
-"""To read a register takes a node as long as to lend so much of a snapshot."""
+"""The cost of reading one key for rate limiting, expressed in snapshot bytes."""
 
 
 @dataclass(slots=True)
 class Renewal:
-    """A walk over all keys. position: the next hash, None at the end."""
+    """A scan of all keys in progress. `position` is the next key hash, or None at the end."""
 
     first: int
     position: bytes | None = bytes(8)
 
 
 class RegisterCopy:
-    """exact: whether all that was acknowledged before the last `follow` is packed."""
+    """The backup state of one leaderless group.
+
+    `exact` is True if every write acknowledged before the last `follow` has been packed.
+    """
 
     position = (0, 0)
 
@@ -42,22 +47,22 @@ class RegisterCopy:
         self._asked: Counter[str] = Counter()
         self._holders: list[str] = []
         self._needed = 1
-        """So many have to answer, so that a majority of the holders of each key does."""
+        """The number of replicas that must respond to include a majority of every key's replicas."""
         self._forgetful: set[str] = set()
-        """Who has not known what was written, since enough have answered last."""
+        """Replicas that have lost their list of changed keys since enough replicas last responded."""
         self._reader = ""
         self._wanted: dict[bytes, None] = {}
         self.answered: set[str] = set()
-        """The holders that answered the last `follow`."""
+        """The replicas that responded to the last `follow`."""
         self._known: set[str] = set()
-        """Those of them that knew which keys were written."""
+        """The responding replicas whose list of changed keys was complete."""
         self._last: set[bytes] = set()
-        """The keys that they reported."""
+        """The keys reported to the last `follow`."""
         self._recent: deque[tuple[float, set[bytes]]] = deque()
-        """The keys that each recent `follow` was given, with its time."""
+        """The keys reported to each recent `follow`, with its time."""
 
     def follow(self, group: Group, holders: Sequence[str], until_s: float) -> None:
-        """Pack what has changed. holders: those first who have had the keys longest."""
+        """Pack the keys that have changed. `holders` has the replicas' addresses, longest-serving first."""
         self._asked.update(holders)
         told = self.nodes.ask(
             {at: Changed(self.number, self._asked[at]) for at in holders}, list[bytes] | None
@@ -74,7 +79,7 @@ class RegisterCopy:
             self.base, self.renewal, self._wanted = None, Renewal(self.packer.fresh()), {}
         if told and (self._reader not in told or len(known) < len(told)):
             self._reader = self._reader if self._reader in told else next(iter(told))
-            # What was read may have been stale, or completed by a holder that has lost its list of changes.
+            # Earlier reads may have been stale, or completed by a replica that has lost its list of changes.
             if group.level != LINEARIZABLE or len(known) < len(told):
                 self.renewal = Renewal(self.packer.fresh())
         while self._holders and self._wanted and self._read() and self.nodes.now_s() < until_s:
@@ -119,16 +124,16 @@ class RegisterCopy:
         return size + KEY_BYTES * len(values)
 
     def renew(self) -> None:
-        """Have all keys read."""
+        """Schedule a scan of all keys."""
         self.renewal = self.renewal or Renewal(self.packer.fresh())
 
     @property
     def renews(self) -> bool:
-        """Whether `step` has something to do."""
+        """Whether `step` can continue a scan of all keys."""
         return self.renewal is not None and self.renewal.position is not None and bool(self._holders)
 
     def step(self) -> int:
-        """Go on with the walk; how many bytes that was worth."""
+        """Continue the scan, and return the cost of this step in bytes."""
         if self._wanted:
             return self._read()
         assert self.renewal is not None

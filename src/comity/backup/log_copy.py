@@ -1,5 +1,4 @@
-"""The copy of one log: its entries as they come, and now and then a snapshot, after which older ones can
-go."""
+"""Backs up one replicated log: its entries continuously, and periodic snapshots that obsolete older ones."""
 
 from __future__ import annotations
 
@@ -18,10 +17,10 @@ STUCK_S = 5.0
 
 
 def instant(group: Group, standings: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
-    """Where a log ended at a barrier, by what nodes say that stood at it; None where that cannot be told.
+    """Return where a log ended at the barrier, given its replicas' reports, or None if that is uncertain.
 
-    They must be so many that one has whatever was committed before, and the longest log among them must have
-    nothing that was proposed afterwards. alone: there is no other log, so any instant will do.
+    Enough replicas must report that one has every committed entry, and the longest log must have no entry
+    proposed after the barrier. With `alone` there is no other log, so any instant will do.
     """
     if not standings:
         return None
@@ -33,8 +32,11 @@ def instant(group: Group, standings: Mapping[int, LogPosition], *, alone: bool) 
 
 @dataclass(slots=True)
 class SnapshotInProgress:
-    """A snapshot that is being taken. first: the pack with the entries after `least`, the index that it must
-    have at least. ends: by term, the last index that was packed. term, index: that it has."""
+    """A snapshot that is being fetched, whose position is (`term`, `index`).
+
+    It must reach `min_index`, and pack `first` has the entries after that. `ends` has the last packed index
+    of each term.
+    """
 
     first: int
     least: int
@@ -48,7 +50,7 @@ class SnapshotInProgress:
 
 
 class LogCopy:
-    """position: of the last entry that was packed. goal: up to where entries are wanted now."""
+    """The backup state of one log. `position` is the last packed entry, and `goal` the last one to fetch."""
 
     def __init__(self, number: int, nodes: Nodes, packer: Packer) -> None:
         self.number, self.nodes, self.packer = number, nodes, packer
@@ -57,23 +59,23 @@ class LogCopy:
         self.position: Position = START
         self.goal: Position = START
         self.sources: list[str] = []
-        """Who may have the next entries, the best first."""
+        """The replicas that may have the next entries, best first."""
         self._holders: list[str] = []
         self._applied: Position = START
         self._instant: Position | None = None
         self._missed = False
-        """Whether some source has said that the next entry is gone."""
+        """Whether a replica has reported that the next entry was compacted."""
         self._serial = 0
         self._sampled_s = -SAMPLE_S
 
     @property
     def exact(self) -> bool:
-        """Whether it is as of the last barrier."""
+        """Whether the copy is restorable and ends exactly at the last barrier."""
         return self.base is not None and self.position == self._instant
 
     def aim(self, end: Position | None, standings: Mapping[str, LogPosition]) -> None:
-        """Follow it up to that entry; without one, as far as anybody has applied it."""
-        # Former replicas keep their logs, and never get any further.
+        """Set the position to fetch up to: `end`, or else the highest that any replica has applied."""
+        # Former replicas keep their logs but never advance.
         recent = [at for at, each in standings.items() if each.end >= self.position]
         self._holders = sorted(recent, key=lambda at: (standings[at].leads, -standings[at].applied[1]))
         self._missed = False
@@ -81,16 +83,16 @@ class LogCopy:
         self._applied = max((each.applied for each in standings.values()), default=self.position)
         self._instant, self.goal = end, end or self._applied
         if end is not None and end[0] > self.position[0] and end[1] <= self.position[1]:
-            self._lose()  # An asynchronous primary has gone, with entries that are packed.
+            self._lose()  # An asynchronous primary failed and lost entries that are already packed.
         self._settle()
 
     @property
     def behind(self) -> bool:
-        """Whether there is something to fetch."""
+        """Whether there are entries to fetch and a replica to fetch them from."""
         return self.position[1] < self.goal[1] and bool(self.sources)
 
     def take(self, entries: list[Committed] | None) -> None:
-        """What the first source has answered: see `Fetch`."""
+        """Pack the entries from the first source. None means that the source no longer has them."""
         if entries is None:
             del self.sources[0]
             self._missed = True
@@ -105,12 +107,12 @@ class LogCopy:
             self._settle()
 
     def give_up(self) -> None:
-        """Those who have not got so far were waited for long enough."""
+        """Stop waiting for lagging replicas, and fall back to a snapshot if the others have compacted."""
         if self._missed and self.position < self._applied:
             self._lose()
 
     def sample(self) -> bool:
-        """Pack what a replica has now, unless that was done lately; whether it was asked."""
+        """Pack a replica's state digest unless that was done recently. Return True if one was requested."""
         if not self.behind or self.nodes.now_s() < self._sampled_s + SAMPLE_S:
             return False
         self._sampled_s = self.nodes.now_s()
@@ -119,13 +121,13 @@ class LogCopy:
         return True
 
     def _lose(self) -> None:
-        """Nobody has the next entries any more."""
+        """Start over with a snapshot, because no replica has the next entries."""
         self.base, self.renewal, self.position = None, None, self._applied
         self.sources = list(self._holders)
         self.renew()
 
     def renew(self) -> None:
-        """Have a snapshot taken."""
+        """Schedule a new snapshot."""
         if self.position == START:
             self.base = Base(self.packer.fresh())
         elif self.renewal is None:
@@ -136,16 +138,16 @@ class LogCopy:
         if renewal is not None and renewal.done and renewal.index <= self.position[1]:
             if renewal.index <= renewal.ends.get(renewal.term, 0):
                 self.base, self.renewal = Base(renewal.first, self._serial), None
-            else:  # It has entries that were lost with an asynchronous primary.
+            else:  # The snapshot includes entries that were lost with an asynchronous primary.
                 renewal.done, renewal.stuck_s = False, self.nodes.now_s() - STUCK_S
 
     @property
     def renews(self) -> bool:
-        """Whether `step` has something to do."""
+        """Whether `step` can continue a snapshot."""
         return self.renewal is not None and not self.renewal.done and bool(self._holders)
 
     def step(self) -> int:
-        """Fetch a piece of the snapshot; how many bytes that were."""
+        """Fetch the next snapshot chunk, and return its size in bytes."""
         renewal, now_s = self.renewal, self.nodes.now_s()
         assert renewal is not None
         holders = self._holders

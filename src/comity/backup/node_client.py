@@ -1,4 +1,4 @@
-"""The nodes of a cluster as a back-up asks them. One that is slow or dead holds up nobody."""
+"""The backup's connections to the nodes. A slow or dead node does not delay requests to the others."""
 
 from __future__ import annotations
 
@@ -17,34 +17,34 @@ GIVEN_UP_S = 10.0
 
 
 class Nodes(Protocol):
-    """By their addresses; and the time, for a test may let that pass in its own way."""
+    """The backup's interface to the nodes, by address, and to the clock, so that tests can simulate both."""
 
     trouble: str
-    """What has gone wrong last."""
+    """The most recent error."""
 
     def reach(self, addresses: Collection[str]) -> list[str]:
-        """Those of them that can be asked now. No others will be."""
+        """Keep connections to exactly these addresses, and return those that are ready for a request."""
 
     def ask(self, requests: Mapping[str, Request], kind: Any, within_s: float = ANSWER_S) -> dict[str, Any]:
-        """All at once; the answers of that type which have come in time."""
+        """Send the requests concurrently. Return the replies that arrive in time, decoded as `kind`."""
 
     def wall_ms(self) -> int:
-        """Unix time."""
+        """Return the Unix time in milliseconds."""
 
     def now_s(self) -> float:
-        """A time that never jumps."""
+        """Return the monotonic time in seconds."""
 
     def rest(self, seconds: float) -> None:
-        """Let time pass."""
+        """Wait for this many seconds."""
 
 
 def alike(addresses: Iterable[str], request: Request) -> dict[str, Request]:
-    """The same request for each."""
+    """Map each address to the same request."""
     return dict.fromkeys(addresses, request)
 
 
 class Link(msgspec.Struct):
-    """owed: answers that were not read."""
+    """A connection to one node, with the number of replies that are still outstanding."""
 
     connection: Any
     owed: int = 0
@@ -52,7 +52,7 @@ class Link(msgspec.Struct):
 
 
 class Ports:
-    """`Nodes` at their Redis ports. connect: gives a connection of redis-py to an address."""
+    """Implements `Nodes` over the Redis ports. `connect` opens a redis-py connection to an address."""
 
     def __init__(self, connect: Callable[[str], Any]) -> None:
         self.trouble = ""
@@ -61,7 +61,9 @@ class Ports:
         self._dialling: set[str] = set()
 
     def reach(self, addresses: Collection[str]) -> list[str]:
-        """Those that owe no answer; the others are dialled meanwhile."""
+        """Return the connected addresses without outstanding replies, and dial missing ones in the
+        background.
+        """
         for address, link in list(self._links.items()):
             self._receive(address, 0.0)
             if address not in addresses or (link.owed and self.now_s() > link.asked_s + GIVEN_UP_S):
@@ -85,7 +87,7 @@ class Ports:
             link.connection.disconnect()
 
     def ask(self, requests: Mapping[str, Request], kind: Any, within_s: float = ANSWER_S) -> dict[str, Any]:
-        """Who owes an earlier answer is asked too, and not waited for."""
+        """Send the requests and collect the replies, without waiting for nodes that owe an earlier reply."""
         deadlines = {}
         for address, request in requests.items():
             if (link := self._links.get(address)) is not None:
@@ -109,7 +111,7 @@ class Ports:
         return found
 
     def _receive(self, address: str, deadline_s: float) -> bytes | None:
-        """The answer to the last request; None for an error, or for none."""
+        """Return the reply to the latest request, or None after an error or a timeout."""
         link, answer = self._links[address], None
         try:
             while link.owed and link.connection.can_read(max(0.0, deadline_s - self.now_s())):
@@ -124,11 +126,9 @@ class Ports:
         return None if link.owed else answer
 
     def wall_ms(self) -> int:
-        """Of this machine."""
         return time.time_ns() // 1_000_000
 
     now_s = staticmethod(time.monotonic)
 
     def rest(self, seconds: float) -> None:
-        """Sleep."""
         time.sleep(max(0.0, seconds))

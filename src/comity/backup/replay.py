@@ -1,4 +1,4 @@
-"""From packs to an image: snapshots are installed, and the entries after them applied."""
+"""Rebuilds an image from packs by installing snapshots and applying the entries that follow them."""
 
 from __future__ import annotations
 
@@ -22,14 +22,17 @@ from comity.store.limits import StoreLimits
 from comity.store.state_machine import StateMachine
 
 CACHE_BYTES = 128 << 20
-"""Of all groups together."""
+"""The total cache size, divided among all groups."""
 
 Advance = Callable[[int, int], None]
-"""Told how much is done, of how much."""
+"""Called with the amount of work done and the total."""
 
 
 class Replay:
-    """Of one moment. aside: a file for what has to wait until the last snapshot is whole."""
+    """Replays the records of one recovery point.
+
+    The file `aside` buffers the records that must wait until all snapshots are installed.
+    """
 
     def __init__(self, moment: RestorePoint, engine: Engine, aside: IO[bytes]) -> None:
         self.image = Image({number: share.group for number, share in moment.shares.items()})
@@ -48,7 +51,7 @@ class Replay:
             )
 
     def take(self, pack: int, piece: AnyPiece) -> None:
-        """The next piece."""
+        """Process the next record, which comes from pack number `pack`."""
         base = self.bases.get(piece.group)
         if base is None or pack < base.first:
             return
@@ -109,7 +112,7 @@ class Replay:
 
 
 def moment_in(archive: Archive, name: Name) -> RestorePoint:
-    """With which a pack ends."""
+    """Return the recovery point that a pack ends with. Raises `DamageError` if it has none."""
     moment = archive.pack(name).moment
     if moment is None or 0 not in moment.shares or moment.shares[0].base is None:
         raise DamageError(f"{archive.url}/{name} contains no recovery point")
@@ -124,7 +127,10 @@ def replay(
     advance: Advance = lambda *_: None,
     scratch: str | None = None,
 ) -> Image:
-    """The moment of a pack, in an empty engine. scratch: a directory. Raises `BackupError`."""
+    """Restore the recovery point of pack `name` into an empty storage engine.
+
+    `scratch` is the directory for temporary files. Raises `BackupError`.
+    """
     moment = moment_in(archive, name)
     with tempfile.TemporaryFile(dir=scratch) as aside:
         replaying = Replay(moment, engine, aside)

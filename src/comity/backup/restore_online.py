@@ -1,4 +1,4 @@
-"""From an image to a new keyspace of a live cluster, by the commands of any client."""
+"""Restores a keyspace from an image into a live cluster under a new name, using ordinary client commands."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from comity.store.types.elements import HASH_BYTES
 from comity.store.values.value import HASH, LIST, STREAM
 
 STRING_BYTES = 15 << 20
-"""A request has at most 16 MB."""
+"""Longer strings are restored in pieces, because a request is limited to 16 MB."""
 
 
 def definition_of(image: Image, keyspace: str) -> list[str]:
-    """The words with which KEYSPACE CREATE makes one like it."""
+    """Return the KEYSPACE CREATE arguments that reproduce a keyspace's definition."""
     shards, words = image.placed[keyspace], []
     for group in image.catalogue.groups_of(keyspace)[:1]:
         words += ["REPLICATION", group.replication, "CONSISTENCY", group.level]
@@ -36,12 +36,12 @@ def definition_of(image: Image, keyspace: str) -> list[str]:
 
 
 def with_kept(image: Image, keyspace: str) -> list[str]:
-    """Where its keys were: those of a keyspace that was dropped with KEEP belong to `default`."""
+    """Return the keyspace and, for `default`, the keyspaces that were dropped into it with KEEP."""
     return [keyspace, *(image.catalogue.kept if keyspace == DEFAULT else ())]
 
 
 def renamed(image: Image, keyspace: str, name: str) -> Iterator[list[list[bytes]]]:
-    """For each key, the commands that make it under another name. Raises `BackupError`."""
+    """Yield, for each key, the commands that recreate it in keyspace `name`. Raises `BackupError`."""
     old = 0 if keyspace == DEFAULT else len(keyspace.encode()) + 1
     for machine, key, cell in chain.from_iterable(map(image.cells, with_kept(image, keyspace))):
         yield list(_commands(machine, key, b"%b:%b" % (name.encode(), key[old:]), cell))

@@ -1,6 +1,6 @@
-"""From the data directories of stopped nodes to an image: of each log the longest, with all its entries.
+"""Builds an image from the data directories of stopped nodes, using the most advanced replica of each log.
 
-Also those count of which a node did not know that they are committed: they may have been acknowledged.
+Entries that the replica did not know to be committed are applied too, since they may have been acknowledged.
 """
 
 from __future__ import annotations
@@ -29,8 +29,7 @@ from comity.store.state_machine import StateMachine
 
 
 class SalvagedGroup(NamedTuple):
-    """What is left of a group. nodes: from which it is taken. last_index, stamp_ms: of the last entry of a
-    log. lost: what may be, in words."""
+    """A report on one salvaged group: the nodes it came from, its last log entry, and what may be lost."""
 
     name: str
     replication: str
@@ -42,7 +41,7 @@ class SalvagedGroup(NamedTuple):
 
 @contextmanager
 def opened(settings: ServerConfig) -> Iterator[Host]:
-    """A node with all of its logs applied, in memory only. Raises `StartError`, `StoreError`."""
+    """Open a stopped node and apply all its logs, in memory only. Raises `StartError` and `StoreError`."""
     node = Node(settings, lambda *_, **__: None)
     try:
         host = node.read(DriverHooks(on_replica_created=_apply_all))
@@ -77,18 +76,20 @@ def _length(served: LogReplicaBase) -> tuple[int, int]:
 
 
 def foremost(hosts: Sequence[Host]) -> Host:
-    """Who knows most of the cluster itself."""
+    """Return the host with the most advanced metadata log."""
     return max(hosts, key=lambda host: _length(host.default))
 
 
 def has_others(host: Host) -> bool:
-    """Whether it holds keyspaces that only its settings name: those of --keyspaces, and of charters."""
+    """Return True if the WAL has groups that are defined only by `--keyspaces` or by charters."""
     catalogued = range(FIRST_NUMBER, FIRST_NUMBER + host.control.catalogue.numbers)
     return any(number not in catalogued for number in host.journal.unclaimed())
 
 
 def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[SalvagedGroup]]:
-    """What these nodes have. engine: an empty one, for registers."""
+    """Build an image from these nodes, and report on each group. Leaderless data goes into the empty
+    `engine`.
+    """
     first = foremost(hosts)
     image = Image(first.backup.groups(), {0: first.default.machine}, engines=True)
     floors = {group.number: max(group.floor, default=b"") for group in image.catalogue.keyspaces.values()}
@@ -121,7 +122,9 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
 
 
 def _may_be_cleared(image: Image, machine: StateMachine) -> bool:
-    """Whether a shard of `default` may have deleted keys, for a move that the catalogue is too old for."""
+    """Return True if a shard of `default` may have deleted keys for a migration that the catalogue
+    predates.
+    """
     moves = image.catalogue.moves.values()
     sealed = any(move.stage == SEALED and machine.group in move.staying for move in moves)
     ahead = machine.sealed > image.catalogue.version

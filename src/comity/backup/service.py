@@ -1,4 +1,4 @@
-"""The process of a back-up: a moment each second, and beside that delivery, retention and verification."""
+"""The backup process: one recovery point per second, with upload, retention and verification on threads."""
 
 from __future__ import annotations
 
@@ -18,17 +18,19 @@ from comity.backup.spool import Spool
 from comity.node.runtime.backup_messages import Progress
 
 EARLY_MS = 100
-"""So long before each full second a moment is begun: `--at` takes the last one before its time."""
+"""Capture starts this long before each full second, because `--at` selects the last point before its time."""
 AGAIN_S = 0.15
 DISMISSED_S = 2.0
 LAST_S = 15.0
-"""So long the target is waited for in the end."""
+"""How long shutdown waits for the remaining packs to be uploaded."""
 HOUR_S = 3600
 TEXT = 1000
 
 
 class Plan(NamedTuple):
-    """rate: bytes of snapshots a second. verify_s: 0 for never."""
+    """The backup schedule. `rate` limits snapshots in bytes per second; a `verify_s` of 0 disables
+    verification.
+    """
 
     keep_s: int
     snapshot_s: int
@@ -37,7 +39,7 @@ class Plan(NamedTuple):
 
 
 class Service:
-    """verify: restores the newest moment, and says what was wrong."""
+    """The main loop of a backup. `verify` restores the newest recovery point and returns an error or ""."""
 
     def __init__(
         self,
@@ -58,7 +60,7 @@ class Service:
         self._refuted = ""
 
     def progress(self) -> Progress:
-        """How it goes."""
+        """Return the backup's current status."""
         spool, taker = self.spool, self.taker
         full = f"the spool {spool.path} is full, so the backup is paused; " if spool.full else ""
         return Progress(
@@ -74,7 +76,7 @@ class Service:
         )
 
     def run(self, each_time: Callable[[Progress], None]) -> None:
-        """Until `stopping`, or until the cluster wants it no more. Raises `BackupError`."""
+        """Run until `stopping` is set or the cluster cancels this run. Raises `BackupError`."""
         spool, taker = self.spool, self.taker
         for work in (spool.keep_delivering, self._retain, self._verify):
             threading.Thread(target=work, daemon=True).start()
@@ -99,7 +101,7 @@ class Service:
             spool.close()
 
     def _meanwhile(self, until_s: float) -> None:
-        """Fetch snapshots, no faster than the plan says and than the target takes them."""
+        """Fetch snapshots until `until_s`, limited by the plan's rate and by the upload backlog."""
         if time.monotonic() >= self._renew_s:
             self._renew_s = time.monotonic() + self.plan.snapshot_s
             self.taker.renew()

@@ -1,4 +1,4 @@
-"""Packs on their way to the target, in order. They wait on the local disk for as long as that takes."""
+"""Buffers packs on the local disk until they have been uploaded to the target, in order."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ AGAIN_S = 1.0
 
 
 class Spool:
-    """One thread adds, another delivers. What an earlier process has left goes first."""
+    """An on-disk upload queue, filled by one thread and drained by another. Leftover packs go first."""
 
     def __init__(self, archive: Archive, path: Path, most_bytes: int) -> None:
         self.archive, self.path, self.most_bytes = archive, path, most_bytes
@@ -33,28 +33,28 @@ class Spool:
         left = {name: file.stat().st_size for file in path.iterdir() if (name := name_of(file.name))}
         self._waiting = deque(sorted(left.items()))
         self._unwritten: dict[Name, bytes] = {}
-        """Those for which the local disk had no room."""
+        """Packs held in memory because writing them to the local disk failed."""
         self._added, self._delivered = sum(left.values()), 0
         self._news = threading.Event()
         self._closed = threading.Event()
         self.newest_ms = 0
-        """Of the whole moments that were delivered."""
+        """The time of the newest complete recovery point that was uploaded."""
         self.trouble = ""
         self.torn: set[str] = set()
-        """Runs of which a pack was lost here: what follows it is of no use."""
+        """Runs that lost a pack in the spool, which makes their later packs useless."""
 
     @property
     def size(self) -> int:
-        """Of all that waits."""
+        """The bytes that await upload."""
         return self._added - self._delivered
 
     @property
     def full(self) -> bool:
-        """Whether nothing more should be added."""
+        """Whether capture should pause until the backlog shrinks."""
         return self.size >= self.most_bytes or bool(self._unwritten)
 
     def add(self, name: Name, pack: Pack) -> None:
-        """Have a pack delivered."""
+        """Queue a pack for upload."""
         data = self.archive.encode(str(name), pack)
         try:
             (self.path / str(name)).write_bytes(data)
@@ -65,7 +65,7 @@ class Spool:
         self._news.set()
 
     def deliver(self) -> bool:
-        """All that waits; False where the target does not take it."""
+        """Upload all queued packs. Return False if the target fails."""
         while self._waiting and not self._closed.is_set():
             name, size = self._waiting[0]
             file, data = self.path / str(name), b""
@@ -88,12 +88,12 @@ class Spool:
         return True
 
     def keep_delivering(self) -> None:
-        """Until it is closed."""
+        """Upload packs, retrying after failures, until the spool is closed."""
         while not self._closed.is_set():
             self._news.clear()
             (self._news if self.deliver() else self._closed).wait(AGAIN_S)
 
     def close(self) -> None:
-        """What waits stays for the next process."""
+        """Stop uploading. Queued packs stay on disk for the next process."""
         self._closed.set()
         self._lock.close()

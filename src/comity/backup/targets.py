@@ -1,4 +1,4 @@
-"""Where a back-up lies: named objects, each there as a whole or not at all."""
+"""Backup targets: stores of named objects, each written atomically."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from comity.server.replacement import sync_directory
 
 
 class Target(Protocol):
-    """All errors are `TargetError`."""
+    """An object store that holds a backup. Its methods raise `TargetError`."""
 
     url: str
 
     def put(self, name: str, data: bytes) -> None:
-        """Keep an object, durably."""
+        """Store an object durably."""
 
     def get(self, name: str) -> bytes | None:
-        """An object, None where there is none."""
+        """Return an object, or None if it does not exist."""
 
     def sizes(self) -> dict[str, int]:
-        """Of all objects, by name."""
+        """Return the size of every object, by name."""
 
     def delete(self, names: Sequence[str]) -> None:
         """Remove objects."""
@@ -45,8 +45,10 @@ def _trying(url: str, *errors: type[Exception]) -> Iterator[None]:
 
 
 class Folder:
-    """A directory. It is made for the first object only: one that is gone later is a disk that is not
-    mounted."""
+    """A target in a local directory.
+
+    The directory is created only for the first write. If it disappears later, its disk is probably unmounted.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
@@ -54,7 +56,6 @@ class Folder:
         self._seen = False
 
     def put(self, name: str, data: bytes) -> None:
-        """As a file."""
         with _trying(self.url):
             if not self._seen:
                 self.path.mkdir(0o700, parents=True, exist_ok=True)
@@ -63,25 +64,23 @@ class Folder:
             sync_directory(self.path)
 
     def get(self, name: str) -> bytes | None:
-        """What a file holds."""
         with _trying(self.url):
             return (self.path / name).read_bytes() if (self.path / name).exists() else None
 
     def sizes(self) -> dict[str, int]:
-        """Of files that are written to their end."""
+        """Return the sizes of all files except unfinished writes."""
         with _trying(self.url):
             names = os.listdir(self.path) if self.path.exists() else ()
             return {name: (self.path / name).stat().st_size for name in names if not name.endswith(".new")}
 
     def delete(self, names: Sequence[str]) -> None:
-        """Remove files."""
         with _trying(self.url):
             for name in names:
                 (self.path / name).unlink(missing_ok=True)
 
 
 class Bucket:
-    """S3, Google Cloud Storage or Azure, by obstore; credentials are where their own tools look for them."""
+    """A target in S3, Google Cloud Storage or Azure, using obstore and each provider's usual credentials."""
 
     def __init__(self, url: str) -> None:
         try:
@@ -99,12 +98,11 @@ class Bucket:
             )
 
     def put(self, name: str, data: bytes) -> None:
-        """In one request."""
+        """Upload an object in a single request."""
         with _trying(self.url, *self._errors):
             self._store.put(name, data, use_multipart=False)
 
     def get(self, name: str) -> bytes | None:
-        """All of it."""
         with _trying(self.url, *self._errors):
             try:
                 return bytes(self._store.get(name).bytes())
@@ -112,18 +110,16 @@ class Bucket:
                 return None
 
     def sizes(self) -> dict[str, int]:
-        """Of what is below the prefix."""
         with _trying(self.url, *self._errors):
             return {each["path"]: each["size"] for page in self._store.list(chunk_size=1000) for each in page}
 
     def delete(self, names: Sequence[str]) -> None:
-        """Many at a time."""
         with _trying(self.url, *self._errors):
             self._store.delete(list(names))
 
 
 def target_at(url: str) -> Target:
-    """Raises `BackupError`."""
+    """Return the target for a URL or path. Raises `BackupError`."""
     try:
         parts = urlsplit(url)
     except ValueError:

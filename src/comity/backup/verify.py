@@ -1,4 +1,4 @@
-"""Whether a cluster that was founded has what it was made from."""
+"""Checks that a restored cluster contains the same data as the image it was created from."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from comity.store.values.value import HASH
 
 
 def _contents(image: Image, keyspace: str, now_ms: int) -> Iterator[tuple[bytes, object]]:
-    """Without what has expired since."""
+    """Yield a keyspace's contents in comparable form, skipping expired keys and hash fields."""
     for _, key, (value, _, expires_ms) in image.cells(keyspace):
         if 0 < expires_ms <= now_ms:
             continue
@@ -32,7 +32,10 @@ def _contents(image: Image, keyspace: str, now_ms: int) -> Iterator[tuple[bytes,
 
 
 def difference(wanted: Image, found: Image) -> str:
-    """The first, in words; "" for none. Both have the same shards, so their keys come in the same order."""
+    """Describe the first difference between two images, or return "" if there is none.
+
+    Both must have the same shards, so that their keys come in the same order.
+    """
     now_ms = time.time_ns() // 1_000_000
     if wanted.placed.keys() != found.placed.keys():
         return f"found keyspaces {sorted(found.placed)}, expected {sorted(wanted.placed)}"

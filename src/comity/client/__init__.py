@@ -1,12 +1,12 @@
-"""Clients for a whole cluster: redis-py's, which find a node for each request and go on when one dies.
+"""Cluster-aware redis-py clients, which route each request to a suitable node and fail over.
 
-`caller` carries out every command and pipeline, and is the place to begin reading. It is written once, as
-coroutines. With threads (`client`, `connections`) they block and never suspend; with asyncio (`asynchronous`,
-`async_connections`) they are awaited. `travelling` and `pool` hold what both kinds of connections share.
+Start reading at `executor`, which runs every command and pipeline. It is written once, as coroutines. With
+threads (`client`, `connections`) they block and never suspend; with asyncio (`async_client`,
+`async_connections`) they are awaited. Both share `failover` and `pool`.
 
-`members` knows the nodes, `guide` keeps that up to date, and `commands` chooses a node for a command. `call`
-decides what is sent again, with `numbers`, `patience` and `outcomes`. `sessions` and `near` keep reads in
-order. `leases` builds on any client. `adapter` holds everything that depends on the version of redis-py.
+`topology` tracks the nodes, `discovery` refreshes it, and `commands` picks a node for a command. `call`
+decides what may be retried, using `request_ids`, `retry` and `errors`. `sessions` and `near_cache` preserve
+session guarantees. `leases` works with any client. `adapter` isolates all dependence on the redis-py version.
 """
 
 from comity.client.adapter import IncompatibleRedisError

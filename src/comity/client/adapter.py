@@ -36,7 +36,7 @@ class IncompatibleRedisError(RuntimeError):
 
 
 def version() -> tuple[int, ...]:
-    """The major and minor version of the installed redis-py."""
+    """Return the major and minor version of the installed redis-py."""
     return tuple(map(int, re.findall(r"\d+", redis.__version__)[:2]))
 
 
@@ -53,7 +53,7 @@ class Connection(redis.Connection):
 
     @abstractmethod
     def open_socket(self, connect: Callable[[], socket.socket]) -> socket.socket:
-        """Called for every new socket. `connect` opens one to `self.host` and `self.port`."""
+        """Open each new socket. `connect` opens one to `self.host` and `self.port`."""
 
     def _connect(self) -> socket.socket:
         return self.open_socket(super()._connect)
@@ -81,7 +81,7 @@ class AsyncConnection(redis.asyncio.Connection):
 
     @abstractmethod
     async def open_socket(self, connect: Callable[[], Awaitable[None]]) -> None:
-        """Called for every new socket. `connect` opens one to `self.host` and `self.port`."""
+        """Open each new socket. `connect` opens one to `self.host` and `self.port`."""
 
     async def _connect(self) -> None:
         await self.open_socket(super()._connect)
@@ -110,7 +110,7 @@ def return_invalidations(connection: Any) -> None:
 
 
 def connect_without_client_info(connection: Any) -> None:
-    """A `redis_connect_func` that omits CLIENT SETINFO. Each version has other keywords for that."""
+    """Run redis-py's handshake without CLIENT SETINFO. For use as `redis_connect_func`."""
     connection.driver_info = None
     if version() < (8, 0):
         connection.lib_name = connection.lib_version = None
@@ -133,15 +133,15 @@ def get_connection(pool: Any) -> Any:
 
 
 def retries_of(retry: Any) -> int:
-    """The number of retries that a `Retry` allows. redis-py 5 has no getter."""
+    """Return the number of retries that a `Retry` allows. redis-py 5 has no getter."""
     return int(retry.get_retries() if hasattr(retry, "get_retries") else retry._retries)  # noqa: SLF001
 
 
 def with_defaults(given: Mapping[str, Any], retry_class: Any) -> dict[str, Any]:
-    """Keywords for redis-py's client, completed so that older versions have the defaults of redis-py 8.
+    """Return the keywords for redis-py's client, completed with the defaults of redis-py 8.
 
-    Without them the pool would have no limit, a subscription would not reconnect, and redis-py 5 would not
-    verify the host name in a certificate.
+    Without them, older versions would have an unlimited pool and would not reconnect a subscription, and
+    redis-py 5 would not verify the host name in a certificate.
     """
     if version() >= (8, 0) or given.get("connection_pool") is not None:
         return dict(given)
@@ -167,7 +167,7 @@ _ERROR_CLASSES: dict[str, type[redis.ResponseError]] = {
 
 
 def classified(error: redis.RedisError) -> redis.RedisError:
-    """An error reply with the class that redis-py 8 gives it. Older ones reserve these for `RedisCluster`."""
+    """Give an error reply the exception class of redis-py 8. Older versions do so only in `RedisCluster`."""
     code, _, message = str(error).partition(" ")
     if type(error) is redis.ResponseError and not hasattr(error, "status_code") and code in _ERROR_CLASSES:
         return _ERROR_CLASSES[code](message)

@@ -72,8 +72,8 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
     def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> Any:
         """Return a pipeline that fails over, and whose writes take effect at most once.
 
-        transaction: run the commands atomically, in MULTI and EXEC. Pass False if you only want to save
-        round trips. shard_hint: unused, as in redis-py.
+        With `transaction`, the commands run atomically in MULTI and EXEC. Pass False if you only want to save
+        round trips. `shard_hint` is unused, as in redis-py.
         """
         kind = _Pipeline if self._travels else Pipeline
         return kind(self.connection_pool, self.response_callbacks, transaction, shard_hint)

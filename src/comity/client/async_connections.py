@@ -1,4 +1,4 @@
-"""Connections and their pool, for asyncio."""
+"""Failover connections and their pool, for asyncio."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ TRAVELLING: dict[Any, Any] = {redis.asyncio.Connection: _Plain, redis.asyncio.SS
 
 
 class AsyncConnectionPool(redis.asyncio.ConnectionPool):
-    """The caller's pool, as redis-py sees it. Clients that share it share their session and near cache."""
+    """Presents the executor's pool to redis-py. Clients that share it also share a session and near cache."""
 
     def __init__(self, like: redis.asyncio.ConnectionPool, options: Options) -> None:
         super().__init__(like.connection_class, like.max_connections, **like.connection_kwargs)
@@ -116,13 +116,12 @@ class AsyncConnectionPool(redis.asyncio.ConnectionPool):
         adapter.share_connections(self, self.caller.pool.free, self.caller.pool.in_use)
 
     async def get_connection(self, command_name: Any = None, *keys: Any, **options: Any) -> Any:
-        """An open connection."""
+        """Borrow an open connection."""
         return await self.caller.lend()
 
     async def release(self, connection: Any) -> None:
-        """Give a connection back."""
+        """Return a connection to the pool."""
         self.caller.pool.give(connection)
 
     async def disconnect(self, inuse_connections: bool = True) -> None:
-        """Close the connections."""
         self.caller.close(inuse_connections)

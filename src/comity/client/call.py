@@ -1,4 +1,4 @@
-"""One command, pipeline or transaction on its way: what is sent, and what may be sent again."""
+"""The retry state of one command, pipeline or transaction: what to send, and what is safe to resend."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from comity.client.request_ids import RequestIds
 from comity.client.topology import ClusterTopology
 
 MOST = 64
-"""Of so many writes a group keeps the answers for whoever asks again."""
+"""The number of recent replies per client that a group keeps for deduplication."""
 TRANSACTIONS = -1
-"""Instead of a group: transactions may have keys of several."""
+"""Stands in for a group ID in the request IDs of transactions, which may span groups."""
 FORGOTTEN = "this client id is not known"
 NO_NUMBER = (
     "CLIENT ",
@@ -29,29 +29,32 @@ NO_NUMBER = (
     "in no transaction",
     "once every node",
 )
-"""In errors that refuse a number: the keyspace has no log any more, for example."""
+"""Fragments of the errors that reject a request ID, for example because the keyspace is now leaderless."""
 SEVERAL = "CROSSSLOT"
-"""The keys are in more shards than was known, and each would count by itself."""
+"""The error when keys span more shards than the client knew, so that one request ID cannot cover them."""
 UNTRIED = REFUSALS | {"NOPERM", "NOAUTH", INDETERMINATE}
-"""These replies say nothing of what became of an earlier attempt."""
+"""Error codes that reveal nothing about the outcome of an earlier attempt."""
 
 
 class Call:
-    """transaction: the requests go between MULTI and EXEC. tied: they need what their connection remembers,
-    such as a WATCH, and so are sent once and on no other."""
+    """One command, pipeline or transaction, tracked across its attempts.
+
+    A `transaction` is wrapped in MULTI and EXEC. A `pinned` call depends on connection state such as WATCH,
+    so it is sent once and never on another connection.
+    """
 
     def __init__(self, requests: Sequence[Request], *, transaction: bool = False, tied: bool = False) -> None:
         self.requests = requests
-        """Those that have no final reply yet."""
+        """The requests that have no final reply yet."""
         self.transaction, self.tied = transaction, tied
         self.replies: list[Any] = []
-        """The final ones; an error reply is an exception among them."""
+        """The final replies. An error reply is stored as an exception."""
         self.writes = [request for request in requests if not request.facts.repeatable]
         self.numbered = bool(self.writes) and not tied and self._can_be_numbered()
         self.sent = False
-        """Whether the present attempt may have reached a node."""
+        """Whether the current attempt may have reached a node."""
         self.unknown = False
-        """Whether an earlier attempt may have been done."""
+        """Whether an earlier attempt may have been executed."""
         self._words: list[Words] = []
 
     def _can_be_numbered(self) -> bool:
@@ -66,7 +69,7 @@ class Call:
         return len(self.requests) == 1 or (len(self.writes) <= MOST and not self._reads_before_it_writes())
 
     def _reads_before_it_writes(self) -> bool:
-        """Whether a read, sent again, could see a write that stands behind it."""
+        """Return True if a retried read could observe a write that comes later in the same pipeline."""
         written: set[bytes] = set()
         for each in reversed(self.requests):
             if not each.facts.repeatable:
@@ -77,16 +80,16 @@ class Call:
 
     @property
     def repeatable(self) -> bool:
-        """Whether it may be sent again when its answer is lost."""
+        """Whether the call is safe to resend after its reply was lost."""
         return self.numbered or not self.writes
 
     @property
     def blocks(self) -> bool:
-        """Whether it may wait for other clients."""
+        """Whether the call contains a blocking command."""
         return not self.transaction and any(each.facts.blocks for each in self.requests)
 
     def words(self, numbers: RequestIds) -> list[Words]:
-        """What to send. Every attempt has the same numbers."""
+        """Return the commands to send. Every attempt uses the same request IDs."""
         if self._words:
             return self._words
         if self.transaction:
@@ -104,14 +107,13 @@ class Call:
     # -- after an attempt
 
     def lost(self, error: Exception) -> None:
-        """An attempt has no answer. Raises where there must not be another."""
+        """Record that an attempt got no reply. Raise the final error if a retry would be unsafe."""
         self.unknown = self.unknown or (self.sent and bool(self.writes))
         if self.tied or (self.unknown and not self.numbered):
             raise self.failure(error)
 
     def answered(self, replies: list[Any], numbers: RequestIds, members: ClusterTopology) -> Exception | None:
-        """Keep the replies that are final. Returns the error for which the rest is to be sent again, None
-        where the call is over."""
+        """Store the final replies. Return the error that makes the rest need a retry, or None when done."""
         for at in range(len(replies) - 1 if self.transaction else 0, len(replies)):
             if isinstance(replies[at], Exception) and self._is_open(replies[at]):
                 break
@@ -140,7 +142,7 @@ class Call:
         return error
 
     def _is_open(self, reply: object) -> bool:
-        """Whether a reply is something else than the result of its command."""
+        """Return True if a reply is an error that does not settle the outcome of its command."""
         if not isinstance(reply, Exception):
             return False
         code = reply_code(reply)
@@ -153,14 +155,14 @@ class Call:
         )
 
     def _was_overtaken(self, at: int, replies: list[Any]) -> bool:
-        """Whether a later write was done, so that another attempt would change the order."""
+        """Return True if a later write was executed, so that a retry would reorder the commands."""
         if self.transaction:
             return isinstance(replies[0], Exception)  # Without MULTI each command was on its own.
         later = zip(self.requests[at:], replies[at:], strict=True)
         return any(not each.facts.repeatable and not self._is_open(reply) for each, reply in later)
 
     def failure(self, error: Exception) -> Exception:
-        """What the application sees when the call is given up after this error."""
+        """Return the exception that the application sees when the call ends with `error`."""
         if not self.writes:
             return error
         alone = len(self.requests) == 1 and not self.replies

@@ -93,8 +93,8 @@ class Client(ExecutorMixin, redis.Redis):
     def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> Any:
         """Return a pipeline that fails over, and whose writes take effect at most once.
 
-        transaction: run the commands atomically, in MULTI and EXEC. Pass False if you only want to save
-        round trips. shard_hint: unused, as in redis-py.
+        With `transaction`, the commands run atomically in MULTI and EXEC. Pass False if you only want to save
+        round trips. `shard_hint` is unused, as in redis-py.
         """
         kind = _Pipeline if self._travels else redis.client.Pipeline
         return kind(self.connection_pool, self.response_callbacks, transaction, shard_hint)
@@ -121,7 +121,7 @@ class Client(ExecutorMixin, redis.Redis):
 
 
 def _with_defaults(args: tuple[Any, ...], given: dict[str, Any]) -> dict[str, Any]:
-    """The keywords for redis-py, without defaults for the arguments that were given by position."""
+    """Return the keywords for redis-py, without defaults for the arguments that were passed by position."""
     options = adapter.with_defaults(given, Retry)
     positional = list(inspect.signature(redis.Redis.__init__).parameters)[1 : 1 + len(args)] if args else ()
     return {name: value for name, value in options.items() if name in given or name not in positional}

@@ -1,4 +1,4 @@
-"""What a client has to know of a command before it sends it: the server says so."""
+"""Routes commands to nodes, using the metadata that the server's COMMAND reply provides."""
 
 from __future__ import annotations
 
@@ -10,49 +10,52 @@ from redis.utils import str_if_bytes
 from comity.client.topology import LINEARIZABLE, ClusterTopology, Keyspace, Member
 
 HARMLESS = frozenset({"ECHO", "INFO", "PING", "TIME", "WATCH", "UNWATCH", "SCRIPT EXISTS", "SCRIPT LOAD"})
-"""They may be done twice, though the server does not call them readers of data."""
+"""Commands that are safe to repeat although the server does not flag them `readonly`."""
 WAITING = frozenset({"WAIT", "WAITAOF"})
-"""They wait as long as they are told to, though the server does not call them blocking."""
+"""Commands that block although the server does not flag them `blocking`."""
 
 Words = tuple[Any, ...]
 
 
 class Facts(NamedTuple):
-    """Of one command. The defaults are for a command that is not known."""
+    """The properties of a command that matter to a client. The defaults describe an unknown command."""
 
     repeatable: bool = False
-    """Whether it does no harm to do it twice."""
+    """Whether executing the command twice is harmless."""
     numbered: bool = False
-    """Whether it is a write that can have a number, where its keyspace has a log."""
+    """Whether the command is a write that a log-replicated keyspace can deduplicate by request ID."""
     data: bool = True
-    """Whether it may read or write keys."""
+    """Whether the command may read or write keys."""
     blocks: bool = False
-    """Whether it may wait for other clients."""
+    """Whether the command may block."""
     alters: bool = False
-    """Whether it may change a keyspace."""
+    """Whether the command may change a keyspace's definition."""
     keys: slice = slice(0)
-    """Which words are its keys; none where that cannot be told by their places."""
+    """The positions of the keys among the arguments; empty if they are not at fixed positions."""
 
 
 UNKNOWN = Facts()
 
 
 class Request(NamedTuple):
-    """One command, and where its keys are."""
+    """One command, with its keys and the group that stores them."""
 
     words: Words
     facts: Facts
     keys: list[bytes]
     keyspace: Keyspace
-    """That of the first key."""
+    """The keyspace of the first key."""
     group: int | None
-    """The group of all keys; None where there are several, or the keys are not known."""
+    """The group that stores all keys; None if they span groups or are unknown."""
     raw: bool
-    """Whether the answer is never decoded."""
+    """Whether the reply is returned without decoding."""
 
 
 class Commands:
-    """All that the cluster knows. level: what reads promise. encode: gives a word as it is sent."""
+    """The client's command table, which finds the keys of a command and the node to send it to.
+
+    `level` is the consistency level of reads, and `encode` converts an argument to its wire form.
+    """
 
     def __init__(self, members: ClusterTopology, level: str, encode: Callable[[Any], Any]) -> None:
         self.members, self.level = members, level
@@ -61,7 +64,7 @@ class Commands:
         self._known = dict.fromkeys(HARMLESS, Facts(repeatable=True, data=False))
 
     def learn(self, told: Iterable[Sequence[Any]]) -> None:
-        """Take over the answer to COMMAND."""
+        """Load the table from the reply to COMMAND."""
         for name, _, flags, first, last, step, *_ in told:
             words, title = set(map(str_if_bytes, flags)), str_if_bytes(name).upper()
             self._known[title] = Facts(
@@ -95,7 +98,7 @@ class Commands:
         return Request(words, facts, keys, keyspace, group, raw)
 
     def member(self, request: Request) -> Member:
-        """The node to ask first: the leader, unless any replica may answer without asking it."""
+        """Return the node to try first: the leader, unless any replica can serve the read by itself."""
         keyspace, key = request.keyspace, request.keys[0] if request.keys else b""
         group = keyspace.shards.group_of(key) if request.group is None else request.group
         led = keyspace.logged and (self.level or keyspace.level) == LINEARIZABLE

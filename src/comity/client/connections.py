@@ -1,4 +1,4 @@
-"""Connections and their pool, for threads: these coroutines block, and never suspend."""
+"""Failover connections and their pool, for threads. These coroutines block and never suspend."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ TRAVELLING: dict[Any, Any] = {redis.Connection: _Plain, redis.SSLConnection: _Se
 
 
 class ConnectionPool(redis.ConnectionPool):
-    """The caller's pool, as redis-py sees it. Clients that share it share their session and near cache."""
+    """Presents the executor's pool to redis-py. Clients that share it also share a session and near cache."""
 
     caller: CommandExecutor
 
@@ -123,7 +123,7 @@ class ConnectionPool(redis.ConnectionPool):
         _POOLS.add(self)
 
     def reset(self) -> None:
-        """Begin anew, with nothing but what the session has seen."""
+        """Replace the executor and its connections, keeping only the session tokens."""
         self.pid = os.getpid()
         session = Session(self.caller.session.tokens) if hasattr(self, "caller") else Session()
         self.caller = CommandExecutor(
@@ -132,15 +132,14 @@ class ConnectionPool(redis.ConnectionPool):
         adapter.share_connections(self, self.caller.pool.free, self.caller.pool.in_use)
 
     def get_connection(self, command_name: Any = None, *keys: Any, **options: Any) -> Any:
-        """An open connection."""
+        """Borrow an open connection."""
         return finish(self.caller.lend())
 
     def release(self, connection: Any) -> None:
-        """Give a connection back."""
+        """Return a connection to the pool."""
         self.caller.pool.give(connection)
 
     def disconnect(self, inuse_connections: bool = True) -> None:
-        """Close the connections."""
         self.caller.close(inuse_connections)
 
 
@@ -148,7 +147,7 @@ _POOLS: weakref.WeakSet[ConnectionPool] = weakref.WeakSet()
 
 
 def _forked() -> None:
-    """A new process has none of the threads, and must use neither the sockets nor the numbers of the old."""
+    """Reset every pool in a forked child, which must not reuse the parent's sockets or request IDs."""
     for pool in list(_POOLS):
         for connection in pool.caller.pool.in_use:
             connection.drop()

@@ -1,4 +1,4 @@
-"""Keeps what a client knows of its cluster up to date, on a thread of its own."""
+"""Refreshes the client's view of the cluster topology on a background thread."""
 
 from __future__ import annotations
 
@@ -14,19 +14,22 @@ from comity.client.commands import Commands
 from comity.client.topology import ClusterTopology, Member
 
 EVERY_S = 10.0
-"""So often a node is asked while nothing happens."""
+"""The refresh interval while the cluster is healthy."""
 ALERT_S = 1.0
-"""So often while a node is away, or where nodes are chosen by their load."""
+"""The refresh interval while a node is down or a leader is missing, or when balancing by reported load."""
 REST_S = 0.1
-"""Never more often, however many calls wish for it."""
+"""The minimum time between refreshes, however many calls request one."""
 ANSWER_S = 1.0
-"""A node that takes longer to answer is unreachable."""
+"""A node that takes longer than this to reply counts as unreachable."""
 LOGIN = ("username", "password", "credential_provider")
-"""The guide's connections share these options with the client's, and those of TLS."""
+"""The client options, besides TLS, that the refresher's own connections inherit."""
 
 
 class TopologyRefresher:
-    """Asks the nodes who is there. like: the options of the client's connections. loads: ask every node."""
+    """Polls nodes with COMITY.ROUTES and updates a `ClusterTopology`.
+
+    `like` has the options of the client's connections. With `loads`, every node is polled for its latency.
+    """
 
     def __init__(
         self,
@@ -39,35 +42,37 @@ class TopologyRefresher:
     ) -> None:
         self.members, self.commands = members, commands
         self._looked = False
-        """Whether a node has told the routes, or all were asked in vain."""
+        """Whether a node has returned the routes, or all nodes have been tried."""
         self._kind: Any = redis.SSLConnection if secure else redis.Connection
         self._options = {name: like[name] for name in like if name in LOGIN or name.startswith("ssl_")}
         self._loads = loads
         self._lock = threading.Lock()
         self._closed = threading.Event()
-        """Set to end the present thread, and while there is none."""
+        """Set to stop the current thread, and while no thread is running."""
         self._closed.set()
 
     def begin(self) -> None:
-        """Start the thread, unless it runs."""
+        """Start the thread unless it is running."""
         with self._lock:
             if self._closed.is_set():
                 self._closed = threading.Event()
                 threading.Thread(target=_follow, args=(weakref.ref(self), self._closed), daemon=True).start()
 
     def close(self) -> None:
-        """Have the thread end; the next call starts another."""
+        """Stop the thread. The client's next call starts a new one."""
         self._closed.set()
         self.members.wanted.set()
 
     @property
     def ready(self) -> bool:
-        """Whether calls can begin."""
+        """Whether the refresher is running and has completed its first refresh."""
         return self._looked and not self._closed.is_set()
 
     def look(self, connections: dict[Member, Any]) -> float:
-        """Learn the routes from a node that sees a majority, then ask those in doubt; the time until the next
-        look. A node that is cut off says that all others are down, so it is believed last."""
+        """Refresh the routes and probe suspected nodes. Return the seconds until the next refresh.
+
+        A partitioned node reports all others as down, so a node that sees a majority is preferred.
+        """
         members, hints = self.members, self.members.hints
         most, settled = -1, False
         for member in sorted(members.everyone(), key=lambda member: (member.away, member.doubted)):
@@ -95,7 +100,7 @@ class TopologyRefresher:
         return ALERT_S if alert else EVERY_S
 
     def _ask(self, member: Member, connections: dict[Member, Any]) -> tuple[Any, Any] | None:
-        """The nodes and the keyspaces as this node sees them, None where it does not answer."""
+        """Return the nodes and keyspaces as this node sees them, or None if it does not respond."""
         if member not in connections:
             times = {"socket_timeout": ANSWER_S, "socket_connect_timeout": ANSWER_S}
             connections[member] = self._kind(
@@ -132,7 +137,7 @@ def _follow(reference: weakref.ref[TopologyRefresher], closed: threading.Event) 
         wanted = guide.members.wanted
         wanted.clear()
         pause_s = guide.look(connections)
-        del guide  # A client that nobody closes can be collected meanwhile.
+        del guide  # Drop the reference, so that an unclosed client can be garbage-collected.
         if not closed.wait(REST_S):
             wanted.wait(pause_s)
     for connection in connections.values():
@@ -140,7 +145,10 @@ def _follow(reference: weakref.ref[TopologyRefresher], closed: threading.Event) 
 
 
 def _answer(connection: Any, command: str) -> Any:
-    """None where the server is Redis itself. Raises `NoPermissionError`."""
+    """Send a command and return its reply, or None for an error reply, such as plain Redis gives.
+
+    Raises `NoPermissionError`.
+    """
     connection.send_command(command)
     try:
         return connection.read_response()

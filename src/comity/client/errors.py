@@ -1,7 +1,7 @@
-"""What an error says about the command that met it: not done for certain, or unknown.
+"""Classifies errors as definite failures or unknown outcomes.
 
-Wrong in one direction this hides lost writes, in the other it invents violations; so only an error reply that
-by its meaning says "not done" counts as that.
+A mistake in one direction hides lost writes, and in the other reports false violations. So only an error code
+that guarantees that nothing was executed counts as a definite failure.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ REFUSALS = frozenset(
         "TRYAGAIN",
     }
 )
-"""First words of error replies that promise that nothing was done."""
+"""Error codes that guarantee that the command was not executed."""
 PASSING = frozenset({"CLUSTERDOWN", "LOADING", "TRYAGAIN"})
-"""Those that another node may not give, or the same one soon."""
+"""Definite failures that may clear up on another node, or after a short wait."""
 
 INDETERMINATE = "INDETERMINATE"
-"""First word of the error reply that promises nothing either way."""
+"""The error code for a command that may or may not have been executed."""
 
 _CODES: dict[type[Exception], str] = {
     exceptions.BusyLoadingError: "LOADING",
@@ -39,7 +39,7 @@ _CODES: dict[type[Exception], str] = {
     exceptions.ReadOnlyError: "READONLY",
     exceptions.TryAgainError: "TRYAGAIN",
 }
-"""redis-py takes the first word off these replies and gives the exception a class instead."""
+"""Exception classes for which redis-py strips the error code from the message."""
 _CODES_WITHOUT_STATUS: dict[type[Exception], str] = {
     exceptions.MovedError: "MOVED",
     exceptions.AskError: "ASK",
@@ -65,7 +65,7 @@ class UnknownOutcomeError(redis.ConnectionError, redis.TimeoutError):
 
 
 def reply_code(error: BaseException) -> str | None:
-    """The first word of the error reply behind an exception; None when there was no reply at all."""
+    """Return the error code of the reply behind an exception, or None if there was no reply."""
     for kind, code in _CODES.items():
         if isinstance(error, kind):
             return code

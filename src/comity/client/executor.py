@@ -1,4 +1,4 @@
-"""Carries out the commands and pipelines of a client: finds a connection, and tries until it is answered."""
+"""Executes a client's commands and pipelines: acquires a connection and retries until a final reply."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from comity.client.sessions import SESSION, UNBOUND, Session, Tokens
 from comity.client.topology import ClusterTopology, Member, place
 
 GLANCE_S = 0.002
-"""So often a call looks whether the guide is ready, or a node's door is free."""
+"""How often a call polls for the first topology refresh, or for a permit to connect."""
 ELSEWHERE = frozenset({"CLUSTERDOWN", "LOADING"})
-"""After these replies another node is asked."""
+"""Error codes after which the retry goes to another node."""
 CANNOT_JOIN = "give the token to a new connection"
-"""In the error of a node that would have to hold a keyspace to join two tokens of it."""
+"""Part of the error from a node that cannot merge two session tokens because it lacks a replica."""
 NO_ANSWER = (redis.ConnectionError, redis.TimeoutError)
 
 Parse = Callable[[Any], Awaitable[Any]]
@@ -36,7 +36,10 @@ Parse = Callable[[Any], Awaitable[Any]]
 
 
 class CommandExecutor:
-    """like: the pool of redis-py whose options hold. kind: the class of the connections."""
+    """Routes, sends and retries the commands of a client.
+
+    `like` is the redis-py pool whose options are copied, and `kind` is the connection class.
+    """
 
     def __init__(
         self, like: Any, options: Options, kind: Any, bell: type[PoolWaiter], session: Session
@@ -59,13 +62,15 @@ class CommandExecutor:
         self._budget = RetryBudget()
 
     def close(self, in_use: bool) -> None:
-        """End the guide and the free connections, or all; the next call begins them again."""
+        """Stop the refresher and close the idle connections, or all with `in_use`. The next call reopens
+        them.
+        """
         self.guide.close()
         self.pool.close(in_use)
         self._near_pool.close(in_use)
 
     async def begin(self) -> RetryState:
-        """Start the clock of a call. The first calls wait for the routes."""
+        """Start a call's deadline, and wait for the first topology refresh if necessary."""
         patience = RetryState(self.options, self._budget)
         while not self.guide.ready:
             self.guide.begin()
@@ -78,15 +83,15 @@ class CommandExecutor:
         return patience
 
     def take(self, member: Member, patience: RetryState) -> Awaitable[FailoverMixin]:
-        """A connection of the pool, to be given back."""
+        """Acquire a pooled connection, which the caller must release."""
         return self.pool.take(member, min(self.options.wait_s, patience.left_s()))
 
-    # -- what clients ask for
+    # -- entry points
 
     async def command(
         self, words: Words, options: Mapping[str, Any], parse: Parse, own: FailoverMixin | None
     ) -> Any:
-        """Carry out one command. own: the connection to use, instead of one of the pool."""
+        """Execute one command, on the dedicated connection `own` if given and otherwise on a pooled one."""
         patience = await self.begin()
         request = self.commands.request(words, NEVER_DECODE in options)
         if own is not None:
@@ -106,7 +111,9 @@ class CommandExecutor:
         return await parse(reply)
 
     async def _on_own(self, request: Request, connection: FailoverMixin, patience: RetryState) -> Any:
-        """On a connection of its own an application may send WATCH and MULTI by itself."""
+        """Execute a command on a dedicated connection, tracking any WATCH or MULTI that the application
+        sends.
+        """
         name = str_if_bytes(request.words[0]).upper()
         tied = connection.queuing or connection.watching
         try:
@@ -122,7 +129,7 @@ class CommandExecutor:
         return reply
 
     async def _through(self, near: NearCache, request: Request, parse: Parse, patience: RetryState) -> Any:
-        """Read from the near cache, or over its connection."""
+        """Serve a read from the near cache, or fetch and cache it over the cache's connection."""
         if (answer := near.look(request.words)) is not MISSING:
             return answer
         connection = await self._near_pool.take(self.commands.member(request), patience.left_s(), moves=False)
@@ -140,7 +147,7 @@ class CommandExecutor:
             self._near_pool.give(connection)
 
     async def lend(self) -> FailoverMixin:
-        """An open connection for what redis-py does by itself, such as a subscription."""
+        """Return an open connection that redis-py uses directly, such as for a subscription."""
         patience = await self.begin()
         connection = await self.take(self.commands.member(self.commands.request(("PING",))), patience)
         try:
@@ -151,8 +158,11 @@ class CommandExecutor:
         return connection
 
     async def token(self) -> str:
-        """One token for all that this client has seen. Linearizable commands leave none in the session, so
-        every node that may have answered one is asked what it has applied."""
+        """Return one session token that covers everything this client has seen.
+
+        Linearizable commands leave no token in the session, so every reachable node is asked for its
+        position.
+        """
         patience, token = await self.begin(), b""
         members = [member for member in self.members.known.values() if not member.away]
         for member in members or [self.members.choose()]:
@@ -171,7 +181,10 @@ class CommandExecutor:
     async def carry_out(
         self, call: Call, connection: FailoverMixin, patience: RetryState, *, bound: bool = False
     ) -> list[Any]:
-        """Try a call until it is answered or patience ends; its replies. bound: always exchange tokens."""
+        """Retry a call until it completes or its deadline or retries run out, and return its replies.
+
+        With `bound`, session tokens are exchanged even if the call does not need them.
+        """
         connection.serving = call, patience
         try:
             while (error := await self._attempt(call, connection, patience, bound)) is not None:
@@ -180,7 +193,7 @@ class CommandExecutor:
                     raise call.failure(error)
                 await self._bell().wait(pause_s)
         except BaseException:
-            connection.drop()  # Replies may be on their way, and the next call would take them for its own.
+            connection.drop()  # Replies may still arrive, and the next call would mistake them for its own.
             raise
         finally:
             connection.serving = None
@@ -191,7 +204,7 @@ class CommandExecutor:
     async def _attempt(
         self, call: Call, connection: FailoverMixin, patience: RetryState, bound: bool
     ) -> Exception | None:
-        """Returns the error after which to try again, None where the call is over."""
+        """Make one attempt. Return the error to retry after, or None if the call is complete."""
         members, call.sent = self.members, False
         try:
             if not self._is_fit(connection, call):
@@ -221,7 +234,9 @@ class CommandExecutor:
         return refusal
 
     def _is_fit(self, connection: FailoverMixin, call: Call) -> bool:
-        """Whether the connection can be used as it is. A read finds out by itself that it is broken."""
+        """Return True if the connection needs no reopening. Reads skip the liveness check, as they
+        can retry.
+        """
         if not connection.is_open() or not connection.greeted:
             return False
         if (call.writes or not call.requests) and connection.is_broken():
@@ -235,7 +250,7 @@ class CommandExecutor:
             )
         connection.drop()
         if connection.near is not None and connection.opened_s:
-            self.members.hint()  # The news that a level has changed may be lost.
+            self.members.hint()  # A notification that a consistency level has changed may have been lost.
         while True:
             connection.aim()
             door = connection.member.door
@@ -252,7 +267,7 @@ class CommandExecutor:
     async def _send(
         self, call: Call, connection: FailoverMixin, patience: RetryState, tokens: Tokens | None = None
     ) -> None:
-        """Send a call: in a session behind these tokens, and before the question for a new one."""
+        """Send a call. With `tokens`, send them first and request a new session token afterwards."""
         commands = call.words(connection.numbers)
         if tokens is not None:
             commands = [*((SESSION, token) for token in tokens), *commands, (SESSION,)]
@@ -286,11 +301,11 @@ class CommandExecutor:
     async def _exchange_in_session(
         self, call: Call, connection: FailoverMixin, patience: RetryState
     ) -> list[Any]:
-        """Have a node that has seen all that this client has carry out a call."""
+        """Execute a call after making the node catch up with everything this session has seen."""
         session = self.session
         missing = session.tokens - connection.seen
         may_be_refused = not session.tokens or session.foreign or (missing and not self.members.all_logged)
-        if call.writes and may_be_refused:  # A refusal has to come before the write, not behind it.
+        if call.writes and may_be_refused:  # A rejected token must be detected before the write is sent.
             await self._exchange_in_session(Call(()), connection, patience)
             missing = frozenset()
         await self._send(call, connection, patience, missing)
@@ -307,15 +322,15 @@ class CommandExecutor:
 
 
 class ExecutorMixin:
-    """Mixed into redis-py's clients: what both show of their caller."""
+    """The cluster-related properties that the threaded and the asyncio client share."""
 
     connection: Any
     connection_pool: Any
     _travels = False
-    """Whether the pool has a caller."""
+    """Whether the connection pool has a `CommandExecutor`."""
 
     def _is_plain(self) -> bool:
-        """Whether the application has brought a pool or a connection of redis-py's."""
+        """Return True if the client uses a plain redis-py pool or connection, without cluster routing."""
         return not self._travels or not (
             self.connection is None or isinstance(self.connection, FailoverMixin)
         )

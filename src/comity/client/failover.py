@@ -1,4 +1,4 @@
-"""What a connection of redis-py needs to go from node to node, with threads or with asyncio."""
+"""Lets a redis-py connection switch between nodes, for both threads and asyncio."""
 
 from __future__ import annotations
 
@@ -19,17 +19,19 @@ from comity.client.sessions import Tokens
 from comity.client.topology import ClusterTopology, Member
 
 DOUBT_S = 0.2
-"""Whenever a node has been silent for so long, the guide is to see whether it lives."""
+"""After each wait of this length for a reply, the topology refresher is asked to probe the node."""
 BLOCKED_DOUBT_S = 2.0
-"""The same during a command such as BLPOP."""
+"""The interval between probes of a node during a blocking command such as BLPOP."""
 DIAL_S = 1.0
-"""So long a node may take to accept a connection."""
 SHORTEST_S = 0.001
-"""No timeout is shorter: to a socket, zero means something else."""
+"""The shortest socket timeout. Zero would make the socket non-blocking."""
 
 
 class FailoverMixin:
-    """Mixed into redis-py's connections. Outside a call, as for a subscription, their own timeouts hold."""
+    """Adds failover and per-call deadlines to a redis-py connection.
+
+    Outside a call, such as during a subscription, the connection's own timeouts apply.
+    """
 
     pack_commands: Any
     socket_connect_timeout: Any
@@ -40,60 +42,60 @@ class FailoverMixin:
         super().__init__(**options)
         self.members, self.level = members, level
         self.near = near
-        """The cache that reads through this connection."""
+        """The near cache that reads through this connection, if any."""
         self.member = members.seeds[0]
         self.numbers = RequestIds()
         self.seen: Tokens = frozenset()
-        """The token of the session that the node knows of this connection."""
+        """The session tokens that the node already has for this connection."""
         self.opened_s = 0.0
         self.greeted = False
-        """Whether the node has been told the level."""
+        """Whether the consistency level and client tracking have been set up on the current socket."""
         self.queuing = self.watching = False
-        """Whether the application itself has sent MULTI, and WATCH."""
+        """Whether the application itself has an open MULTI, and an open WATCH, on this connection."""
         self.serving: tuple[Call, RetryState] | None = None
-        """The call that uses it now."""
+        """The call that is using this connection, with its retry state."""
 
-    # -- what threads and asyncio do differently
+    # -- implemented separately for threads and asyncio
 
     @abstractmethod
     def is_open(self) -> bool:
-        """Whether it has a socket."""
+        """Return True if the connection has a socket."""
 
     @abstractmethod
     def is_broken(self) -> bool:
-        """Whether the node has closed that socket, as far as can be told without waiting."""
+        """Return True if the node has closed the socket, as far as is detectable without blocking."""
 
     @abstractmethod
     async def has_news(self) -> bool:
-        """Whether something has arrived that nobody has read, be it the end."""
+        """Return True if unsolicited data, or the end of the stream, has arrived."""
 
     @abstractmethod
     async def dial(self) -> None:
-        """Connect and log in, once."""
+        """Connect and authenticate, without retries."""
 
     @abstractmethod
     async def send(self, packed: Any, within_s: float) -> None:
-        """Send what `pack_commands` has made."""
+        """Send the output of `pack_commands`."""
 
     @abstractmethod
     async def read(self, raw: bool, within_s: float) -> Any:
-        """Read one reply. After `redis.TimeoutError` the next call goes on where this one was."""
+        """Read one reply. After a `redis.TimeoutError`, the next call resumes the same reply."""
 
     @abstractmethod
     def drop(self) -> None:
         """Close the socket without waiting."""
 
-    # -- what they share
+    # -- shared
 
     def move(self, member: Member) -> None:
-        """Speak to another node from now on. The connection is in use."""
+        """Close the socket and direct this in-use connection at another node."""
         self.drop()
         self.members.count(self.member, -1)
         self.members.count(member, 1)
         self.member = member
 
     def aim(self) -> None:
-        """Choose the address for a new socket, and forget what belonged to the old one."""
+        """Choose the address for a new socket, and reset the state that belonged to the old one."""
         if self.member.away:
             self.move(self.members.choose())
         self.host, self.port = self.member.host, self.member.port
@@ -102,7 +104,7 @@ class FailoverMixin:
         self.opened_s = time.monotonic()
 
     async def open(self, patience: RetryState) -> None:
-        """Connect, and tell the node what reads promise."""
+        """Connect, set the consistency level, and enable client tracking for a near cache."""
         usual = self.socket_connect_timeout
         within_s = max(SHORTEST_S, min(DIAL_S, patience.left_s(), usual or DIAL_S))
         self.socket_connect_timeout = within_s
@@ -132,7 +134,7 @@ class FailoverMixin:
         return True
 
     async def reply(self, raw: bool) -> Any:
-        """The next reply; an error reply is returned as an exception."""
+        """Return the next reply. An error reply is returned as an exception, not raised."""
         try:
             return await self.receive(raw)
         except redis.RedisError as error:
@@ -141,7 +143,9 @@ class FailoverMixin:
             return adapter.classified(error)
 
     async def receive(self, raw: bool) -> Any:
-        """Wait for a reply until the deadline, or until the node is away and the call can go elsewhere."""
+        """Wait for a reply until the deadline, or until the node is down and the call can safely
+        fail over.
+        """
         assert self.serving is not None
         call, patience = self.serving
         silence_s, doubt_s = patience.options.socket_timeout or float("inf"), DOUBT_S

@@ -38,8 +38,9 @@ redis.call('SET', KEYS[1], digits)
 redis.call('SET', free, ARGV[1] .. ' ' .. digits, 'PX', ARGV[2])
 return {number, 0}
 """
-"""The first key counts, the others are places. Done twice it gives the same. The count keeps up with the
-clock, so that it does not go back in a cluster that was restored."""
+"""The Lua script that acquires a lease, idempotently. KEYS[1] is the token counter; the other keys are holder
+slots. Tokens keep up with the clock, so that they do not go back in a restored cluster.
+"""
 KEEP = """
 for at = 1, #KEYS do
   local held = redis.call('GET', KEYS[at])
@@ -50,7 +51,7 @@ for at = 1, #KEYS do
 end
 return 0
 """
-"""For longer, or not at all."""
+"""The Lua script that extends a lease, or releases it if the duration is 0."""
 WRITE = """
 if tonumber(redis.call('HGET', KEYS[1], 'number') or 0) > tonumber(ARGV[1]) then return 0 end
 redis.call('HSET', KEYS[1], 'number', ARGV[1], 'value', ARGV[2])
@@ -63,11 +64,11 @@ end
 return redis.call('HGET', KEYS[1], 'value')
 """
 RENEWALS = 3
-"""So often within its time a lease is renewed."""
+"""How many times a lease is renewed within one lease period."""
 DRIFT = 0.01
-"""So much faster than the cluster's clock its holder's may be."""
+"""The tolerated rate difference between the holder's clock and the cluster's, as a fraction."""
 PAUSE_S = 0.02, 0.25
-"""Between two attempts to get one, at least and at most."""
+"""The minimum and maximum pause between two attempts to acquire a lease."""
 
 
 class NotHeldError(Exception):
@@ -77,9 +78,9 @@ class NotHeldError(Exception):
 class Lease:
     """A lease that a background thread renews until it is released. Usable as a context manager.
 
-    client: a synchronous client. name: the prefix of the lease's keys. count: the maximum number of holders;
-    1 gives a lock or a leader election, and more gives a semaphore. lease_s: the lease expires this many
-    seconds after its last renewal. holder: a label for `holders` to report.
+    `client` is a synchronous client, and `name` is the prefix of the lease's keys. `count` is the maximum
+    number of holders: 1 gives a lock or a leader election, and more gives a semaphore. The lease expires
+    `lease_s` seconds after its last renewal. `holder` is a label for `holders` to report.
     """
 
     def __init__(
@@ -135,7 +136,7 @@ class Lease:
         """Release the lease. Raises `NotHeldError` if it had expired or was not acquired."""
         owner, self._owner, self.number = self._owner, "", 0
         self._released.set()
-        # A release that is sent twice finds the place free, though the lease has not run out.
+        # A retried release finds its slot already free, although the lease had not expired.
         if not owner or not (self._run(KEEP, self._places, owner, 0) or elapsed_s() < self._ends_s):
             raise NotHeldError(
                 f"lease {self.name!r} is not held: it expired, was released, or was never acquired"
@@ -160,7 +161,7 @@ class Lease:
             if error is None:
                 raise
 
-    # -- for as long as it is held
+    # -- renewal
 
     @property
     def _lease_ms(self) -> int:
@@ -175,7 +176,7 @@ class Lease:
             try:
                 kept = self._run(KEEP, self._places, owner, self._lease_ms)
             except redis.RedisError:
-                continue  # It may work the next time; until then it runs out.
+                continue  # The next renewal may succeed before the lease expires.
             if released.is_set():
                 return
             if not kept:
@@ -184,7 +185,7 @@ class Lease:
             self._count_from(asked_s)
 
     def _run(self, script: str, keys: list[str], *args: Any) -> Any:
-        """Each of these may be done twice, so whoever does not know whether it was done asks again."""
+        """Run an idempotent script, retrying connection errors for up to one lease period."""
         until_s = elapsed_s() + self.lease_s
         while True:
             try:

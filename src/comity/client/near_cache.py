@@ -1,11 +1,11 @@
-"""What a client has read lately, for as long as the server does not say that it has changed.
+"""Client-side cache of read replies, invalidated by the server through CLIENT TRACKING.
 
-All of it was read over one connection, on which the node tells of changes before it answers from a newer
-state. So the cache is a state of that node. Once the client has written, or has read elsewhere, it may know a
-newer one. Then the next read of each group goes to the node with the session's tokens: the node catches up,
-tells what has changed, and the other answers of that group can be used again.
+All entries are read over one connection, on which the node sends invalidations before any reply from a newer
+state. The cache therefore reflects one state of that node. After a write, or a read on another connection,
+the client may know a newer state. The next read of each group then goes to the node with the session tokens:
+the node catches up and sends its invalidations, and the group's remaining entries become usable again.
 
-Only the call that holds the connection changes the cache; any thread may look into it.
+Only the call that holds the connection modifies the cache. Any thread may read it.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ KEPT = frozenset(
     {"BITCOUNT", "EXISTS", "GET", "GETBIT", "GETRANGE", "HEXISTS", "HGET", "HLEN", "HSTRLEN"}
     | {"LINDEX", "LLEN", "SCARD", "SISMEMBER", "STRLEN", "TYPE", "ZCARD"}
 )
-"""Commands whose answer is one value, which the application cannot change."""
+"""Commands whose reply is a single immutable value."""
 PLAIN = frozenset({str, bytes, int})
-"""Words of these types are equal only where they are sent alike; 1 and 1.0 are not."""
+"""Argument types that compare equal only if they encode identically; 1 and 1.0 do not."""
 LISTEN_S = 0.001
-"""So long answers are given without a look at the socket."""
+"""How long the cache serves hits without polling the socket for invalidations."""
 SILENCE_S = 1.0
-"""So long answers are given without a word from the node, which may be cut off."""
+"""How long the cache serves hits without a reply from the node, which may be partitioned."""
 MISSING = object()
 
 
@@ -43,64 +43,65 @@ class _Kept(NamedTuple):
 
 
 class NearCache:
-    """So many answers and bytes at the most; the oldest go first. encoder: that of the connection."""
+    """A cache of read replies, limited in entries and bytes, that evicts the oldest entry first."""
 
     def __init__(self, options: Options, members: ClusterTopology, session: Session, encoder: Any) -> None:
         self.hits = self.misses = 0
         self.size = 0
-        """The bytes of all requests and answers."""
+        """The memory that the cached requests and replies use, in bytes."""
         self._options, self._members, self._session, self._encoder = options, members, session, encoder
         self._kept: OrderedDict[Words, _Kept] = OrderedDict()
         self._requests: dict[bytes, set[Words]] = {}
-        """By key, what was read of it."""
+        """The cached requests for each key."""
         self._versions: dict[int | None, int] = {}
-        """By group, the version of the session that the node has caught up with."""
+        """The session version that the node has caught up with, by group."""
         self._layout = members.layout
         self._heard_s = self._until_s = 0.0
         self._arriving: bytes | None = None
-        """The key of the answer that has just come, unless it has changed since."""
+        """The key of the reply that was just read; None if it has been invalidated since."""
 
     def __len__(self) -> int:
         return len(self._kept)
 
     def takes(self, request: Request) -> bool:
-        """Whether the answer to a request may be kept."""
+        """Return True if the reply to this request may be cached."""
         if request.words[0] not in KEPT or len(request.keys) != 1 or self._members.outdated:
             return False
         keyspace, key = self._members.keyspace_of(request.keys[0]), request.keys[0]
         if not keyspace.logged or (self._options.level or keyspace.level) == LINEARIZABLE:
             return False
         try:
-            recognised = self._encoder.encode(self._encoder.decode(key)) == key  # News of it are decoded.
+            # Invalidation messages are decoded, so the key must survive a round trip.
+            recognised = self._encoder.encode(self._encoder.decode(key)) == key
         except UnicodeError:
             return False
         return recognised and PLAIN.issuperset(map(type, request.words))
 
     def look(self, words: Words) -> Any:
-        """The answer, `MISSING` where the connection is needed to tell."""
+        """Return the cached reply, or `MISSING` if there is none or it needs revalidation."""
         version = self._session.version
         kept = self._kept.get(words)
         if kept is None or self._versions.get(kept.group) != version or elapsed_s() > self._until_s:
             return MISSING
         if self._kept.get(words) is not kept:
-            return MISSING  # Another thread has had the node catch up, between the two looks above.
+            return MISSING  # Another thread made the node catch up between the two checks above.
         self.hits += 1
         return kept.answer
 
     # -- for the call that holds the connection
 
     def no_news(self) -> None:
-        """Nothing waits to be read."""
+        """Record that no invalidations are pending, so that hits can be served briefly without polling."""
         if self._layout != self._members.layout:
             self.forget()
         self._until_s = min(elapsed_s() + LISTEN_S, self._heard_s + SILENCE_S)
 
     def arrived(self, request: Request) -> None:
-        """The answer has been read: news from now on are newer than it."""
+        """Record that a reply was read, so that an invalidation that follows keeps it out of the cache."""
         self._arriving = request.keys[0]
 
     def keep(self, request: Request, answer: Any, version: int) -> None:
-        """The node has answered, after it had caught up with this version of the session."""
+        """Cache a reply that the node gave after catching up with session version `version`."""
         self.misses += 1
         self._heard_s = elapsed_s()
         self.no_news()
@@ -117,7 +118,7 @@ class NearCache:
             self._remove(next(iter(self._kept)))
 
     def changed(self, keys: Iterable[str | bytes] | None) -> None:
-        """These keys have changed; for None anything may have, also the level of a keyspace."""
+        """Remove the entries for these keys. None means that anything may have changed, even a keyspace."""
         if keys is None:
             self.forget()
             self._members.hint()
@@ -129,7 +130,6 @@ class NearCache:
                 self._remove(words)
 
     def forget(self) -> None:
-        """Nothing is known any more."""
         self._kept, self._requests, self._versions = OrderedDict(), {}, {}
         self.size, self._arriving, self._layout = 0, None, self._members.layout
 

@@ -1,4 +1,4 @@
-"""The options that both clients take beside those of redis-py."""
+"""The options that both clients accept in addition to those of redis-py."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ class Options:
     """Each field is a keyword of `Client` and `AsyncClient`."""
 
     nodes: Iterable[str] = ()
-    """Some nodes, as `host:port`; the client finds the others."""
+    """Seed addresses, as `host:port`. The client discovers the other nodes."""
     balancer: str = "two-choices"
     """How reads are spread, see `comity.placement.balancers`."""
     zone: str = ""
-    """Nodes with this label are asked before others."""
+    """Nodes with this zone label are preferred."""
     call_s: float = 5.0
-    """A call takes no longer, with all its attempts and its wait for a connection."""
+    """The deadline for one call in seconds, including all retries and the wait for a connection."""
     wait_s: float = 5.0
-    """A call waits no longer for one of the `max_connections`."""
+    """The longest wait for a free pooled connection, in seconds."""
     level: str = ""
-    """What reads promise, "" for as much as their keyspace does."""
+    """The consistency level of reads; "" for the keyspace's default."""
     near_cache: int = 0
-    """So many answers are kept in this process, of reads that promise less than `linearizable`."""
+    """The maximum number of replies in the near cache. Linearizable reads are never cached."""
     near_cache_bytes: int = 64 << 20
-    """These answers and their requests take no more memory."""
+    """The memory limit of the near cache."""
     retry: Any = None
-    """As redis-py has it; a call takes only its number of retries from it."""
+    """redis-py's `Retry` object. Only its number of retries is used."""
     socket_timeout: float | None = None
-    """As redis-py has it: an attempt waits no longer for an answer."""
+    """redis-py's option of this name: the longest wait for a reply within one attempt."""
 
     @classmethod
     def take(cls, given: dict[str, Any]) -> Options:
-        """Remove from a client's keywords those that redis-py does not know."""
+        """Build the options from a client's keywords, removing those that redis-py does not accept."""
         shared = {name: given.get(name) for name in ("retry", "socket_timeout")}
         own = {field.name for field in fields(cls)} - shared.keys()
         found: dict[str, Any] = {name: given.pop(name) for name in own & given.keys()} | shared
@@ -45,7 +45,7 @@ class Options:
         return cls(**{**found, "nodes": nodes})
 
     def expect_none(self) -> None:
-        """Raise `ValueError` where an option was given that would be ignored."""
+        """Raise `ValueError` if any cluster option is set, because it would be ignored."""
         if self != Options(retry=self.retry, socket_timeout=self.socket_timeout):
             raise ValueError(
                 "cluster options cannot be combined with connection_pool, a Unix socket or redis-py's cache; "
@@ -54,7 +54,7 @@ class Options:
 
 
 def of_url(url: str, parse: Callable[[str], Mapping[str, Any]]) -> dict[str, Any]:
-    """The keywords in a URL with any number of nodes. parse: redis-py's function for one node."""
+    """Return the client keywords for a URL with one or more nodes. `parse` is redis-py's URL parser."""
     scheme, _, rest = url.partition("://")
     where = rest.partition("/")[0].partition("?")[0]
     login, at, hosts = where.rpartition("@")

@@ -1,4 +1,4 @@
-"""Pipelines and transactions: the caller fetches the replies, and redis-py's callbacks convert them."""
+"""Pipelines and transactions: the executor fetches the replies, and redis-py's callbacks convert them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Queued = Sequence[tuple[Words, Mapping[str, Any]]]
 
 
 class Fetching:
-    """Mixed into redis-py's pipelines, which give their connection back when they are reset."""
+    """Makes a redis-py pipeline use the executor. The pipeline releases its connection on reset."""
 
     connection: Any
     connection_pool: Any
@@ -59,7 +59,7 @@ class Fetching:
     async def _transaction_results(
         self, commands: Queued, replies: list[Any], raise_on_error: bool
     ) -> list[Any]:
-        """`replies` answer MULTI, each command that was sent, and EXEC."""
+        """Convert the replies to MULTI, the queued commands and EXEC into the transaction's results."""
         for reply in replies:
             if isinstance(reply, Exception) and not isinstance(reply, redis.ResponseError):
                 raise reply
@@ -68,7 +68,7 @@ class Fetching:
         refused = {at: reply for at, reply in zip(sent, queued, strict=True) if isinstance(reply, Exception)}
         for at, error in refused.items():
             self.annotate_exception(error, at + 1, commands[at][0])
-        if isinstance(executed, ExecAbortError):  # The first refusal says why.
+        if isinstance(executed, ExecAbortError):  # The first rejected command has the reason.
             raise opened if isinstance(opened, Exception) else next(iter(refused.values()), executed)
         if isinstance(executed, Exception):
             raise executed
@@ -93,7 +93,7 @@ class Fetching:
         return results
 
     async def fetch(self, commands: Queued, *, transaction: bool) -> list[Any]:
-        """The replies to these commands, and to MULTI and EXEC around them."""
+        """Execute the commands and return the raw replies, including those to MULTI and EXEC."""
         caller: CommandExecutor = self.connection_pool.caller
         patience = await caller.begin()
         requests = [
@@ -112,7 +112,7 @@ class Fetching:
             self.watching = False
             caller.pool.give(self.connection)
             self.connection = None
-            # After a WatchError applications do it all again, so it has to mean that nothing was done.
+            # Applications retry after a WatchError, so it must mean that nothing was executed.
             if call.tied and isinstance(error, NO_ANSWER) and not isinstance(error, UnknownOutcomeError):
                 raise redis.WatchError(
                     f"A {type(error).__name__} occurred while watching one or more keys"
@@ -120,7 +120,7 @@ class Fetching:
             raise
 
     async def stop_watching(self) -> None:
-        """End a WATCH, be it by closing the connection."""
+        """Send UNWATCH. If that fails, the connection is closed, which also ends the watch."""
         if self.watching and self.connection is not None:
             with suppress(redis.RedisError):
                 await self.fetch([(("UNWATCH",), {})], transaction=False)

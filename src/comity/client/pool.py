@@ -1,4 +1,4 @@
-"""So many connections at the most, to whichever nodes; the call that has waited longest gets the next."""
+"""A bounded pool of connections to any of the nodes. Waiting calls are served in FIFO order."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.client.failover import FailoverMixin
 from comity.client.topology import ClusterTopology, Member
 
 STAY_S = 1.0
-"""In a full pool a connection stays with its node so long at least: any node passes a command on."""
+"""A full pool redirects a connection to another node only at this age, since any node can proxy a command."""
 
 
 class NoConnectionError(NotDoneError):
@@ -21,17 +21,17 @@ class NoConnectionError(NotDoneError):
 
 
 class PoolWaiter(Protocol):
-    """How a thread waits, or a task."""
+    """A one-shot wake-up signal for a thread or an asyncio task."""
 
     def ring(self) -> None:
         """End the wait."""
 
     async def wait(self, seconds: float) -> None:
-        """Wait until it rings, and no longer than this."""
+        """Wait until `wake` is called or `seconds` have passed."""
 
 
 class Pool:
-    """Lends connections. make: gives a new one, which is not open yet."""
+    """A bounded connection pool. `make` creates a connection without opening it."""
 
     def __init__(
         self, members: ClusterTopology, most: int, make: Callable[[], FailoverMixin], bell: type[PoolWaiter]
@@ -40,14 +40,15 @@ class Pool:
         self.free: list[FailoverMixin] = []
         self.in_use: set[FailoverMixin] = set()
         self._make, self._bell = make, bell
-        self._lock = threading.RLock()  # A pipeline that is collected gives its connection back at any time.
+        # Reentrant, because a garbage-collected pipeline can release its connection at any time.
+        self._lock = threading.RLock()
         self._waiting: OrderedDict[PoolWaiter, None] = OrderedDict()
         self._handed: dict[PoolWaiter, FailoverMixin] = {}
         self._longest_wait_s = 0.0
 
     @property
     def gauges(self) -> dict[str, float]:
-        """How it is used."""
+        """The pool's usage statistics."""
         return {
             "open": len(self.free) + len(self.in_use),
             "free": len(self.free),
@@ -57,7 +58,10 @@ class Pool:
         }
 
     async def take(self, member: Member, within_s: float, *, moves: bool = True) -> FailoverMixin:
-        """A connection, to this node if possible. moves: one to another node may be closed for that."""
+        """Acquire a connection, preferably to `member`, waiting up to `within_s` seconds.
+
+        With `moves`, a connection to another node may be closed and redirected to `member`.
+        """
         with self._lock:
             connection = self._unused(member)
             if connection is None:
@@ -100,23 +104,23 @@ class Pool:
         return connection
 
     def _leave(self, bell: PoolWaiter, began_s: float) -> FailoverMixin | None:
-        """Leave the queue, with the connection that has come meanwhile."""
+        """Remove a waiter from the queue, and return the connection that it was handed, if any."""
         with self._lock:
             self._longest_wait_s = max(self._longest_wait_s, time.monotonic() - began_s)
             self._waiting.pop(bell, None)
             return self._handed.pop(bell, None)
 
     def close(self, in_use: bool) -> None:
-        """Close the sockets of the free connections, or of all."""
+        """Close the sockets of the idle connections, or of all with `in_use`."""
         with self._lock:
             for connection in (*self.free, *(self.in_use if in_use else ())):
                 connection.drop()
 
     def give(self, connection: FailoverMixin) -> None:
-        """Hand a connection to the first in the queue, or keep it."""
+        """Hand a connection to the longest-waiting call, or mark it idle."""
         with self._lock:
             if connection not in self.in_use:
-                return  # It was lent before this process was forked off.
+                return  # It was acquired in the parent process, before a fork.
             if connection.queuing or connection.watching:
                 connection.drop()
             if self._waiting:

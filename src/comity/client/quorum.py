@@ -1,4 +1,4 @@
-"""Asking all replicas of a Byzantine keyspace, over sockets. What is believed is in `byzantine.asking`."""
+"""Sends signed requests to all replicas of a Byzantine keyspace. `BftClient` verifies their replies."""
 
 from __future__ import annotations
 
@@ -15,18 +15,20 @@ from comity.protocols.byzantine.charter import Charter
 from comity.protocols.byzantine.client import BftClient, SignedReply
 
 AT_ONCE = 1024
-"""Commands in one order."""
+"""The maximum number of commands in one signed request."""
 WORD_BYTES, ORDER_BYTES = 5, 1024
-"""What a word, and an order, take at most beside what they hold."""
+"""Upper bounds on the encoding overhead of one argument and of one signed request, in bytes."""
 ANSWER_BYTES = 256 << 20
-"""No honest replica answers with more."""
+"""No honest replica sends a larger reply."""
 RETRY_S = 0.1
 FRESH_S = 5.0
-"""After so long without an answer it is first asked how far the log is: replicas refuse what may be old."""
+"""After this long without a reply, an empty request first fetches the log position, because replicas reject
+requests that may be stale.
+"""
 
 
 class Waiting(NamedTuple):
-    """A command that is in no order yet."""
+    """A command that is waiting to be batched into a signed request."""
 
     words: list[bytes]
     protocol: Literal[2, 3]
@@ -36,14 +38,14 @@ class Waiting(NamedTuple):
 
 
 class Quorum:
-    """One session. What is asked while an order is under way goes into the next, under one signature."""
+    """One BFT client session. Commands that arrive during a request are batched into the next one."""
 
     def __init__(self, charter: Charter, secret: bytes, call_s: float, tls: ssl.SSLContext | None) -> None:
         self.charter, self.call_s, self.tls = charter, call_s, tls
         self.asking = BftClient(charter, secret, secrets.token_bytes(16))
         self.most_bytes = charter.options.block_bytes - ORDER_BYTES
         self.troubles: dict[int, str] = {}
-        """What each replica has last said instead of an answer. Nobody has signed that: it is for people."""
+        """The last error from each replica. These are unsigned, and so are used only in messages."""
         self._waiting: deque[Waiting] = deque()
         self._asked = asyncio.Event()
         self._order = b""
@@ -52,7 +54,7 @@ class Quorum:
         self._fresh_until_s = 0.0
 
     def ask(self, words: list[bytes], protocol: Literal[2, 3]) -> asyncio.Future[bytes]:
-        """The reply to a command; commands are done in the order in which they are asked for."""
+        """Queue a command and return a future of its reply. Commands execute in submission order."""
         reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         size = sum(map(len, words)) + WORD_BYTES * (len(words) + 1)
         if size > self.most_bytes:
@@ -65,7 +67,7 @@ class Quorum:
         return reply
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Send requests and maintain the connections to all replicas, until cancelled."""
         await asyncio.gather(self._give_orders(), *map(self._keep_line, self.charter.replicas))
 
     async def _give_orders(self) -> None:
@@ -102,7 +104,7 @@ class Quorum:
     async def _agreed(
         self, commands: list[list[bytes]], protocol: Literal[2, 3], until_s: float
     ) -> list[bytes] | None:
-        """What enough replicas answer by then."""
+        """Send a signed request. Return the replies that enough replicas agree on, or None at `until_s`."""
         self._fresh_until_s = 0.0
         if time.monotonic() >= until_s:
             return None
@@ -124,7 +126,7 @@ class Quorum:
         )
 
     async def _keep_line(self, node: int) -> None:
-        """Give one replica the newest order, whenever it has answered the one before."""
+        """Keep a connection to one replica, and send it the newest request once it has answered the last."""
         silent = "no response" if self.tls else "no response (if the node uses TLS, pass its CA certificate)"
         while await self._due[node].wait():
             try:

@@ -1,7 +1,7 @@
-"""Numbers for writes, so that one which is sent twice is done once: see CLIENT ONCE.
+"""Request IDs, with which the server deduplicates retried writes. See CLIENT ONCE.
 
-A connection uses one client id per group of keys and counts from 1 in each. Servers before format 8 require
-that, and later ones accept it.
+A connection uses one client ID per group and counts from 1 in each. Servers before format 8 require that, and
+later ones accept it.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ import secrets
 import time
 
 IDLE_S = 60.0
-"""After so long a new name is taken: groups forget those that they have not heard for long."""
+"""A client ID that has been idle this long is replaced, because groups expire idle clients."""
 ONCE = ("CLIENT", "ONCE")
 
 Number = tuple[str, str, str, int]
-"""The words that go before a command."""
+"""The CLIENT ONCE arguments that precede a command."""
 
 
 class _Name:
@@ -27,13 +27,13 @@ class _Name:
 
 
 class RequestIds:
-    """Those of one connection."""
+    """The request ID generator of one connection."""
 
     def __init__(self) -> None:
         self._names: dict[int, _Name] = {}
 
     def next(self, group: int) -> Number:
-        """For a request to this group that has never been sent."""
+        """Return a new request ID for a write to this group."""
         now_s = time.monotonic()
         name = self._names.get(group)
         if name is None or now_s - name.used_s > IDLE_S:
@@ -43,5 +43,5 @@ class RequestIds:
         return (*ONCE, name.text, name.last)
 
     def forget(self) -> None:
-        """Take new names from now on: a group does not know the old one."""
+        """Use new client IDs from now on, for example after a group has expired one."""
         self._names.clear()

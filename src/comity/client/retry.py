@@ -1,4 +1,4 @@
-"""How long a call may take in all, and how soon it is tried again."""
+"""The deadline, exponential backoff and retry budget of client calls."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ from comity.client.adapter import retries_of
 from comity.client.options import Options
 
 FIRST_S, LONGEST_S = 0.002, 0.1
-"""The pauses between attempts: each may be twice as long as the one before."""
+"""The range of the backoff between attempts, which doubles each time."""
 FREE = 3
-"""So many retries of a call cost nothing: a failover needs them, of all calls at once."""
+"""Retries per call that are not charged to the budget. During a failover, all calls need some at once."""
 EARNED = 0.2
-"""Each call adds so much of a retry to the budget."""
+"""The fraction of a retry that each call adds to the budget."""
 RESERVE = 100.0
-"""The budget holds no more retries."""
+"""The capacity of the retry budget."""
 SPENT_S = 0.5
-"""The pause while the budget is empty, so that clients do not overrun a cluster in trouble."""
+"""The backoff while the budget is empty, so that clients do not overload a struggling cluster."""
 
 
 class RetryBudget:
-    """Quick retries that all calls of a client share."""
+    """A token bucket of fast retries, shared by all calls of a client."""
 
     def __init__(self) -> None:
         self._left = RESERVE
 
     def earn(self) -> None:
-        """A call begins."""
+        """Credit the budget for a new call."""
         if self._left < RESERVE:
             self._left += EARNED
 
     def spend(self) -> bool:
-        """Take one retry; False where none is left."""
+        """Consume one retry. Return False if the budget is empty."""
         if self._left < 1.0:
             return False
         self._left -= 1.0
@@ -53,15 +53,15 @@ class RetryState:
         budget.earn()
 
     def left_s(self) -> float:
-        """The time until the deadline, negative behind it."""
+        """Return the seconds until the deadline, negative once it has passed."""
         return self._ends_s - time.monotonic()
 
     def renew(self) -> None:
-        """Count from now: the time that a command such as BLPOP spends at a living node is free."""
+        """Restart the deadline. Time that a command such as BLPOP blocks on a live node does not count."""
         self._ends_s = time.monotonic() + self.options.call_s
 
     def pause_s(self) -> float | None:
-        """How long to wait before the next attempt; None where time or attempts have run out."""
+        """Count a retry and return its backoff, or None if time or retries have run out."""
         if self.options.retry is not None and self._retries == retries_of(self.options.retry):
             return None
         self._retries += 1

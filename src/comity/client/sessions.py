@@ -1,7 +1,7 @@
-"""What a client has seen, taken along from node to node: it reads what it has written, and never goes back.
+"""Session tokens, which give a client read-your-writes and monotonic reads across nodes.
 
-Only keyspaces that promise less than one order for everybody need that. A token says what a connection has
-seen. Only servers can join two of them, so a session may have as many as there were requests at once.
+Only levels weaker than linearizable need them. A token describes what a connection has seen. Only servers can
+merge tokens, so a session may hold one for each concurrent request.
 """
 
 from __future__ import annotations
@@ -12,35 +12,35 @@ from comity.client.topology import LINEARIZABLE
 
 SESSION = "COMITY.SESSION"
 UNBOUND = frozenset({LINEARIZABLE, "eventual"})
-"""Levels for which tokens are of no use: one promises more than they do, the other nothing."""
+"""Levels that need no tokens: linearizable is already stronger, and eventual guarantees nothing."""
 
 Tokens = frozenset[bytes]
 
 
 class Session:
-    """That of one client."""
+    """The session tokens of one client."""
 
     def __init__(self, tokens: Tokens = frozenset()) -> None:
         self.tokens = tokens
         self.foreign = tokens
-        """Tokens from elsewhere that no node has accepted yet."""
+        """Imported tokens that no node has accepted yet."""
         self.version = 0
-        """Grows whenever the client may have seen something that the near cache has not."""
+        """Incremented whenever the client may have seen a state that is newer than the near cache."""
         self._lock = threading.Lock()
 
     def saw(self, given: Tokens, token: bytes) -> None:
-        """A connection that was given these tokens has answered with one that covers them."""
+        """Replace the tokens in `given` with the one that a node returned, which covers them."""
         with self._lock:
             self.tokens = self.tokens - given | {token}
             self.foreign -= given
 
     def advance(self) -> None:
-        """The client has written, or read past the near cache."""
+        """Record a write, or a read that bypassed the near cache."""
         with self._lock:
             self.version += 1
 
     def join(self, token: bytes | str) -> None:
-        """Go on with a session from elsewhere, too."""
+        """Import a token from another client's session."""
         more = {token.encode() if isinstance(token, str) else bytes(token)}
         with self._lock:
             self.foreign |= more
@@ -48,7 +48,7 @@ class Session:
             self.version += 1
 
     def refused(self, token: bytes) -> None:
-        """A node calls this no token. One from elsewhere is dropped, so that it fails one call only."""
+        """Drop an imported token that a node rejected, so that it fails only one call."""
         with self._lock:
             self.tokens -= self.foreign & {token}
             self.foreign -= {token}

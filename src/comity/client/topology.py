@@ -1,4 +1,4 @@
-"""What a client knows of its cluster: which nodes there are, what each has to do, and who leads what."""
+"""The client's view of the cluster: its nodes, their load, and the leader and replicas of each group."""
 
 from __future__ import annotations
 
@@ -15,56 +15,57 @@ from comity.placement.balancers import BALANCERS
 
 PORT = 6379
 LATELY = 0.1
-"""The weight of the last request in a node's usual time."""
+"""The weight of the latest request in a node's moving average of latency."""
 DIALS = 8
-"""So many connections to one node are opened at a time: after a failover all threads come at once."""
+"""The limit on concurrent connection attempts to one node. After a failover, all threads connect at once."""
 LINEARIZABLE = "linearizable"
-EVERYWHERE = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - where nodes listen, not where they are
+# Listen addresses that a client cannot connect to.
+EVERYWHERE = frozenset({"", "0.0.0.0", "::"})  # noqa: S104
 NOWHERE = Shards(WHOLE, (b"",), (0,))
 
 
 @dataclass(eq=False, slots=True)
 class Member:
-    """One node."""
+    """The client's record of one node's address, health and load."""
 
     host: str
     port: int
     zone: str = ""
     down: bool = False
-    """The cluster says that it does not answer."""
+    """Whether the cluster reports the node as down."""
     unreachable: bool = False
-    """It did not answer this client, and has not answered the guide since."""
+    """Whether the node failed to respond to this client, and has not answered a probe since."""
     doubted: bool = False
-    """A call has had trouble there, and the guide is to ask it."""
+    """Whether a call had a problem with the node, so that the refresher should probe it."""
     under_way: int = 0
-    """The connections to it that are in use."""
+    """The number of connections to the node that are in use."""
     took: float = 0.0
-    """The seconds that a request has taken lately, seen from here."""
+    """The moving average of request latency that this client observes, in seconds."""
     takes: float = 0.0
-    """The same by its own word."""
+    """The mean request latency that the node reports, in seconds."""
     asked: bool = False
-    """It has answered since the routes were last learned."""
+    """Whether the node has answered a request since the last topology refresh."""
     door: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(DIALS))
-    """A call holds this while it opens a connection."""
+    """Limits the number of concurrent connection attempts to the node."""
     _told: tuple[int, int] = (0, 0)
 
     @property
     def name(self) -> str:
-        """host:port."""
+        """The node's address, as host:port."""
         return f"{self.host}:{self.port}"
 
     @property
     def away(self) -> bool:
-        """Whether other nodes are to be asked instead."""
+        """Whether requests should avoid this node."""
         return self.down or self.unreachable
 
     def answered(self, took_s: float) -> None:
-        """It has answered a request."""
+        """Add a request's latency to the moving average."""
         self.took += LATELY * (took_s - self.took)
         self.asked = True
 
     def says(self, count: int, took_us: int) -> None:
-        """It has answered so many requests since it began, in so long."""
+        """Update the reported latency from the node's cumulative request count and time."""
         before, took_before = self._told
         if count > before > 0:
             self.takes = (took_us - took_before) / 1e6 / (count - before)
@@ -72,23 +73,23 @@ class Member:
 
 
 class Keyspace(NamedTuple):
-    """What a keyspace promises, and where it is."""
+    """A keyspace's default consistency level and routing information."""
 
     level: str = LINEARIZABLE
     logged: bool = False
-    """Whether a log orders its writes, and so knows those that come twice."""
+    """Whether the keyspace is log-replicated, and so can deduplicate writes."""
     shards: Shards = NOWHERE
     leaders: Mapping[int, Member] = {}
-    """By group, the node that leads it."""
+    """The leader of each group."""
     holders: Mapping[int, Sequence[Member]] = {}
-    """By group, the nodes that have its keys."""
+    """The replicas of each group."""
 
 
 UNKNOWN = Keyspace()
 
 
 class ClusterTopology:
-    """All nodes, and which of them does what."""
+    """The client's routing table: the nodes, keyspaces, shards and leaders of the cluster."""
 
     def __init__(self, seeds: Iterable[tuple[str, int]], balancer: str, zone: str) -> None:
         if balancer not in BALANCERS:
@@ -96,36 +97,36 @@ class ClusterTopology:
         self.zone = zone
         self.balancer = BALANCERS[balancer](random.random)
         self.seeds = [Member(host, port) for host, port in seeds]
-        """The addresses that were given. They serve where those that the nodes tell cannot be reached."""
+        """The configured addresses. They are the fallback when the advertised addresses are unreachable."""
         self.known = {member.name: member for member in self.seeds}
         self.keyspaces: dict[bytes, Keyspace] = {}
         self.default = UNKNOWN
         self.levels: set[str] = set()
-        """Those of all keyspaces."""
+        """The default consistency levels of all keyspaces."""
         self.all_logged = True
-        """Whether every keyspace has a log."""
+        """Whether every keyspace is log-replicated."""
         self.layout = 0
-        """Grows whenever a keyspace comes, goes, or has another level or other shards."""
+        """Incremented when a keyspace is created or dropped, or changes its level or shards."""
         self.hints = 0
-        """How many signs there were that a keyspace has changed."""
+        """The number of indications so far that a keyspace may have changed."""
         self.hints_followed = 0
-        """How many of them the guide has looked into."""
+        """The value of `hints` at the start of the last successful refresh."""
         self.wanted = threading.Event()
-        """Set when the guide should ask again."""
+        """Set to request an early topology refresh."""
         self._choosing = threading.RLock()
 
     def learn(self, nodes: Sequence[Any], keyspaces: Sequence[Any]) -> None:
-        """Take over the first two parts of the answer to COMITY.ROUTES."""
+        """Replace the routing table with the nodes and keyspaces from a COMITY.ROUTES reply."""
         before = {(member.host, member.port): member for member in self.everyone()}
         by_number: dict[int, Member] = {}
         for node, host, port, zone, up in nodes:
             if not port or str_if_bytes(host) in EVERYWHERE:
-                continue  # Nobody knows where clients reach it.
+                continue  # The node has no address that clients can connect to.
             where = str_if_bytes(host), int(port)
             member = by_number[node] = before.get(where) or Member(*where)
             member.zone, member.down = str_if_bytes(zone), not up
             if not member.asked:
-                member.took = 0.0  # It was slow once, and may not be any more.
+                member.took = 0.0  # Forget an old latency, so that a once slow node gets another chance.
             member.asked = False
         found = {}
         for name, level, partition, logged, parts in keyspaces:
@@ -148,24 +149,24 @@ class ClusterTopology:
         self.layout += changed
 
     def keyspace_of(self, key: bytes) -> Keyspace:
-        """That of a key: named before its first colon where there is one of that name."""
+        """Return the keyspace that the key's prefix before the first colon names, or else `default`."""
         name, colon, _ = key.partition(b":")
         return self.keyspaces.get(name, self.default) if colon else self.default
 
-    # -- what calls find out
+    # -- feedback from calls
 
     def failed(self, member: Member) -> None:
-        """A node could not be reached: others are asked until it answers the guide."""
+        """Avoid a node until it answers a probe."""
         member.unreachable = True
         self.wanted.set()
 
     def doubt(self, member: Member) -> None:
-        """Have the guide see whether a node lives, and is part of a majority."""
+        """Ask the refresher to check whether a node is up and can reach a majority."""
         member.doubted = True
         self.wanted.set()
 
     def hint(self) -> None:
-        """A keyspace may have changed."""
+        """Request a refresh because a keyspace may have changed."""
         self.hints += 1
         self.wanted.set()
 
@@ -174,18 +175,21 @@ class ClusterTopology:
         """Whether a keyspace may have changed since the routes were learned."""
         return self.hints != self.hints_followed
 
-    # -- whom to ask
+    # -- node selection
 
     def everyone(self) -> list[Member]:
-        """The nodes, and then the other addresses that were given."""
+        """Return the known nodes, followed by any other seed addresses."""
         return list(dict.fromkeys([*self.known.values(), *self.seeds]))
 
     def should_leave(self, member: Member) -> bool:
-        """Whether this node is away and another is not."""
+        """Return True if this node is unavailable and another one is available."""
         return member.away and not all(other.away for other in self.everyone())
 
     def choose(self, key: bytes = b"", among: Sequence[Member] = (), but: Member | None = None) -> Member:
-        """A node that can be asked: one of these if possible, in this zone if possible, by the balancer."""
+        """Pick an available node with the balancer, preferring those in `among`, then the client's zone.
+
+        The node `but` is chosen only if no other is available.
+        """
         for some in (among, self.known.values(), self.seeds):
             if there := [member for member in some if member is not but and not member.away]:
                 break
@@ -199,16 +203,16 @@ class ClusterTopology:
             return self.balancer.choose(there, key)
 
     def leader(self, keyspace: Keyspace, group: int, key: bytes = b"") -> Member:
-        """The node that leads a group, if that can be asked; else another."""
+        """Return a group's leader if it is available, and otherwise another node."""
         member = keyspace.leaders.get(group)
         if member is not None and not member.away:
             return member
         if keyspace.logged and member is not None:
-            self.wanted.set()  # Another will lead soon.
+            self.wanted.set()  # A new leader will be elected soon.
         return self.choose(key, keyspace.holders.get(group, ()))
 
     def count(self, member: Member, connections: int) -> None:
-        """So many more connections to a node are in use, or fewer."""
+        """Add `connections`, which may be negative, to a node's count of connections in use."""
         with self._choosing:
             member.under_way += connections
 
@@ -218,7 +222,7 @@ def _layout(keyspaces: Mapping[bytes, Keyspace]) -> dict[bytes, object]:
 
 
 def place(node: str) -> tuple[str, int]:
-    """Host and port of `host:port`. Raises `ValueError`."""
+    """Split `host:port`, using the default Redis port if there is none. Raises `ValueError`."""
     host, colon, port = node.rpartition(":")
     if not colon or "]" in port:
         host, port = node, str(PORT)

@@ -1,4 +1,4 @@
-"""`trust="quorum"`: redis-py's own client, at a verifier that this process runs for it."""
+"""Implements `trust="quorum"` by connecting the client to a verifying proxy in the same process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ ELSEWHERE = frozenset({"host", "port", "nodes", "connection_pool", "username", "
 
 @contextmanager
 def trusting(client: Any, given: dict[str, Any], retry: Any) -> Iterator[None]:
-    """Change the keywords with which a client is made meanwhile. retry: redis-py's class for it."""
+    """Rewrite the keywords in `given` for the client that is constructed inside the `with` block.
+
+    For `trust="quorum"`, this starts a `Verifier` and points the client at it. `retry` is redis-py's `Retry`
+    class.
+    """
     trust, charter, key = given.pop("trust", "node"), given.pop("charter", ""), given.pop("key", "")
     if trust == "node" and not (charter or key):
         yield
@@ -35,11 +39,12 @@ def trusting(client: Any, given: dict[str, Any], retry: Any) -> Iterator[None]:
         raise ValueError(
             "ssl=True requires ssl_ca_certs, the CA certificate that signed the replicas' certificates"
         )
-    from comity.client.verifier import Verifier, quorum_of  # It knows all commands, which takes a while.
+    # Imported late, because loading the command table is slow.
+    from comity.client.verifier import Verifier, quorum_of
 
     call_s, ca = given.pop("call_s", Options.call_s), given.pop("ssl_ca_certs", "")
     verifier = Verifier(quorum_of(charter, key, call_s, ca))
-    # The verifier tries again, and knows when to stop: what redis-py repeated would be done twice.
+    # Only the verifier may retry: a retry by redis-py would execute the command twice.
     given.update(unix_socket_path=verifier.path, retry=retry(NoBackoff(), 0), socket_timeout=None)
     try:
         yield

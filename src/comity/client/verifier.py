@@ -1,7 +1,7 @@
-"""A Redis port behind which no single node is trusted.
+"""A Redis proxy for a Byzantine keyspace, which returns only replies that enough replicas have signed.
 
-A gateway has it on the loopback of its machine. `Client(trust="quorum")` has one for itself, on a thread,
-at a socket in a directory that no other user can enter.
+A gateway runs it on its loopback interface. `Client(trust="quorum")` runs a private one on a thread, at a
+Unix socket in a directory that no other user can access.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from comity.store.commands.transactions import encode_exec
 
 READ_BYTES = 64 << 10
 AHEAD = 64
-"""So many commands of a client are begun before it has to take their answers."""
+"""The number of a client's commands that are started before it must read their replies."""
 WATCHED_KEYS = 10_000
 NOT_ORDERED = frozenset({"connection", "script", "blocking", "internal"})
-"""Flags of commands that one node carries out, or has a part in."""
+"""Flags of commands whose result depends on a single node, and so cannot be verified."""
 ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
 
 
 class Conversation:
-    """One stock client."""
+    """The proxy's state for one connection from an ordinary Redis client."""
 
     def __init__(self, quorum: Quorum) -> None:
         self.quorum = quorum
@@ -52,7 +52,7 @@ class Conversation:
         self.spoiled = False
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Until the client goes."""
+        """Process the client's commands until it disconnects."""
         parser = resp.RequestParser()
         with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
             while parser.error is None and (data := await reader.read(READ_BYTES)):
@@ -67,7 +67,7 @@ class Conversation:
                 writer.write(resp.error(f"ERR {parser.error}"))
 
     async def _begin(self, args: list[bytes]) -> bytes | asyncio.Future[bytes]:
-        """The reply, or what will be."""
+        """Start a command, and return its reply or a future of it."""
         command = TABLE.get(name := args[0].upper())
         if command is None or not arity_fits(command, len(args)):
             return self._refuse(unknown_command(args) if command is None else wrong_arity(command))
@@ -106,7 +106,7 @@ class Conversation:
         return ABORTED if spoiled else self.quorum.ask(encode_exec(watched, queued), self.protocol)
 
     async def _own(self, name: bytes, args: list[bytes]) -> bytes | None:
-        """The reply to what is about this connection."""
+        """Return the reply to a connection-level command, or None for any other command."""
         match [name, *[word.upper() for word in args[1:3]]]:
             case [b"PING"]:
                 return resp.simple("PONG")
@@ -152,8 +152,10 @@ def _unordered(command: Command) -> bytes | None:
 
 
 def quorum_of(charter: str | Path, key: str | Path, call_s: float, ca: str = "") -> Quorum:
-    """From the files of a charter and of a client's key. ca: of a cluster that speaks TLS. Raises `OSError`
-    and `CharterError`."""
+    """Create a `Quorum` from a charter file and a client key file. `ca` is the CA certificate file for TLS.
+
+    Raises `OSError` and `CharterError`.
+    """
     newest, secret = read_charters(Path(charter).read_bytes())[-1], read_secret(Path(key).read_bytes())
     if key_of(secret) not in newest.clients.values():
         raise CharterError(
@@ -166,7 +168,7 @@ def quorum_of(charter: str | Path, key: str | Path, call_s: float, ca: str = "")
 
 
 async def serve(quorum: Quorum, *listeners: socket.socket) -> None:
-    """Until it is cancelled."""
+    """Run the proxy on these listening sockets until cancelled."""
     with contextlib.ExitStack() as servers:
         for listener in listeners:
             server = await asyncio.start_server(
@@ -177,7 +179,7 @@ async def serve(quorum: Quorum, *listeners: socket.socket) -> None:
 
 
 class Verifier:
-    """One for this process, at `path`; or at a socket that is given."""
+    """Runs the proxy on a background thread, on `listener` or else on a private Unix socket at `path`."""
 
     def __init__(self, quorum: Quorum, listener: socket.socket | None = None) -> None:
         self.path = "" if listener else os.path.join(tempfile.mkdtemp(prefix="comity-"), "quorum")
@@ -192,7 +194,7 @@ class Verifier:
             runner.run(asyncio.wait([self._serving]))
 
     def close(self) -> None:
-        """Processes that were forked off use this one's, and leave it alone."""
+        """Stop the proxy. This does nothing in a forked child, which shares the parent's proxy."""
         if os.getpid() == self._process and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._serving.cancel)
             if self.path:

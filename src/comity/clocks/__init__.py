@@ -1,15 +1,13 @@
-"""Logical time: what can be said about the order of events where no two clocks agree.
+"""Logical clocks, which order events without synchronized physical clocks.
 
-Every clock here is an immutable value. A node keeps the value, replaces it by what a method returns,
-and sends it along with its messages. Physical times are integer nanoseconds that the caller passes in.
+Every clock is an immutable value. A node stores the value, replaces it with what a method returns, and
+attaches it to messages. The caller passes in physical times as integer nanoseconds.
 
-==================  =====================================================================
-`LamportTime`       a total order that never contradicts causality
-`VectorClock`       exactly causality: before, after, equal or concurrent
-`HybridTime`        Lamport's guarantee in 64 bits that stay close to physical time
-`DottedVersion`     one version of a value: which event wrote it, and what that had seen
-`VersionSet`        the concurrent versions of one value on a replica, with their causal context
-==================  =====================================================================
+- `LamportTime`: a total order that is consistent with causality.
+- `VectorClock`: exact causality (before, after, equal or concurrent).
+- `HybridTime`: Lamport's guarantee in 64 bits that stay close to physical time.
+- `DottedVersion`: one version of a value, with the write that created it and that write's causal past.
+- `VersionSet`: the concurrent versions of one value on a replica, with their causal context.
 """
 
 from comity.clocks.dotted import Dot, DottedVersion, VersionSet, context_of, sync, update

@@ -1,17 +1,16 @@
-"""Dotted version vectors: which concurrent writes of one value survive, exactly.
+"""Dotted version vectors, which track exactly which concurrent writes to a value survive.
 
-Nuno Preguica, Carlos Baquero, Paulo Sergio Almeida, Victor Fonte, Ricardo Goncalves, "Efficient
-Causality Tracking in Distributed Storage Systems with Dotted Version Vectors", PODC 2012: a version is
-a dot (the event that wrote it) and the past its writer had seen, apart; so that two clients that write
-through the same replica, each without having seen the other, are recognised as concurrent.
+Nuno Preguica, Carlos Baquero, Paulo Sergio Almeida, Victor Fonte, Ricardo Goncalves, "Efficient Causality
+Tracking in Distributed Storage Systems with Dotted Version Vectors", PODC 2012: a version stores its dot (the
+write event) separately from its causal past. Two clients that write through the same replica without seeing
+each other are then recognized as concurrent.
 
-Paulo Sergio Almeida, Carlos Baquero, Ricardo Goncalves, Nuno Preguica, Victor Fonte, "Scalable and
-Accurate Causality Tracking for Eventually Consistent Stores", DAIS 2014: a replica's whole set of
-siblings in the space of one version vector (`VersionSet`).
+Paulo Sergio Almeida, Carlos Baquero, Ricardo Goncalves, Nuno Preguica, Victor Fonte, "Scalable and Accurate
+Causality Tracking for Eventually Consistent Stores", DAIS 2014: all siblings on a replica fit in the space of
+one version vector (`VersionSet`).
 
-Both forms do the same; `VersionSet` is the one to store and send. The protocol around them: a read
-returns the siblings and their context; a write brings back the context of the read it follows, replaces
-every version in it, and stays beside every version that is not.
+The two forms are equivalent; store and send `VersionSet`. A read returns the siblings and their context. A
+write passes that context back, supersedes every version in it, and becomes a sibling of all others.
 """
 
 from __future__ import annotations
@@ -27,25 +26,25 @@ V = TypeVar("V")
 
 
 class Dot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
-    """One write: the `counter`-th (from 1) that `node` coordinated for this value."""
+    """The ID of a write: the `counter`-th, counting from 1, that `node` coordinated for this value."""
 
     node: int
     counter: int
 
 
 class DottedVersion(msgspec.Struct, frozen=True):
-    """One version: the write that made it, and what its writer had seen (the dot itself not included)."""
+    """A version of a value: the write that created it, and that write's causal past, excluding the dot."""
 
     dot: Dot
     past: VectorClock
 
     def precedes(self, other: DottedVersion) -> bool:
-        """Whether `other` was written knowing this version: one look-up, not a comparison of vectors."""
+        """Return True if this version is in the causal past of `other`. This takes a single lookup."""
         return self.dot.counter <= other.past.count(self.dot.node)
 
 
 def context_of(versions: Iterable[DottedVersion]) -> VectorClock:
-    """The causal context a reader of these versions takes away: all their dots and pasts."""
+    """Return the causal context of a read of these versions: the union of their dots and pasts."""
     counts: dict[int, int] = {}
     for version in versions:
         for node, count in (*version.past.entries, (version.dot.node, version.dot.counter)):
@@ -54,7 +53,9 @@ def context_of(versions: Iterable[DottedVersion]) -> VectorClock:
 
 
 def sync(ours: Iterable[DottedVersion], theirs: Iterable[DottedVersion]) -> tuple[DottedVersion, ...]:
-    """The versions of two replicas that no version of the other supersedes, by dot."""
+    """Merge two replicas' versions, dropping those that the other side supersedes. The result is sorted by
+    dot.
+    """
     mine, yours = list(ours), list(theirs)
     kept = {version.dot: version for version in mine if not any(version.precedes(other) for other in yours)}
     kept.update(
@@ -64,23 +65,21 @@ def sync(ours: Iterable[DottedVersion], theirs: Iterable[DottedVersion]) -> tupl
 
 
 def update(context: VectorClock, versions: Iterable[DottedVersion], node: int) -> DottedVersion:
-    """The version made by a write with `context` at replica `node`, which holds `versions`.
+    """Return the version that a write with `context` creates at replica `node`, which stores `versions`.
 
-    What the replica then holds is `sync(versions, [update(...)])`.
+    The replica's new state is `sync(versions, [update(...)])`.
     """
     seen = context_of(versions).merge(context).count(node)
     return DottedVersion(Dot(node, seen + 1), context)
 
 
 class VersionSet(msgspec.Struct, Generic[V], frozen=True):
-    """The siblings of one value at a replica, and their causal context, in one compact structure.
+    """The siblings of one value on a replica and their causal context, in one compact structure.
 
-    entries: (node, count, values) by rising node: `count` writes coordinated by `node` are in the
-        context, and `values` are those of the last len(values) of them, newest first; the values of
-        the earlier ones have been superseded.
+    `entries` has (node, count, values), sorted by node. The context includes `count` writes that `node`
+    coordinated. `values` belong to the latest of them, newest first; earlier ones have been superseded.
 
-    Two replicas of one value must not coordinate writes under the same node number, and a replica that
-    lost its disk comes back under a new one: dots are never used twice.
+    Dots must never be reused: replicas need distinct node IDs, and one that loses its disk needs a new ID.
     """
 
     entries: tuple[tuple[int, int, tuple[V, ...]], ...] = ()
@@ -95,11 +94,11 @@ class VersionSet(msgspec.Struct, Generic[V], frozen=True):
             previous = node
 
     def context(self) -> VectorClock:
-        """What a reader of this set has seen, to be sent back with the write that follows."""
+        """Return the causal context that a reader must pass back with its next write."""
         return VectorClock(tuple((node, count) for node, count, _ in self.entries))
 
     def siblings(self) -> tuple[tuple[Dot, V], ...]:
-        """The concurrent versions with the dots that wrote them, by node, newest first."""
+        """Return the concurrent values with their dots, sorted by node and then newest first."""
         return tuple(
             (Dot(node, count - age), value)
             for node, count, values in self.entries
@@ -107,11 +106,11 @@ class VersionSet(msgspec.Struct, Generic[V], frozen=True):
         )
 
     def values(self) -> tuple[V, ...]:
-        """The concurrent values: one where there is no conflict, none where all were discarded."""
+        """Return the concurrent values: one if there is no conflict, and none if all were discarded."""
         return tuple(value for _, _, values in self.entries for value in values)
 
     def sync(self, other: VersionSet[V]) -> VersionSet[V]:
-        """Both replicas' knowledge: commutative, associative and idempotent."""
+        """Merge with another replica's set. This is commutative, associative and idempotent."""
         theirs = {node: (count, values) for node, count, values in other.entries}
         merged: list[tuple[int, int, tuple[V, ...]]] = []
         for node, count, values in self.entries:
@@ -123,7 +122,9 @@ class VersionSet(msgspec.Struct, Generic[V], frozen=True):
         return VersionSet(tuple(sorted(merged, key=_node_of)))
 
     def discard(self, context: VectorClock) -> VersionSet[V]:
-        """Without the values that `context` has seen; the knowledge of their writes stays."""
+        """Return the set without the values that `context` covers. Their writes stay in the causal
+        context.
+        """
         return VersionSet(
             tuple(
                 (node, count, values[: max(0, count - context.count(node))])
@@ -132,7 +133,9 @@ class VersionSet(msgspec.Struct, Generic[V], frozen=True):
         )
 
     def update(self, context: VectorClock, node: int, value: V) -> VersionSet[V]:
-        """After a write of `value`, coordinated by replica `node`, by a client that had seen `context`."""
+        """Return the set after replica `node` coordinates a write of `value` by a client that read
+        `context`.
+        """
         held = {entry[0]: (entry[1], entry[2]) for entry in self.discard(context).entries}
         for other, seen in context.entries:
             count, values = held.get(other, (0, ()))
@@ -151,6 +154,6 @@ def _newer(
 ) -> tuple[int, tuple[V, ...]]:
     if count < other_count:
         count, values, other_count, other_values = other_count, other_values, count, values
-    # A value below the other side's oldest kept one has been superseded there.
+    # A value older than the other side's oldest remaining one has been superseded there.
     floor = max(count - len(values), other_count - len(other_values))
     return count, values[: max(0, count - floor)]

@@ -1,19 +1,18 @@
-"""Hybrid logical clocks: causality in a timestamp that stays close to physical time.
+"""Hybrid logical clocks: timestamps that respect causality and stay close to physical time.
 
-Sandeep Kulkarni, Murat Demirbas, Deepak Madeppa, Bharadwaj Avva, Marcelo Leone, "Logical Physical
-Clocks and Consistent Snapshots in Globally Distributed Databases", OPODIS 2014: the algorithm of
-figure 5. The names there: `wall_ns` is l, `counter` is c, `now_ns` is pt.
+This is the algorithm in figure 5 of Sandeep Kulkarni, Murat Demirbas, Deepak Madeppa, Bharadwaj Avva, Marcelo
+Leone, "Logical Physical Clocks and Consistent Snapshots in Globally Distributed Databases", OPODIS 2014.
+`wall_ns` is their l, `counter` is c, and `now_ns` is pt.
 
-What the paper proves of it, with e the bound of clock synchronisation, in ticks, and N nodes:
+For N nodes whose clocks differ by at most e ticks, the paper proves:
 
-- if event f happened before event g then time(f) < time(g) (theorem 1);
-- the wall part is at or above the node's physical time (theorem 2), and where it is above, it is the
-  physical time of some event in the past (theorem 3), hence within e of it (corollary 1);
-- the counter is at most N * (e + 1), if a node's physical clock moves between its events (corollary 3).
+- If event f happened before event g, then time(f) < time(g) (theorem 1).
+- The wall part is at least the node's physical time (theorem 2). If greater, it is the physical time of a
+  past event (theorem 3), and so within e (corollary 1).
+- The counter is at most N * (e + 1), if a node's physical clock advances between its events (corollary 3).
 
-Two things are ours. The paper has no answer to a counter that is full: here it carries into the wall
-part, one tick ahead of what any clock has shown, and order is kept. And a clock that is badly wrong
-must not drag all others along: a remote time too far ahead is refused.
+There are two additions to the paper. A counter overflow carries into the wall part, which preserves order.
+And a remote time that is too far ahead is rejected, so that one bad clock cannot drag all others forward.
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ WALL_LIMIT_NS = 1 << 64
 
 
 class ClockDriftExceeded(ValueError):
-    """A remote time lies further ahead of the local physical clock than is allowed.
+    """A remote timestamp is further ahead of the local physical clock than allowed.
 
-    The message must not be taken over: either clock may be the wrong one.
+    Either clock may be the wrong one, so the message must not be applied.
     """
 
     def __init__(self, remote: HybridTime, now_ns: int, max_drift_ns: int) -> None:
@@ -44,11 +43,11 @@ class ClockDriftExceeded(ValueError):
 
 
 class HybridTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
-    """A hybrid timestamp, and at the same time the whole state of a hybrid clock.
+    """A hybrid timestamp, which is also the entire state of a hybrid logical clock.
 
-    wall_ns: nanoseconds since the epoch of the physical clocks, a multiple of `TICK_NS`, less than
-        2**64 (Unix time: the year 2554; as a signed 64-bit number, `pack` stays positive until 2262).
-    counter: 0 to 65,535.
+    `wall_ns` is in nanoseconds since the physical clocks' epoch, a multiple of `TICK_NS` below 2**64. For
+    Unix time that lasts until 2554, and `pack` fits a signed 64-bit integer until 2262. `counter` is 0 to
+    65,535.
     """
 
     wall_ns: int = 0
@@ -61,9 +60,9 @@ class HybridTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fa
             raise ValueError(f"the counter must be 0 to {COUNTER_LIMIT - 1}: {self.counter}")
 
     def tick(self, now_ns: int) -> HybridTime:
-        """The time of the next local or send event of the node whose last event had this time.
+        """Return the timestamp of the next local or send event.
 
-        now_ns: the node's physical clock. It may stand still or go back; the result never does.
+        The physical time `now_ns` may stall or go backwards, but the result always increases.
         """
         wall_ns = _floor(now_ns)
         if wall_ns > self.wall_ns:
@@ -71,10 +70,9 @@ class HybridTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fa
         return _carried(self.wall_ns, self.counter + 1)
 
     def receive(self, now_ns: int, sent: HybridTime, max_drift_ns: int) -> HybridTime:
-        """The time of receiving a message that carries `sent`.
+        """Return the timestamp for receiving a message with the timestamp `sent`.
 
-        max_drift_ns: how far `sent` may be ahead of `now_ns`. Raises `ClockDriftExceeded` otherwise,
-        and the node keeps the time it had.
+        Raises `ClockDriftExceeded` if `sent` is more than `max_drift_ns` ahead of `now_ns`.
         """
         if sent.wall_ns > now_ns + max_drift_ns:
             raise ClockDriftExceeded(sent, now_ns, max_drift_ns)
@@ -88,20 +86,20 @@ class HybridTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fa
         return _carried(sent.wall_ns, sent.counter + 1)
 
     def drift_ns(self, now_ns: int) -> int:
-        """How far the wall part is ahead of a physical clock (negative: behind)."""
+        """Return how far the wall part is ahead of a physical clock; negative if it is behind."""
         return self.wall_ns - now_ns
 
     def pack(self) -> int:
-        """As one unsigned 64-bit number whose order is the order of times.
+        """Encode the timestamp as an unsigned 64-bit integer with the same ordering.
 
-        The upper 48 bits are the wall part, the lower 16 the counter, so that the number read as
-        nanoseconds since the epoch is right to within a tick.
+        The upper 48 bits are the wall part and the lower 16 the counter, so the integer is also the time in
+        nanoseconds, to within one tick.
         """
         return self.wall_ns | self.counter
 
     @classmethod
     def unpack(cls, packed: int) -> HybridTime:
-        """The inverse of `pack`. Raises ValueError outside 0 to 2**64 - 1."""
+        """Decode the result of `pack`. Raises `ValueError` outside 0 to 2**64 - 1."""
         return cls(packed & ~(COUNTER_LIMIT - 1), packed & (COUNTER_LIMIT - 1))
 
 

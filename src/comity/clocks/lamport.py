@@ -9,10 +9,10 @@ import msgspec
 
 
 class LamportTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
-    """The time of an event at `node`; before the node's first event, counter 0.
+    """The Lamport timestamp of an event at `node`. The counter is 0 before the node's first event.
 
-    Times are totally ordered by counter, then node. If event a happened before event b then
-    time(a) < time(b) (the clock condition); the converse does not hold.
+    Timestamps are totally ordered by counter, then node. If event a happened before event b, then time(a) <
+    time(b) (the clock condition); the converse does not hold.
     """
 
     counter: int
@@ -23,9 +23,9 @@ class LamportTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=F
             raise ValueError(f"a Lamport counter must be 0 or more, not {self.counter}")
 
     def tick(self) -> LamportTime:
-        """The time of the next local or send event of this node (rule IR1)."""
+        """Return the timestamp of this node's next local or send event (rule IR1)."""
         return LamportTime(self.counter + 1, self.node)
 
     def receive(self, sent: LamportTime) -> LamportTime:
-        """The time of receiving a message that carries `sent` (rule IR2)."""
+        """Return the timestamp for receiving a message with the timestamp `sent` (rule IR2)."""
         return LamportTime(max(self.counter, sent.counter) + 1, self.node)

@@ -13,7 +13,7 @@ import msgspec
 
 
 class Causality(enum.Enum):
-    """How one event, or the past it stands for, relates to another."""
+    """The causal relation between two vector clocks."""
 
     BEFORE = "before"
     AFTER = "after"
@@ -22,9 +22,9 @@ class Causality(enum.Enum):
 
 
 class DepartureNotSeen(ValueError):
-    """A clock was asked to forget a departed node some of whose events it has not seen.
+    """A clock cannot forget a departed node, because it has not seen all of that node's events.
 
-    Forgetting it would make that clock look later than it is. Merge first, then forget.
+    Forgetting would make the clock appear later than it is. Merge first, then forget.
     """
 
     def __init__(self, node: int, seen: int, final: int) -> None:
@@ -38,18 +38,17 @@ class DepartureNotSeen(ValueError):
 
 
 class VectorClock(msgspec.Struct, frozen=True):
-    """How many events of each node are in the past: an event's timestamp, or a causal context.
+    """A vector clock: the number of each node's events in a causal past.
 
-    entries: (node, count) pairs, by rising node, counts 1 or more. A node that is absent counts 0,
-    so a node joins by its first event and needs no announcement. `of` makes one from a mapping.
+    `entries` has (node, count) pairs with positive counts, sorted by node. An absent node counts as 0, so a
+    node joins simply by its first event. `of` builds a clock from a mapping.
 
-    `a <= b` means: everything a has seen, b has seen. The operators give this partial order, so
-    `not a <= b` does not imply `b <= a`; `compare` says which of the four cases holds.
+    `a <= b` means that b has seen everything a has. This is a partial order, so `not a <= b` does not imply
+    `b <= a`; `compare` distinguishes the four cases.
 
-    Leaving: a departed node's entry can be forgotten (`forget`) once its last event is in the past
-    of every clock still in use. Clocks that have forgotten it and clocks that have not must not be
-    compared: forget at one agreed point of the membership's own history. Node numbers are never used
-    again.
+    `forget` can remove a departed node once every clock in use has seen its last event. Clocks that have
+    forgotten a node must not be compared with clocks that have not, so forget it at an agreed point in the
+    membership history. Node IDs are never reused.
     """
 
     entries: tuple[tuple[int, int], ...] = ()
@@ -65,32 +64,34 @@ class VectorClock(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, counts: Mapping[int, int]) -> VectorClock:
-        """From node -> count; zeros are left out. Raises ValueError for a negative count."""
+        """Build a clock from a node -> count mapping, omitting zeros. Raises `ValueError` for a negative
+        count.
+        """
         return cls(tuple((node, counts[node]) for node in sorted(counts) if counts[node] != 0))
 
     def count(self, node: int) -> int:
-        """How many events of `node` are in this past."""
+        """Return the number of events of `node` that this clock has seen."""
         for candidate, count in self.entries:
             if candidate == node:
                 return count
         return 0
 
     def nodes(self) -> tuple[int, ...]:
-        """The nodes with an event in this past, rising."""
+        """Return the nodes with a nonzero count, in ascending order."""
         return tuple(node for node, _ in self.entries)
 
     def tick(self, node: int) -> VectorClock:
-        """The timestamp of the next local or send event of `node`."""
+        """Return the timestamp of the next local or send event of `node`."""
         counts = dict(self.entries)
         counts[node] = counts.get(node, 0) + 1
         return VectorClock.of(counts)
 
     def receive(self, node: int, sent: VectorClock) -> VectorClock:
-        """The timestamp of `node` receiving a message that carries `sent`."""
+        """Return the timestamp for `node` receiving a message with the timestamp `sent`."""
         return self.merge(sent).tick(node)
 
     def merge(self, other: VectorClock) -> VectorClock:
-        """The least past that contains both: commutative, associative and idempotent."""
+        """Return the pointwise maximum of two clocks. This is commutative, associative and idempotent."""
         if not other.entries or self.entries == other.entries:
             return self
         counts = dict(self.entries)
@@ -100,7 +101,7 @@ class VectorClock(msgspec.Struct, frozen=True):
         return VectorClock.of(counts)
 
     def compare(self, other: VectorClock) -> Causality:
-        """BEFORE where this past is strictly within the other's, AFTER the other way round."""
+        """Return whether this clock is before, after, equal to or concurrent with `other`."""
         if self.entries == other.entries:
             return Causality.EQUAL
         if self <= other:
@@ -123,11 +124,10 @@ class VectorClock(msgspec.Struct, frozen=True):
         return other < self
 
     def forget(self, departed: VectorClock) -> VectorClock:
-        """Without the nodes of `departed`, whose counts are those nodes' final ones.
+        """Return the clock without the nodes in `departed`, which has their final counts.
 
-        Among clocks that all passed this check, comparing after forgetting gives what comparing
-        before would have given. Raises `DepartureNotSeen` where an event of such a node is not in
-        this past yet.
+        Clocks compare the same before and after. Raises `DepartureNotSeen` if this clock has not seen all
+        events of such a node.
         """
         final = dict(departed.entries)
         counts = dict(self.entries)

@@ -1,7 +1,7 @@
-"""Failure detectors: who seems to be alive, and who works and had better be routed around.
+"""Failure detectors, which estimate which nodes are alive and which are degraded.
 
-`Detector` is the contract; heartbeats with fixed limits, phi accrual, and SWIM with Lifeguard keep it.
-`GrayFailures` judges what detectors do not see.
+`Detector` is the interface, implemented by fixed-timeout heartbeats, phi accrual, and SWIM with Lifeguard.
+`GrayFailures` finds degraded nodes and links that these miss.
 """
 
 from comity.detectors.detector import Detector, Status, Taken, Transition

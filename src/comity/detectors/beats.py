@@ -1,4 +1,4 @@
-"""What detectors by heartbeats share: everyone sends to everyone, and silence has two limits."""
+"""The base of the all-to-all heartbeat detectors, which have one timeout for suspect and one for dead."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ from comity.replica import NEVER, NodeId, SeededRng, Send
 
 
 class Peer:
-    """What is known of one member. heard_ns: anything heard last; beat_ns: its last heartbeat, NEVER
-    before the first; due_ns: its place in the queue of limits, NEVER where it has none."""
+    """The detector's state for one member.
+
+    `last_contact_ns` is the time of its last message of any kind, and `beat_ns` of its last heartbeat (NEVER
+    before the first). `deadline_ns` is its next timeout check (NEVER once it is dead).
+    """
 
     __slots__ = ("beat_ns", "due_ns", "heard_ns", "incarnation", "sequence", "status")
 
@@ -28,12 +31,12 @@ class Peer:
 
 
 class BeatDetector(Detector):
-    """Sends a heartbeat to all members each interval, and watches for theirs.
+    """Sends a heartbeat to every member each interval, and monitors theirs.
 
-    A member is suspected, then dead, when it is silent for longer than `limits` says; anything heard
-    makes it alive again (these detectors are eventually perfect if delays are bounded in the end). The
-    first heartbeat leaves at a random time within an interval: a cluster started at once does not beat
-    at once. incarnation: which life of this node it is; a greater one resets what others know of it.
+    A silent member becomes suspect and then dead according to `timeouts`, and any message revives it. The
+    detector is therefore eventually perfect if delays are eventually bounded. The first heartbeat is
+    jittered, so that nodes started together do not send together. A higher `incarnation`, after a restart,
+    resets what others know about this node.
     """
 
     def __init__(
@@ -61,15 +64,15 @@ class BeatDetector(Detector):
 
     @abc.abstractmethod
     def limits(self, node: NodeId) -> tuple[int, int]:
-        """Silence in nanoseconds after which the member is suspected, and dead."""
+        """Return the nanoseconds of silence after which a member is suspect, and after which it is dead."""
 
     def sample(self, node: NodeId, interval_ns: int) -> None:
-        """Two heartbeats of the member arrived so far apart."""
+        """Record the interval between two consecutive heartbeats of a member."""
 
     def forget(self, node: NodeId) -> None:
-        """What was learnt of the member's intervals is worth nothing any more."""
+        """Discard a member's recorded heartbeat intervals."""
 
-    # -- life
+    # -- lifecycle
 
     def start(self, now_ns: int) -> None:
         self._beat_ns = now_ns + self.stream.below(self.interval_ns)
@@ -88,14 +91,14 @@ class BeatDetector(Detector):
         self._schedule()
 
     def _beat(self, now_ns: int) -> None:
-        # Intervals missed while this node slept are left out, or all of them would leave at once.
+        # Skip the intervals missed during a pause, instead of sending a burst.
         self._beat_ns += self.interval_ns * ((now_ns - self._beat_ns) // self.interval_ns + 1)
         self._sequence += 1
         message = Heartbeat(self.incarnation, self._sequence)
         self._send.extend(Send(node, message) for node in self._members)
 
     def _judge(self, now_ns: int, node: NodeId, peer: Peer) -> None:
-        """Its place in the queue has come: promote the suspicion, or queue for the limit ahead."""
+        """Update a member's status at its deadline, and schedule the next check unless it is dead."""
         peer.due_ns = NEVER
         suspect_ns, dead_ns = self.limits(node)
         silence_ns = now_ns - peer.heard_ns
@@ -134,7 +137,7 @@ class BeatDetector(Detector):
             peer.beat_ns = NEVER
             self.forget(sender)
         peer.sequence = message.sequence
-        # The silence of a dead member is no interval between heartbeats: it would teach patience.
+        # An outage is not a sample of the heartbeat interval, and would inflate the timeouts.
         if peer.beat_ns != NEVER and peer.status is not Status.DEAD:
             self.sample(sender, now_ns - peer.beat_ns)
         peer.beat_ns = now_ns
@@ -173,7 +176,7 @@ class BeatDetector(Detector):
     def members(self) -> tuple[NodeId, ...]:
         return self._members
 
-    # -- answers
+    # -- queries
 
     def state(self, node: NodeId) -> Status:
         if node == self.node:
@@ -191,7 +194,7 @@ class BeatDetector(Detector):
         return self.accrued(node, max(0, now_ns - peer.heard_ns), suspect_ns, dead_ns)
 
     def accrued(self, node: NodeId, silence_ns: int, suspect_ns: int, dead_ns: int) -> float:
-        """The suspicion after so much silence: in proportion to it between the limits."""
+        """Return the suspicion level after this much silence, interpolated linearly between the timeouts."""
         if silence_ns < suspect_ns:
             return silence_ns / suspect_ns
         return 1 + (silence_ns - suspect_ns) / max(1, dead_ns - suspect_ns) if silence_ns < dead_ns else 2.0

@@ -1,9 +1,9 @@
-"""The contract of a failure detector: who of the members seems to be alive, as one node sees it.
+"""The interface of a failure detector: one node's estimate of which members are alive.
 
-A detector is driven like a core: stimuli in (`receive`, `heard`, `wake`), then `take` hands over what is
-to be sent and what changed. It reads no clock and draws from the stream it was given; the same calls give
-the same answers. Detectors of this kind are unreliable (Chandra & Toueg 1996): they may suspect the living
-and take time to suspect the dead. What is decided on their word must be safe when they are wrong.
+A detector is a deterministic state machine without I/O. Pass it events (`receive`, `on_contact`, `on_timer`),
+then call `drain` for its messages and status changes. Such detectors are unreliable (Chandra & Toueg 1996):
+they may suspect live nodes and are slow to suspect dead ones. Decisions based on them must stay safe when
+they are wrong.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from comity.replica import NEVER, InvariantBroken, NodeId, Send
 
 
 class Status(enum.IntEnum):
-    """What a detector holds a member to be; a greater one overrides a smaller of the same incarnation."""
+    """A member's presumed status. Within one incarnation, a higher value overrides a lower one."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -27,7 +27,7 @@ class Status(enum.IntEnum):
 
 
 class Transition(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A member is from now on held to be `status`, in that life or refutation (`incarnation`)."""
+    """A change of a member's status, at a given incarnation."""
 
     node: NodeId
     status: Status
@@ -35,22 +35,21 @@ class Transition(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Taken(msgspec.Struct, frozen=True):
-    """What one turn of a detector produced: messages that may leave at once, and changes in their order."""
+    """A detector's output: messages that can be sent at once, and status changes in order."""
 
     send: list[Send]
     transitions: list[Transition]
 
 
 def _no_note(event: str, **fields: object) -> None:
-    """Nobody listens."""
+    """Discard a log event."""
 
 
 class Detector(abc.ABC):
-    """One node's detector of all other members.
+    """One node's failure detector for all other members.
 
-    node: this node, which its detector always holds to be alive. note: called with an event name and
-    fields, for logs; it decides nothing. `deadline_ns`: when `wake` wants to be called at the latest; waking
-    early is harmless, waking late makes the answers late.
+    `node` is the local node, which always counts as alive. `note` logs an event with its fields. Call
+    `on_timer` by `deadline_ns`: an early call is harmless, and a late one delays detection.
     """
 
     deadline_ns: int = NEVER
@@ -62,50 +61,49 @@ class Detector(abc.ABC):
         self._send: list[Send] = []
         self._transitions: list[Transition] = []
 
-    # -- life
+    # -- lifecycle
 
     @abc.abstractmethod
     def start(self, now_ns: int) -> None:
-        """The first call, once. Every member is held alive, as if just heard."""
+        """Start the detector, with every member alive. Call this once, before any other method."""
 
     @abc.abstractmethod
     def wake(self, now_ns: int) -> None:
-        """Time has passed."""
+        """Send the messages and process the timeouts that are due."""
 
     def take(self, now_ns: int) -> Taken:
-        """Hand over what this turn produced."""
+        """Return and clear the pending output."""
         taken = Taken(self._send, self._transitions)
         self._send, self._transitions = [], []
         return taken
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has anything to hand over."""
+        """Whether `drain` has anything to return."""
         return bool(self._send or self._transitions)
 
     # -- evidence
 
     @abc.abstractmethod
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """A message of the detectors. Illegal ones are counted and dropped; this never raises for
-        anything a peer may send."""
+        """Process a detector message. Invalid messages are counted and dropped, and never raise."""
 
     @abc.abstractmethod
     def heard(self, now_ns: int, node: NodeId) -> None:
-        """The node sent something else: it was alive a moment ago. Unknown nodes are ignored."""
+        """Record other traffic from a node as evidence that it is alive. Unknown nodes are ignored."""
 
     # -- members
 
     @abc.abstractmethod
     def admit(self, now_ns: int, node: NodeId) -> None:
-        """The node is a member from now on, held alive. Raises `ValueError` beyond `max_members`."""
+        """Add a member as alive. Raises `ValueError` beyond `max_members`."""
 
     @abc.abstractmethod
     def remove(self, now_ns: int, node: NodeId) -> None:
-        """The node is no member any more; it is forgotten."""
+        """Remove a member and forget its state."""
 
     def view(self, now_ns: int, nodes: Iterable[NodeId]) -> None:
-        """Exactly these nodes (and this one) are members from now on."""
+        """Add and remove members so that they are exactly `nodes` and the local node."""
         wanted = sorted({*nodes} - {self.node})
         for node in self.members:
             if node not in wanted:
@@ -117,35 +115,37 @@ class Detector(abc.ABC):
     @property
     @abc.abstractmethod
     def members(self) -> tuple[NodeId, ...]:
-        """The other members, dead ones too, sorted."""
+        """The other members, including dead ones, sorted."""
 
-    # -- answers
+    # -- queries
 
     @abc.abstractmethod
     def state(self, node: NodeId) -> Status:
-        """What the node is held to be, as of the last stimulus. An unknown one is DEAD."""
+        """Return a node's status as of the last event. An unknown node is DEAD."""
 
     @abc.abstractmethod
     def level(self, now_ns: int, node: NodeId) -> float:
-        """The suspicion of a node on the scale that all detectors share: below 1 it is held alive, from 1
-        on suspect, from 2 on dead. It does not fall while nothing is heard (accrual, Hayashibara 2004)."""
+        """Return a node's suspicion level: below 1 is alive, from 1 suspect, and from 2 dead.
+
+        The level never falls while the node stays silent (accrual, Hayashibara 2004).
+        """
 
     def suspects(self, now_ns: int) -> tuple[NodeId, ...]:
-        """The members that are suspect or dead, sorted."""
+        """Return the members that are suspect or dead, sorted."""
         return tuple(node for node in self.members if self.level(now_ns, node) >= 1)
 
     @abc.abstractmethod
     def check(self) -> None:
-        """Raise `InvariantBroken` if this detector contradicts itself."""
+        """Raise `InvariantBroken` if the detector's state is inconsistent."""
 
     @abc.abstractmethod
     def status(self) -> Mapping[str, Any]:
-        """For people and dashboards, JSON-friendly."""
+        """Return a JSON-compatible summary for status output."""
 
     # -- shared
 
     def drop(self, why: str, sender: NodeId) -> None:
-        """Count and note what is ignored."""
+        """Count and log an ignored message."""
         self.dropped += 1
         self.note("dropped", why=why, sender=sender)
 

@@ -1,4 +1,4 @@
-"""News that rides on pings and acks (SWIM 4.1): each piece a bounded number of times, the youngest first."""
+"""Piggybacks membership updates on pings and acks (SWIM 4.1), each a bounded number of times."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from comity.detectors.messages import MAX_UPDATES, Update
 from comity.replica import NodeId
 
 LEAST = 5
-"""Bytes of the smallest update there is."""
+"""The encoded size of the smallest possible update."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _Key = tuple[NodeId, NodeId]
-"""Member and source."""
+"""The member that an update is about, and the update's source."""
 
 
 @functools.lru_cache(maxsize=4096)
 def times_to_send(retransmit: int, members: int) -> int:
-    """Lambda * ln(members + 1), rounded up: with high probability everyone has then heard (SWIM 4.1)."""
+    """Return ceil(lambda * ln(members + 1)), after which all members probably have an update (SWIM 4.1)."""
     return max(1, math.ceil(round(retransmit * math.log(members + 1), 6)))
 
 
 class Item:
-    """An update, its bytes on the wire, and how often it was sent."""
+    """A buffered update, with its encoded size and the number of times it was sent."""
 
     __slots__ = ("sent", "size", "update")
 
@@ -37,21 +37,22 @@ class Item:
 
 
 class News:
-    """The buffer of updates: at most one for each member and source, dropped when something newer is known
-    of the member. What was sent least goes first, so fresh news overtakes old."""
+    """The updates waiting to be gossiped, at most one per member and source.
+
+    A newer update about a member replaces older ones. The least-sent updates go first.
+    """
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
         self._rows: list[dict[_Key, Item]] = [{}]
-        """What was sent 0, 1, 2, ... times, in the order in which it came to be so."""
+        """The updates that were sent 0, 1, 2, ... times, each in FIFO order."""
         self._items: dict[NodeId, dict[NodeId, Item]] = {}
 
     def __len__(self) -> int:
         return sum(len(row) for row in self._rows)
 
     def add(self, update: Update) -> None:
-        """Take up an update that changed what this node knows. Other suspicions of the same incarnation
-        stay: that they are several is what they have to say."""
+        """Buffer an update. Suspicions of the same incarnation by other sources stay, as confirmations."""
         for source, item in list(self._items.get(update.node, {}).items()):
             held = item.update
             same = held.status == update.status == Status.SUSPECT
@@ -62,13 +63,15 @@ class News:
         self._items.setdefault(update.node, {})[update.source] = item
 
     def forget(self, node: NodeId) -> None:
-        """Nothing more about this member."""
+        """Drop all updates about a member."""
         for source in list(self._items.get(node, ())):
             self._discard(node, source)
 
     def pick(self, first: tuple[Update, ...], times: int) -> tuple[Update, ...]:
-        """The updates of one message: `first` ones whatever was sent before, then the least sent ones, within
-        `max_bytes`. Each of the others counts as sent; sent `times` times it is dropped."""
+        """Choose the updates for one message: those in `first`, then the least-sent ones, within `max_bytes`.
+
+        A buffered update is dropped after it has been sent `times` times.
+        """
         if not first and not self._items:
             return ()
         chosen = list(first)
@@ -111,10 +114,10 @@ class News:
             del self._items[node]
 
     def updates(self) -> tuple[Update, ...]:
-        """All that is held, the least sent first."""
+        """Return all buffered updates, least-sent first."""
         return tuple(item.update for row in self._rows for item in row.values())
 
 
 def size(update: Update) -> int:
-    """Bytes of an update on the wire."""
+    """Return the encoded size of an update."""
     return len(_encode(update))

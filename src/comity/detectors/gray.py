@@ -1,16 +1,15 @@
-"""Gray failures: a node that answers its detectors and yet does its work badly.
+"""Detects gray failures: nodes that pass liveness checks but perform badly.
 
-What makes a failure gray is differential observability: some see the node fail while its detector sees it
-live (Huang et al. 2017, "Gray failure: the Achilles' heel of cloud-scale systems"). So the views of several
-are put side by side here: every node reports how long its own disk takes and whom it heard how long ago.
+Their mark is differential observability: some observers see a failure that the failure detector does not
+(Huang et al. 2017, "Gray failure: the Achilles' heel of cloud-scale systems"). So this module compares
+reports from all nodes, each with its fsync latency and the time since its last contact with each peer.
 
-- A disk is slow when its latency is far above the median of the *others'* (when all are slow it is the load).
-- A link is one-way when A hears B and B does not hear A. Each end alone would say that all is well, or that
-  the other is dead.
+- A disk is slow if its latency is far above the median of the others. If all are slow, the cause is load.
+- A link is one-way if A receives from B but B does not receive from A. Neither end can detect this alone.
 
-A symptom must last before it counts and be gone for longer before it does not (hysteresis). At most a
-minority of the reporting nodes is ever avoided: a cure that takes the majority away is worse than the
-illness. A node that nobody hears at all has no fresh report; that is a case for the other detectors.
+A symptom must persist before it counts, and be absent for longer before it clears (hysteresis). At most a
+minority of the reporting nodes is avoided, so that a majority always remains. A completely silent node has no
+fresh report, and is left to the other detectors.
 """
 
 from __future__ import annotations
@@ -25,20 +24,23 @@ from comity.replica import NodeId
 
 
 class Reason(enum.StrEnum):
-    """Why a node, or a link, is routed around."""
+    """The kind of gray failure for which a node or link is avoided."""
 
     SLOW_DISK = "slow-disk"
     DEAF = "deaf"
-    """It does not hear most of those who hear it."""
+    """The node receives nothing from at least half of its peers, although they receive its messages."""
     MUTE = "mute"
-    """Most of those it hears do not hear it."""
+    """The node's messages do not reach at least half of its peers, although it receives theirs."""
     ONE_WAY = "one-way-link"
-    """What `node` sends does not reach `peer`; neither of them is to blame."""
+    """Messages from `node` do not reach `peer`, and neither node is at fault as a whole."""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True):
-    """What a node says of itself. fsync_ns: a high percentile of its recent fsyncs, 0 where it made none;
-    heard: of every peer it heard, how long ago."""
+    """A node's report on its disk and its links.
+
+    `fsync_ns` is a high percentile of its recent fsync latency, or 0 without samples. `heard` has the
+    nanoseconds since its last contact with each peer.
+    """
 
     node: NodeId
     fsync_ns: int
@@ -46,8 +48,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Finding(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Route around `node`; for a one-way link around `node` to `peer` only. since_ns: when the symptom was
-    first seen; detail: for people."""
+    """A detected gray failure of `node`, or of its link to `peer`, first seen at `since_ns`."""
 
     node: NodeId
     reason: Reason
@@ -57,7 +58,7 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     @property
     def blames_node(self) -> bool:
-        """Whether the whole node is to be avoided, and not one link."""
+        """Whether the whole node should be avoided, rather than one link."""
         return self.reason is not Reason.ONE_WAY
 
 
@@ -65,7 +66,7 @@ _Key = tuple[NodeId, Reason, NodeId]
 
 
 class _Symptom:
-    """since_ns: first seen; seen_ns: last seen; counts: whether it lasted long enough."""
+    """A symptom, first seen at `since_ns` and last at `seen_ns`. It is `confirmed` once it has persisted."""
 
     __slots__ = ("counts", "detail", "seen_ns", "since_ns", "weight")
 
@@ -78,8 +79,11 @@ class _Symptom:
 
 
 class GrayFailures:
-    """Judges reports. Feed it every report as it comes; ask `findings` or `avoid` about every second, for
-    symptoms are looked for when it is asked."""
+    """Derives gray failures from the nodes' reports.
+
+    Pass in each report as it arrives. Call `findings` or `avoid` about once a second, because symptoms are
+    evaluated only then.
+    """
 
     def __init__(self, options: GrayOptions | None = None) -> None:
         self.options = options or GrayOptions()
@@ -88,7 +92,7 @@ class GrayFailures:
         self._symptoms: dict[_Key, _Symptom] = {}
 
     def report(self, now_ns: int, report: Report) -> None:
-        """A node's report; it replaces the node's earlier one. One that makes no sense is dropped."""
+        """Replace a node's previous report. An invalid report is counted and dropped."""
         known = report.node in self._reports
         full = len(self._reports) >= self.options.max_members and not known
         ages = report.heard.values()
@@ -101,15 +105,14 @@ class GrayFailures:
         self._reports[report.node] = (now_ns, report)
 
     def forget(self, node: NodeId) -> None:
-        """The node is no member any more."""
+        """Discard the report and symptoms of a node that has left the cluster."""
         self._reports.pop(node, None)
         for key in list(self._symptoms):
             if node in (key[0], key[2]):
                 del self._symptoms[key]
 
     def findings(self, now_ns: int) -> tuple[Finding, ...]:
-        """Everything to be routed around now, sorted by node; at most a minority of nodes is blamed, those
-        whose symptoms are worst."""
+        """Return the current findings, sorted by node. Only the worst minority of nodes is ever blamed."""
         self._judge(now_ns)
         counting = [(key, symptom) for key, symptom in self._symptoms.items() if symptom.counts]
         worst: dict[NodeId, int] = {}
@@ -127,7 +130,7 @@ class GrayFailures:
         )
 
     def avoid(self, now_ns: int) -> tuple[NodeId, ...]:
-        """The nodes to be routed around, sorted."""
+        """Return the nodes that should be avoided, sorted."""
         return tuple(sorted({finding.node for finding in self.findings(now_ns) if finding.blames_node}))
 
     # -- the rules
@@ -147,7 +150,7 @@ class GrayFailures:
             symptom.counts = symptom.counts or now_ns - symptom.since_ns >= self.options.enter_ns
         for key, symptom in list(self._symptoms.items()):
             gone_ns = now_ns - symptom.seen_ns
-            # One that never counted begins anew each time: only what lasts without a break counts.
+            # An unconfirmed symptom resets at any break, so only a continuous one is confirmed.
             if key not in seen and (not symptom.counts or gone_ns >= self.options.leave_ns):
                 del self._symptoms[key]
 
@@ -169,8 +172,9 @@ class GrayFailures:
                 seen[key] = (1000 * own_ns // median_ns, detail)
 
     def _one_way_links(self, fresh: Mapping[NodeId, Report], seen: dict[_Key, tuple[int, str]]) -> None:
-        """Of every pair: does one hear and the other not? A node at the losing end of half of its links or
-        more, and of two at least, is itself what is wrong with them."""
+        """Find one-way links, and blame a node instead if at least two, and half, of its links are
+        affected.
+        """
         lost: list[tuple[NodeId, NodeId]] = [
             (source, target)
             for source in fresh
@@ -205,7 +209,7 @@ class GrayFailures:
                 seen[source, Reason.ONE_WAY, target] = (0, detail)
 
     def _one_way(self, source: Report, target: Report) -> bool:
-        """Whether `source` hears `target` while what it sends does not arrive there."""
+        """Return True if `source` receives from `target` but its own messages do not arrive there."""
         hears = source.heard.get(target.node)
         if hears is None or hears > self.options.fresh_ns:
             return False
@@ -214,8 +218,10 @@ class GrayFailures:
 
 
 def median_without(ordered: Iterable[int], one: int) -> int:
-    """The median of the others, one occurrence of `one` left out; 0 where fewer than two are left, as one
-    alone cannot say which of the two is slow."""
+    """Return the median of sorted values after removing one occurrence of `one`.
+
+    Return 0 if fewer than two remain, because comparing just two disks cannot show which is abnormal.
+    """
     rest = list(ordered)
     if one in rest:
         rest.remove(one)

@@ -1,11 +1,13 @@
-"""The local health multiplier (Lifeguard, LHA-Probe): how much this node distrusts itself."""
+"""Lifeguard's local health multiplier (LHA-Probe), a node's estimate of its own slowness."""
 
 from __future__ import annotations
 
 
 class LocalHealth:
-    """A counter from 0 (well) to `most`. One who is slow to handle messages misses answers that were sent;
-    by each sign of that its own timeouts and its period are stretched, by `multiplier`."""
+    """A score from 0 (healthy) to `max_score` that stretches this node's probe timeout and period.
+
+    A slow node misses replies that were sent in time, and would otherwise suspect healthy members.
+    """
 
     __slots__ = ("most", "score")
 
@@ -15,13 +17,13 @@ class LocalHealth:
 
     @property
     def multiplier(self) -> int:
-        """1 when well."""
+        """The factor for timeouts; 1 when healthy."""
         return self.score + 1
 
     def better(self) -> None:
-        """A probe was acknowledged, directly or by another's ping."""
+        """Lower the score after a probe was acknowledged, directly or indirectly."""
         self.score = max(0, self.score - 1)
 
     def worse(self) -> None:
-        """A probe failed, a nack that was due did not come, or this node had to refute its own suspicion."""
+        """Raise the score after a failed probe, a missed nack, or refuting a suspicion of this node."""
         self.score = min(self.most, self.score + 1)

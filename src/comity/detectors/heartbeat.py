@@ -1,4 +1,4 @@
-"""The simplest detector: a member is suspected after a fixed silence."""
+"""The simplest failure detector, which suspects a member after a fixed timeout."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from comity.replica import NodeId, SeededRng
 
 
 class HeartbeatDetector(BeatDetector):
-    """Fixed limits. What it costs when the limits do not fit the network is measured in
-    docs/learning/failure-detectors.md."""
+    """A heartbeat detector with fixed timeouts.
+
+    docs/learning/failure-detectors.md measures the cost of timeouts that do not suit the network.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Who is a member and what is known of it: a table in which news only moves forward (SWIM 4.2)."""
+"""SWIM's membership table, in which each member's (incarnation, status) only increases (SWIM 4.2)."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from comity.replica import NodeId, SeededRng
 
 
 def overrides(status: int, incarnation: int, held_status: int, held_incarnation: int) -> bool:
-    """Whether news replaces what is held. A greater incarnation does; of the same incarnation suspect
-    replaces alive, and dead both. So tables that saw the same news are equal, in whatever order it came.
+    """Return True if an update supersedes a member's stored state.
 
-    The paper's Confirm is for ever. Ours yields to a greater incarnation, for a node may come back, and a
-    false death must be refutable.
+    A higher incarnation wins, and within one incarnation dead beats suspect beats alive. Tables that saw the
+    same updates are therefore equal, in any order. Unlike the paper's Confirm, dead yields to a higher
+    incarnation, because nodes restart and a false verdict must be refutable.
     """
     return (incarnation, status) > (held_incarnation, held_status)
 
 
 class Row:
-    """One member: its status, and the incarnation that this is about."""
+    """A member's status, and the incarnation that it applies to."""
 
     __slots__ = ("incarnation", "status")
 
@@ -29,10 +29,9 @@ class Row:
 class Table:
     """The other members, and the order in which they are probed.
 
-    The order is random and gone through once before it is drawn anew (SWIM 4.3): every member is probed
-    once in as many periods as there are members, with less than twice that many between two probes. Each
-    place is drawn when it is reached (a shuffle by Fisher and Yates, taken step by step), so a new member
-    has a random place among those still to come.
+    Members are probed round-robin in an order that is reshuffled each round (SWIM 4.3), so two probes of one
+    of n members are less than 2n periods apart. The shuffle is an incremental Fisher-Yates, which gives a new
+    member a random position in the rest of the round.
     """
 
     def __init__(self, stream: SeededRng) -> None:
@@ -46,12 +45,11 @@ class Table:
         return len(self.rows)
 
     def admit(self, node: NodeId) -> None:
-        """A new member, alive."""
+        """Add a member as alive."""
         self.rows[node] = Row()
         self._order.append(node)
 
     def remove(self, node: NodeId) -> None:
-        """Forget a member."""
         self.dead -= self.rows.pop(node).status is Status.DEAD
         place = self._order.index(node)
         del self._order[place]
@@ -59,7 +57,7 @@ class Table:
             self._next -= 1
 
     def apply(self, node: NodeId, status: Status, incarnation: int) -> bool:
-        """Take over news about a member, if it is newer. Whether it was."""
+        """Apply an update about a member if it is newer, and return whether it was."""
         row = self.rows[node]
         if not overrides(status, incarnation, row.status, row.incarnation):
             return False
@@ -68,7 +66,7 @@ class Table:
         return True
 
     def to_probe(self) -> NodeId | None:
-        """The next member in the order that is not dead; None where there is none."""
+        """Return the next member to probe that is not dead, or None if there is none."""
         for _ in range(2 * len(self._order)):
             if self._next >= len(self._order):
                 self._next = 0
@@ -82,7 +80,7 @@ class Table:
         return None
 
     def others(self, count: int, target: NodeId) -> list[NodeId]:
-        """So many members held alive, at random, without `target`; fewer where there are fewer."""
+        """Return up to `count` random live members other than `target`."""
         able = [node for node in self._order if self.rows[node].status is Status.ALIVE and node != target]
         for place in range(min(count, len(able))):
             other = place + self.stream.below(len(able) - place)
@@ -90,7 +88,7 @@ class Table:
         return able[:count]
 
     def some_dead(self) -> NodeId | None:
-        """A dead member at random; None where all live."""
+        """Return a random dead member, or None if there is none."""
         if not self.dead:
             return None
         return self.stream.pick([node for node in self._order if self.rows[node].status is Status.DEAD])

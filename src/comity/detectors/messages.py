@@ -1,4 +1,4 @@
-"""What detectors say to each other, and its bytes. The sender is named by the envelope."""
+"""The messages of the failure detectors, and their codec. The envelope identifies the sender."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 from comity.replica import Codec
 
 MAX_INCARNATION = 1 << 62
-"""No refutation can go beyond it, so what claims it is dropped."""
+"""The largest incarnation. Updates that claim it are dropped, because they could not be refuted."""
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=MAX_INCARNATION)]
 Node = Annotated[int, msgspec.Meta(ge=1, le=MAX_INCARNATION)]
@@ -17,8 +17,11 @@ MAX_UPDATES = 1024
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A piece of news about a member (SWIM 4.2): status is a `Status`; source: who found it out, which
-    tells independent suspicions from repeated ones (Lifeguard, LHA-Suspicion)."""
+    """A membership update (SWIM 4.2), whose `status` is a `Status` value.
+
+    `source` is the node that observed it, which distinguishes independent suspicions from repeated ones
+    (Lifeguard, LHA-Suspicion).
+    """
 
     node: Node
     status: Annotated[int, msgspec.Meta(ge=0, le=2)]
@@ -30,28 +33,30 @@ Updates = Annotated[tuple[Update, ...], msgspec.Meta(max_length=MAX_UPDATES)]
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """The sender lives. incarnation: which life of it; sequence: grows by one with every heartbeat."""
+    """A periodic liveness message. `incarnation` rises with each restart, and `sequence` with each
+    heartbeat.
+    """
 
     incarnation: Natural
     sequence: Natural
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Answer with an Ack of the same number."""
+    """A direct probe, answered by an `Ack` with the same number."""
 
     number: Natural
     updates: Updates = ()
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """The pinged member lives: from itself, or passed on by the one asked to ping it."""
+    """The reply to a probe, sent by its target or forwarded by the node that probed it indirectly."""
 
     number: Natural
     updates: Updates = ()
 
 
 class PingRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """Ping `target` for me and pass its Ack on. nack: say so, too, when it does not answer in time."""
+    """A request to ping `target` and forward its `Ack`. With `nack`, a timeout is reported too."""
 
     number: Natural
     target: Node
@@ -60,7 +65,9 @@ class PingRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4)
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """The target has not answered me; but I am here, and so are you (Lifeguard, LHA-Probe)."""
+    """A report that an indirect probe timed out. It shows the requester that its own network works
+    (LHA-Probe).
+    """
 
     number: Natural
     updates: Updates = ()
@@ -69,4 +76,4 @@ class Nack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
 Message = Heartbeat | Ping | Ack | PingRequest | Nack
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Message).decode)
-"""bytes <-> messages; decode raises `msgspec.DecodeError` (or its `ValidationError`)."""
+"""The wire codec for detector messages. Decoding raises `msgspec.DecodeError` for invalid input."""

@@ -1,4 +1,4 @@
-"""What may be chosen about a detector. Durations are nanoseconds; bad values raise `ValueError`."""
+"""The options of the failure detectors. Durations are in nanoseconds; invalid values raise `ValueError`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ SECOND_NS = 1000 * MILLISECOND_NS
 
 
 class HeartbeatOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """interval_ns: between two heartbeats to everyone. suspect_ns, dead_ns: silence after which a member
-    is suspected, and held dead. max_members: other members at most."""
+    """The options of the fixed-timeout heartbeat detector."""
 
+    # The time between heartbeats.
     interval_ns: int = SECOND_NS
+    # The silence after which a member is suspect.
     suspect_ns: int = 2500 * MILLISECOND_NS
+    # The silence after which a member is dead.
     dead_ns: int = 5 * SECOND_NS
+    # The limit on other members.
     max_members: int = 2000
 
     def __post_init__(self) -> None:
@@ -31,25 +34,22 @@ class HeartbeatOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
 
 class PhiOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Of the phi accrual detector (Hayashibara 2004).
+    """The options of the phi accrual detector (Hayashibara 2004)."""
 
-    interval_ns: between two heartbeats to everyone; also the first guess of the mean interval.
-    suspect, dead: the phi from which on a member is suspected, and held dead: phi 3 is wrong about once
-        in 10**3 late heartbeats, phi 8 once in 10**8, if intervals are normal; lost heartbeats are not.
-    window: inter-arrival times remembered of each member.
-    min_std_ns: the least standard deviation assumed; without one a very regular network makes the
-        detector expect nanoseconds, and the first delay kills. A quarter of an interval lets a single
-        lost heartbeat pass with suspicion.
-    pause_ns: silence added to the mean, for pauses that are known to happen; 0 as in the paper.
-    max_members: other members at most.
-    """
-
+    # The time between heartbeats, and the initial estimate of their mean interval.
     interval_ns: int = SECOND_NS
+    # The phi thresholds for suspect and dead. With normally distributed intervals and no loss, phi 3 is wrong
+    # once in 10**3 heartbeats, and phi 8 once in 10**8.
     suspect: float = 3.0
     dead: float = 8.0
+    # The number of inter-arrival times kept per member.
     window: int = 1000
+    # A floor on the standard deviation, without which the first delay on a very regular network would be
+    # fatal. With a quarter of the interval, one lost heartbeat causes only suspicion.
     min_std_ns: int = 250 * MILLISECOND_NS
+    # Added to the mean interval to tolerate known pauses; 0 as in the paper.
     pause_ns: int = 0
+    # The limit on other members.
     max_members: int = 2000
 
     def __post_init__(self) -> None:
@@ -66,40 +66,39 @@ class PhiOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class SwimOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Of SWIM (Das, Gupta & Motivala 2002) with Lifeguard (Dadgar, Phillips & Currey 2018).
+    """The options of SWIM (Das, Gupta & Motivala 2002) with Lifeguard (Dadgar, Phillips & Currey 2018)."""
 
-    interval_ns: the protocol period T'. timeout_ns: how long a direct ping waits before others are asked.
-    indirect: k, how many are asked to ping a silent member.
-    alpha: the least suspicion timeout, in periods times max(1, log10(members)). beta: how many times that
-        the greatest one is, with `dynamic_suspicion`.
-    confirmations: K, independent suspicions that bring the timeout down to the least.
-    health_max: S, where the local health multiplier saturates. nack_percent: of timeout_ns, after which
-        one who was asked says that the target is silent.
-    local_health, dynamic_suspicion, buddy: Lifeguard's three parts; all off is SWIM as it was.
-    retransmit: lambda, a piece of news is sent retransmit * ln(members + 1) times.
-    max_piggyback_bytes: of news in one message.
-    reconnect_periods: one dead member is pinged each so many periods, so that partitions heal; 0 for never.
-    max_relays: pings made for others at a time; beyond it requests are dropped.
-    open_group: a member is also who is named in news; else only who was given to `admit` or `view`.
-    max_members: other members at most, dead ones too.
-    """
-
+    # The protocol period T'.
     interval_ns: int = SECOND_NS
+    # The wait for a direct ping's ack before probing indirectly.
     timeout_ns: int = 500 * MILLISECOND_NS
+    # k, the number of members that probe indirectly.
     indirect: int = 3
+    # The minimum suspicion timeout is alpha * max(1, log10(members)) periods.
     alpha: int = 5
+    # With `dynamic_suspicion`, the maximum suspicion timeout is beta times the minimum.
     beta: int = 6
+    # K, the number of independent suspicions that reduce the timeout to its minimum.
     confirmations: int = 3
+    # S, the limit of the local health score.
     health_max: int = 8
+    # The percentage of `timeout_ns` after which an indirect prober sends a nack.
     nack_percent: int = 80
+    # The next three options are Lifeguard's components. With all of them off, this is plain SWIM.
     local_health: bool = True
     dynamic_suspicion: bool = True
     buddy: bool = True
+    # Lambda: each update is sent retransmit * ln(members + 1) times.
     retransmit: int = 3
+    # The limit on the updates in one message.
     max_piggyback_bytes: int = 512
+    # Ping one dead member every this many periods, so that partitions heal; 0 for never.
     reconnect_periods: int = 10
+    # The limit on concurrent indirect probes for other nodes. Further requests are dropped.
     max_relays: int = 64
+    # Whether nodes become members through gossip, and not only through `add_member` or `set_members`.
     open_group: bool = False
+    # The limit on other members, including dead ones.
     max_members: int = 2000
 
     def __post_init__(self) -> None:
@@ -125,24 +124,25 @@ class SwimOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class GrayOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When a node that works is better routed around.
+    """The thresholds for detecting gray failures."""
 
-    slow_factor, well_factor: a disk is slow from so many times the others' median on, and well again below
-        so many times; the gap between them is the hysteresis. floor_ns: faster than this is never slow.
-    enter_ns, leave_ns: how long a symptom must last before it counts, and be gone before it does not.
-    fresh_ns: heard within this is hearing; silent_ns: not heard for this is not hearing.
-    stale_ns: reports older than this say nothing: whether that node lives is the detectors' question.
-    max_members: nodes that may report at most; each pair of them is looked at.
-    """
-
+    # A disk becomes slow at this multiple of the other disks' median latency.
     slow_factor: int = 8
+    # A slow disk recovers below this multiple. The gap provides hysteresis.
     well_factor: int = 3
+    # A latency below this is never slow.
     floor_ns: int = 20 * MILLISECOND_NS
+    # How long a symptom must persist before it counts.
     enter_ns: int = 5 * SECOND_NS
+    # How long a symptom must be absent before it clears.
     leave_ns: int = 15 * SECOND_NS
+    # A link with traffic within this time is working.
     fresh_ns: int = 2500 * MILLISECOND_NS
+    # A link without traffic for this long is broken.
     silent_ns: int = 5 * SECOND_NS
+    # Older reports are ignored, and the node's liveness is left to the other detectors.
     stale_ns: int = 5 * SECOND_NS
+    # The limit on reporting nodes. The work is quadratic in their number.
     max_members: int = 128
 
     def __post_init__(self) -> None:

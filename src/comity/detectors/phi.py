@@ -1,20 +1,21 @@
 """The phi accrual failure detector (Hayashibara, Defago, Yared & Katayama 2004).
 
-phi(t) = -log10 P_later(t), where P_later(t) is the probability that a heartbeat comes later than t after
-the last one, estimated from a sliding window of inter-arrival times taken to be normal (section 4):
+phi(t) = -log10 P_later(t), where P_later(t) is the probability that a heartbeat arrives more than t after the
+previous one. It is estimated from a sliding window of inter-arrival times, assumed to be normal (section 4):
 
     P_later(t) = erfc((t - mean) / (std * sqrt 2)) / 2
 
-Numerics. Decisions are made of integers alone: the window keeps a sum and a sum of squares, the mean and
-the variance are exact quotients of them, the deviation an integer square root; no rounding error gathers
-however long it runs, and a machine's libm cannot change a trace. For that, "phi is at least x" is turned
-round: x belongs to one number z of deviations past the mean, found once, in millionths. `phi` itself is a
-float for people: erfc underflows to 0 from 37.5 deviations on, so beyond 25*sqrt 2 the asymptotic series of
-ln erfc is taken, and phi stays finite and rising.
+Decisions use only integer arithmetic, so no rounding error accumulates and a machine's libm cannot change a
+simulation trace. The window keeps a sum and a sum of squares, and each phi threshold is converted once to a
+number of standard deviations, in millionths. `phi` itself is a float for reporting. erfc underflows at 37.5
+deviations, so beyond 25*sqrt 2 its asymptotic series keeps phi finite and increasing.
 
-Ours, not of the paper: a least deviation; the first guess (two imaginary samples, a quarter of the interval
-to either side of it, which leave the window as real ones come); an interval in which the member was held
-dead is no sample; other traffic (`heard`) ends a silence but is no sample, as it has no rhythm.
+Additions to the paper:
+
+- The standard deviation has a minimum.
+- The window starts with two synthetic samples, a quarter of the interval to either side of it.
+- An interval during which the member was considered dead is not sampled.
+- Other traffic (`on_contact`) ends a silence but is not sampled, because it is not periodic.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _FAR = 25.0
 
 
 class Window:
-    """The last inter-arrival times of one member, in whole nanoseconds."""
+    """A sliding window of one member's heartbeat inter-arrival times, in nanoseconds."""
 
     __slots__ = ("_samples", "_squares", "_sum")
 
@@ -49,7 +50,7 @@ class Window:
         return len(self._samples)
 
     def add(self, interval_ns: int) -> None:
-        """One more sample; the oldest leaves a full window."""
+        """Add a sample, evicting the oldest if the window is full."""
         if len(self._samples) == self._samples.maxlen:
             oldest = self._samples[0]
             self._sum -= oldest
@@ -60,18 +61,20 @@ class Window:
 
     @property
     def mean_ns(self) -> int:
-        """Rounded down."""
+        """The mean of the samples, rounded down."""
         return self._sum // len(self._samples)
 
     @property
     def std_ns(self) -> int:
-        """The population's deviation, rounded down."""
+        """The population standard deviation of the samples, rounded down."""
         count = len(self._samples)
         return math.isqrt((count * self._squares - self._sum * self._sum) // (count * count))
 
 
 def phi_of(deviations: float) -> float:
-    """Phi where a heartbeat is so many standard deviations late; 0 or more, and never infinite."""
+    """Return phi for a heartbeat that is this many standard deviations late. It is finite and not
+    negative.
+    """
     x = deviations / math.sqrt(2)
     if x < _FAR:
         return max(0.0, -math.log10(math.erfc(x) / 2))
@@ -82,7 +85,7 @@ def phi_of(deviations: float) -> float:
 
 @functools.lru_cache(maxsize=64)
 def deviations_of(phi: float) -> int:
-    """The inverse of `phi_of`, in millionths of a deviation, rounded up."""
+    """Return the inverse of `phi_of`, in millionths of a standard deviation, rounded up."""
     low, high = -10 * MILLIONTHS, 1000 * MILLIONTHS
     while low < high:
         middle = (low + high) // 2
@@ -94,7 +97,7 @@ def deviations_of(phi: float) -> int:
 
 
 class PhiDetector(BeatDetector):
-    """Suspects a member when phi reaches `suspect`, holds it dead when it reaches `dead`."""
+    """A detector that marks a member suspect or dead when its phi reaches the corresponding threshold."""
 
     def __init__(
         self,
@@ -122,12 +125,12 @@ class PhiDetector(BeatDetector):
         self._limits: dict[NodeId, tuple[int, int]] = {}
 
     def phi(self, now_ns: int, node: NodeId) -> float:
-        """The suspicion as the paper has it. Raises `KeyError` for a node that is no member."""
+        """Return a member's phi, as the paper defines it. Raises `KeyError` for a non-member."""
         mean_ns, std_ns = self.estimate(node)
         return phi_of((now_ns - self._peers[node].heard_ns - mean_ns) / std_ns)
 
     def estimate(self, node: NodeId) -> tuple[int, int]:
-        """Mean and deviation of the member's intervals, as decisions use them."""
+        """Return the mean and standard deviation of a member's intervals, with the options' adjustments."""
         window = self._windows[node]
         return window.mean_ns + self.options.pause_ns, max(window.std_ns, self.options.min_std_ns)
 

@@ -1,4 +1,4 @@
-"""Probes of SWIM in flight: this node's own, and those it makes for others (SWIM 3.1)."""
+"""The state of SWIM probes in flight: this node's own, and indirect ones for other nodes (SWIM 3.1)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from comity.replica import NodeId
 
 
 class Probe:
-    """The probe of this period. asked: who was asked for help; owing: who of them has not answered."""
+    """The current period's probe. `helpers` probe indirectly, and `silent_helpers` have sent no nack yet."""
 
     __slots__ = ("acknowledged", "asked", "help_ns", "number", "owing", "target")
 
@@ -20,8 +20,7 @@ class Probe:
 
 
 class Relay:
-    """A ping made for another: who asked, under which number; when to say that nothing was heard, and
-    when to forget it."""
+    """An indirect probe on behalf of `origin`, which knows it as `number`. A nack is due at `nack_ns`."""
 
     __slots__ = ("ends_ns", "nack_ns", "number", "origin", "target")
 

@@ -1,4 +1,4 @@
-"""How long a suspected member has to refute (SWIM 4.2; Lifeguard, LHA-Suspicion)."""
+"""The suspicion timeout: how long a suspected member has to refute (SWIM 4.2; Lifeguard, LHA-Suspicion)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MILLIONTHS = 1_000_000
 
 
 def least_timeout(options: SwimOptions, members: int) -> int:
-    """Alpha * max(1, log10(members)) periods: news takes log(members) periods to reach the suspect."""
+    """Return alpha * max(1, log10(members)) periods, since gossip needs log(members) periods to spread."""
     return options.alpha * options.interval_ns * _decades(max(1, members)) // THOUSANDTHS
 
 
@@ -24,20 +24,23 @@ def _decades(members: int) -> int:
 
 @functools.lru_cache(maxsize=1024)
 def _share(confirmations: int, wanted: int) -> int:
-    """log(C + 1) / log(K + 1), in millionths."""
+    """Return log(C + 1) / log(K + 1), in millionths."""
     return round(MILLIONTHS * math.log(confirmations + 1) / math.log(wanted + 1))
 
 
 def timeout(least_ns: int, most_ns: int, confirmations: int, wanted: int) -> int:
-    """max(Min, Max - (Max - Min) * log(C + 1) / log(K + 1)): long while one member alone suspects, who may
-    be the slow one; short once `wanted` others found the same by themselves."""
+    """Return Lifeguard's timeout, max(Min, Max - (Max - Min) * log(C + 1) / log(K + 1)).
+
+    It is long while only one member, which may itself be slow, suspects. It is shortest after `wanted`
+    independent confirmations.
+    """
     if confirmations >= wanted:
         return least_ns
     return max(least_ns, most_ns - (most_ns - least_ns) * _share(confirmations, wanted) // MILLIONTHS)
 
 
 class Suspicion:
-    """One member's trial. sources: who suspects it, the first one not counted as a confirmation."""
+    """The suspicion timer of one member. `sources` are the suspecting nodes; all but the first confirm."""
 
     __slots__ = ("incarnation", "least_ns", "most_ns", "since_ns", "sources", "wanted")
 
@@ -49,14 +52,16 @@ class Suspicion:
         source: NodeId,
         members: int,
     ) -> None:
-        """members: the living, this node and the suspect too."""
+        """Start a suspicion. `members` counts the nodes that are not dead, including this one and the
+        suspect.
+        """
         self.incarnation = incarnation
         self.since_ns = now_ns
         self.sources = [source]
         self.least_ns = least_timeout(options, members)
         if options.dynamic_suspicion:
             self.most_ns = self.least_ns * options.beta
-            # Among three there is one who could confirm; waiting for more would be waiting for the longest.
+            # Only `members - 2` nodes can confirm, so requiring more would never reach the minimum timeout.
             self.wanted = max(0, min(options.confirmations, members - 2))
         else:
             self.most_ns = self.least_ns
@@ -64,15 +69,15 @@ class Suspicion:
 
     @property
     def expires_ns(self) -> int:
-        """When the member is dead unless it refutes."""
+        """The time at which the member is declared dead unless it refutes."""
         return self.since_ns + timeout(self.least_ns, self.most_ns, len(self.sources) - 1, self.wanted)
 
     def news(self, source: NodeId) -> bool:
-        """Whether it would be news that this one suspects the member, too: only the first `wanted` are."""
+        """Return True if a suspicion by `source` would count. Only the first `wanted` confirmations do."""
         return len(self.sources) <= self.wanted and source not in self.sources
 
     def confirm(self, source: NodeId) -> bool:
-        """Another suspects it too. Whether that was news, to be passed on."""
+        """Record a suspicion by `source`. Return True if it is new and should be gossiped."""
         if not self.news(source):
             return False
         self.sources.append(source)

@@ -1,8 +1,8 @@
 """SWIM (Das, Gupta & Motivala 2002) with Lifeguard (Dadgar, Phillips & Currey 2018).
 
-Each protocol period one member is pinged; if it is silent, k others are asked to ping it; if they hear
-nothing either, it is suspected, and dead unless it refutes in time. News rides on these messages, so the
-load on a node does not depend on how many there are.
+Each protocol period, one member is pinged. If it does not respond, k others ping it. If that fails too, it is
+suspected, and declared dead unless it refutes in time. Membership updates are piggybacked on these messages,
+so the load per node is independent of the cluster's size.
 """
 
 from __future__ import annotations
@@ -23,8 +23,11 @@ from comity.replica import NEVER, NodeId, SeededRng, Send
 
 
 class Swim(Detector):
-    """One member of a SWIM group. incarnation: of this node; it grows when a suspicion is refuted. A node
-    that restarts may begin at 0: what others remember of it is refuted, too."""
+    """One member of a SWIM group.
+
+    `incarnation` increases whenever this node refutes a suspicion. A restarted node may start at 0, because
+    it also refutes what others remember about it.
+    """
 
     def __init__(
         self,
@@ -53,7 +56,7 @@ class Swim(Detector):
         self._period = 0
         self._period_ends_ns = NEVER
 
-    # -- life
+    # -- lifecycle
 
     def start(self, now_ns: int) -> None:
         if len(self._first) > self.options.max_members:
@@ -80,8 +83,7 @@ class Swim(Detector):
         self._schedule()
 
     def leave(self, now_ns: int) -> None:
-        """Tell the others that this node goes (SWIM 3.2): it is dead for them at once, and says nothing
-        against it."""
+        """Leave the group (SWIM 3.2): gossip that this node is dead, and stop refuting."""
         self.left = True
         self.news.add(Update(self.node, Status.DEAD, self.incarnation, self.node))
 
@@ -133,12 +135,11 @@ class Swim(Detector):
         self._suspect(now_ns, probe)
 
     def _nacks_missed(self, probe: Probe) -> bool:
-        """Whether one who was asked said neither that the target lives nor that it is silent: then it is
-        perhaps this node that does not hear."""
+        """Return True if a helper sent neither an ack nor a nack, which suggests a problem at this node."""
         return bool(probe.owing)
 
     def _suspect(self, now_ns: int, probe: Probe) -> None:
-        """Nobody heard the target. What was learnt of it meanwhile is newer than this probe."""
+        """Suspect the target of a failed probe, at its latest known incarnation."""
         incarnation = self.table.rows[probe.target].incarnation
         self._learn(now_ns, Update(probe.target, Status.SUSPECT, incarnation, self.node))
 
@@ -212,7 +213,9 @@ class Swim(Detector):
                 del self._relays[number]
 
     def heard(self, now_ns: int, node: NodeId) -> None:
-        """It answers for a probe of this period; a suspicion only the suspect itself can refute."""
+        """Count other traffic as an ack of the current probe. Only the suspect itself can refute a
+        suspicion.
+        """
         if self.probe is not None and node == self.probe.target:
             self._acknowledged(self.probe)
             self._schedule()
@@ -229,8 +232,11 @@ class Swim(Detector):
         self._send.append(Send(peer, message))
 
     def _told_first(self, peer: NodeId) -> tuple[Update, ...]:
-        """Lifeguard's buddy system: whoever speaks to a suspect tells it so, that it may refute soon. A dead
-        member that can be spoken to is told in any case; nobody else would."""
+        """Return the update that tells a peer it is suspect or dead, so that it can refute quickly.
+
+        For suspects, this is Lifeguard's buddy system. A dead member is always told, since gossip would not
+        reach it.
+        """
         row = self.table.rows.get(peer)
         if row is None or row.status is Status.ALIVE:
             return ()
@@ -238,7 +244,7 @@ class Swim(Detector):
             return ()
         return (Update(peer, row.status, row.incarnation, self.node),)
 
-    # -- news (SWIM 4.1, 4.2; Lifeguard LHA-Suspicion)
+    # -- membership updates (SWIM 4.1, 4.2; Lifeguard LHA-Suspicion)
 
     def _hear(self, now_ns: int, sender: NodeId, update: Update) -> None:
         if update.incarnation >= MAX_INCARNATION:
@@ -249,7 +255,9 @@ class Swim(Detector):
             self._learn(now_ns, update)
 
     def _old(self, update: Update, row: Row) -> bool:
-        """Neither newer than what is held nor a suspicion that would confirm it, as most news is."""
+        """Return True if an update is neither newer than the stored state nor a new confirmation, as most
+        are.
+        """
         if update.incarnation != row.incarnation:
             return update.incarnation < row.incarnation
         if update.status != row.status or row.status is not Status.SUSPECT:
@@ -258,13 +266,13 @@ class Swim(Detector):
 
     def _hear_of_self(self, update: Update) -> None:
         if update.status == Status.ALIVE:
-            # What an earlier life of this node refuted is still remembered by others.
+            # Others may remember a higher incarnation from before this node restarted.
             self.incarnation = max(self.incarnation, update.incarnation)
         elif update.incarnation >= self.incarnation and not self.left:
             self._refute(update)
 
     def _refute(self, update: Update) -> None:
-        """Only the node itself gives out its incarnations (SWIM 4.2)."""
+        """Refute a suspicion with a higher incarnation, which only the node itself may issue (SWIM 4.2)."""
         self.incarnation = update.incarnation + 1
         self.news.add(Update(self.node, Status.ALIVE, self.incarnation, self.node))
         self.health.worse()
@@ -300,7 +308,7 @@ class Swim(Detector):
         return update.status != Status.DEAD and self._welcome(now_ns, update.node)
 
     def _welcome(self, now_ns: int, node: NodeId) -> bool:
-        """A stranger: a member from now on in an open group that is not full."""
+        """Add an unknown node if the group is open and not full. Return True if it was added."""
         if not self.options.open_group or node == self.node or len(self.table) >= self.options.max_members:
             return False
         self.admit(now_ns, node)
@@ -332,7 +340,7 @@ class Swim(Detector):
     def members(self) -> tuple[NodeId, ...]:
         return tuple(sorted(self.table.rows))
 
-    # -- answers
+    # -- queries
 
     def state(self, node: NodeId) -> Status:
         if node == self.node:

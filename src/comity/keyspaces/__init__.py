@@ -1,1 +1,1 @@
-"""Keyspaces: what each promises, and the catalogue that the control group keeps of them."""
+"""Keyspace definitions, their guarantees, and the catalogue in which the metadata group stores them."""

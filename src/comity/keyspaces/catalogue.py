@@ -1,9 +1,8 @@
-"""Keyspaces and the catalogue of them: values, and the changes that may be made to them.
+"""The catalogue: the cluster's metadata as an immutable value, and pure functions that edit it.
 
-The catalogue is part of the state of the `default` group, which is always Raft and is the control group of
-its cluster; every change is one entry of its log, and has the next version: functions that change it leave
-the version as it is, for several changes may be one. What takes keys from one group to another, be it a new
-keyspace, another protocol or more shards, is a move: see `moves`.
+The catalogue is part of the state of the metadata group, the Raft group named `default`. Each update is one
+log entry and increments the version. The functions here leave the version alone, because one update may
+combine several of them. Moving keys between groups is the subject of `migrations`.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from comity.replica import View
 DEFAULT = "default"
 ACTIVE = "active"
 ENGINE = "engine"
-"""The replication of keyspaces that another system holds."""
+"""The replication mode of keyspaces that are stored in an external backend."""
 
 MOST_KEYSPACES = 1000
 MOST_GROUPS = 4000
@@ -30,56 +29,56 @@ FIRST_NUMBER = 0x8000_0000
 
 
 class KeyspaceError(ValueError):
-    """A definition that cannot be: says which, why, and what would do."""
+    """An invalid keyspace definition or change. The message gives the reason and a remedy."""
 
 
 class GroupSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """One group of replicas: of a keyspace, or of a shard of one. name: that of the keyspace, which further
-    groups have with a colon and their number. number: never used twice. level: what it promises unless asked
-    for less. options: of its protocol. nodes: who is to hold it. replicas: how many those ought to be, once
-    there are so many members. founders: who held it first, in the view of epoch 1. view: in force. altered:
-    the version of the catalogue that its level is as of, until every node goes by it, then 0. floor: tokens
-    of what it was given by the groups that had its keys before; whoever reads there has seen that.
-    ordered: whether its keys are kept in their own order, which is so from its first one on.
-    space: where its keys are in another engine, "" where nodes have them.
-    state, since: of use to earlier versions, which create and drop keyspaces in steps of their own.
-    """
+    """The definition of one replication group, which stores a keyspace or one of its shards."""
 
+    # The keyspace name; further groups of the keyspace append a colon and a number.
     name: str = msgspec.field(name="name")
+    # The group ID. IDs are never reused.
     number: int = msgspec.field(name="number")
     replication: str = msgspec.field(name="replication")
+    # The default consistency level.
     level: str = msgspec.field(name="level")
+    # The desired placement; `view` is the actual one.
     nodes: tuple[int, ...] = msgspec.field(name="nodes")
+    # The desired replica count, which may exceed the current number of members.
     replicas: int = msgspec.field(name="replicas")
+    # The nodes of the view with epoch 1.
     founders: tuple[int, ...] = msgspec.field(name="founders")
     view: View = msgspec.field(name="view")
     options: dict[str, Any] = msgspec.field(name="options", default={})
+    # `state` and `since` serve earlier releases, which create and drop keyspaces in steps of their own.
     state: str = msgspec.field(name="state", default=ACTIVE)
     since: int = msgspec.field(name="since", default=0)
+    # The catalogue version that changed `level`, until every node has applied the change; then 0.
     altered: int = msgspec.field(name="altered", default=0)
+    # Session tokens that cover the keys migrated into this group. Every read must be at least this recent.
     floor: tuple[bytes, ...] = msgspec.field(name="floor", default=())
+    # Whether keys are stored in sorted order. Fixed when the group is created.
     ordered: bool = msgspec.field(name="ordered", default=False)
+    # The group's namespace in an external backend; "" if nodes store the data.
     space: str = msgspec.field(name="space", default="")
 
     @property
     def keyspace(self) -> str:
-        """The name of the keyspace that it belongs to."""
+        """The name of the keyspace that this group belongs to."""
         return self.name.partition(":")[0]
 
 
 class ShardRange(msgspec.Struct, frozen=True, array_like=True):
-    """Neighbouring shards of a keyspace that others are to replace. starts: where those behind the first of
-    them begin."""
+    """Adjacent shards that a split or merge replaces. `starts` has the new shard boundaries within
+    the range.
+    """
 
     groups: tuple[int, ...]
     starts: tuple[bytes, ...] = ()
 
 
 class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
-    """How a keyspace is to be; or that it is to be no more, with its keys (`gone`), or without (`kept`).
-    homes: the nodes that it may be on, where these are not all. starts: where its shards behind the first
-    begin, where it is partitioned by range. part: the shards that this is about, where it is not about all.
-    force: nobody is waited for who is away, and what only they had is lost."""
+    """The state that a keyspace should reach, which may be its removal."""
 
     replication: str = msgspec.field(name="replication")
     level: str = msgspec.field(name="level")
@@ -87,35 +86,43 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     options: dict[str, Any] = msgspec.field(name="options", default={})
     partition: str = msgspec.field(name="partition", default=WHOLE)
     shards: int = msgspec.field(name="shards", default=1)
+    # Whether the keyspace is to be dropped.
     gone: bool = msgspec.field(name="gone", default=False)
+    # Whether the keys of a dropped keyspace survive, as keys of `default`.
     kept: bool = msgspec.field(name="kept", default=False)
+    # The nodes that may host the keyspace; empty for any node.
     homes: tuple[int, ...] = msgspec.field(name="homes", default=())
+    # With range partitioning, the first key of each shard after the first.
     starts: tuple[bytes, ...] = msgspec.field(name="starts", default=())
+    # The shards to split or merge; None if the change concerns the whole keyspace.
     part: ShardRange | None = msgspec.field(name="part", default=None)
+    # Do not wait for unreachable nodes. Data that only they have is lost.
     force: bool = msgspec.field(name="force", default=False)
 
 
 class Migration(msgspec.Struct, frozen=True, kw_only=True):
-    """Keys on their way from some groups (sources) to new ones (targets). staying: the sources that have
-    other keys still when it is over. after: who has the keys of the keyspace then, None where it is no more.
-    stage, since: see `moves`, and the version of the catalogue that it is as of. drivers: by source, who sees
-    to it: a node, and which start of it, for what it knew is forgotten with the next. absent: nodes that were
-    not waited for when the sources were sealed: what they had begun there is over. reason: why."""
+    """A migration in progress: keys are being moved from source groups to newly created target groups."""
 
     wanted: DesiredState = msgspec.field(name="wanted")
     sources: tuple[int, ...] = msgspec.field(name="sources")
     targets: tuple[int, ...] = msgspec.field(name="targets")
+    # Sources that still store other keys afterwards, and so are not deleted.
     staying: tuple[int, ...] = msgspec.field(name="staying")
+    # The keyspace's shard map after the cutover; None if it is being dropped.
     after: Shards | None = msgspec.field(name="after")
+    # One of the stages in `migrations`.
     stage: str = msgspec.field(name="stage")
+    # The catalogue version at which the stage began.
     since: int = msgspec.field(name="since")
+    # Source group -> (node, incarnation) of the worker that copies it. A restart loses the worker's progress.
     drivers: dict[int, tuple[int, int]] = msgspec.field(name="drivers", default={})
+    # Nodes that were not waited for when the sources were frozen. Their unfinished operations are void.
     absent: tuple[int, ...] = msgspec.field(name="absent", default=())
     reason: str = msgspec.field(name="reason", default="")
 
 
 class Alert(msgspec.Struct, frozen=True, array_like=True):
-    """Something that is wrong, since when (Unix milliseconds), and whether somebody was told."""
+    """An active alert, with its start time in Unix milliseconds and whether a notification was sent."""
 
     since_ms: int
     text: str
@@ -123,73 +130,83 @@ class Alert(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Revision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """One change of settings, see `revisions`."""
+    """One recorded change of settings. See `config_history`."""
 
     number: int = msgspec.field(name="number", default=0)
     at_ms: int = msgspec.field(name="at_ms")
-    """Unix milliseconds, by the clock of the node that was asked."""
+    """The time of the change in Unix milliseconds, by the clock of the node that received the command."""
     user: str = msgspec.field(name="user")
     address: str = msgspec.field(name="address")
     node: int = msgspec.field(name="node")
-    """Whose exceptions were changed; 0 for the settings of all."""
+    """The node whose overrides were changed, or 0 for the cluster-wide settings."""
     before: dict[str, str | None] = msgspec.field(name="before", default={})
     after: dict[str, str | None] = msgspec.field(name="after")
-    """By name; None for what is not set."""
+    """The new value of each changed setting; None means unset."""
     undoes: int = msgspec.field(name="undoes", default=0)
 
 
 class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
-    """keyspaces: all groups but the control group, by name. version: one more with each change. numbers:
-    given out. shards: by keyspace, which groups have its keys (`default` only where others than the control
-    group have some); kept: keyspaces that are no more, whose keys belong to `default` and stay where they
-    are. wishes: how keyspaces are to be that are not so yet. moves: by keyspace, what is under way for that.
-    troubles: by keyspace, why a wish cannot be. cluster_key: what nodes show one another, so that no stranger
-    speaks for one. format: the one that all nodes write, see `comity.formats.versions`. settings: those that
-    are not at their default, see `comity.node.runtime.dynamic_config`. libraries: of functions, by
-    name. users: by name, as
-    `security.users` writes them. users_changed: that they are as of, until every node goes by them, then 0.
-    guarded: whether every node knows that there are users. token_key: with which tokens are signed. revoked:
-    the numbers of tokens, each with when it would have ended. invited: nodes that may join, each with its
-    invitation. machines: where nodes run, as far as they tell. homes: by keyspace, the nodes that it may be
-    on, where these are not all. decisions: what was done lately that nobody has asked for, each with when
-    (Unix milliseconds). asked: by keyspace, how many shards somebody has asked for.
-    alerts: what is wrong, by the name of a rule and what it is about.
-    """
+    """The cluster's metadata: keyspaces, shard maps, migrations, settings, users and alerts."""
 
+    # Incremented by every update.
     version: int = msgspec.field(name="version", default=0)
+    # How many group IDs have been allocated.
     numbers: int = msgspec.field(name="numbers", default=0)
+    # Every group except the metadata group, by group name.
     keyspaces: dict[str, GroupSpec] = msgspec.field(name="keyspaces", default={})
+    # The shared secret with which nodes authenticate each other.
     cluster_key: str = msgspec.field(name="cluster_key", default="")
+    # The cluster format version that all nodes write. See `comity.formats.versions`.
     format: int = msgspec.field(name="format", default=FIRST)
+    # Settings that differ from their defaults. See `comity.node.runtime.dynamic_config`.
     settings: dict[str, str] = msgspec.field(name="settings", default={})
+    # Function libraries, by name.
     libraries: dict[str, bytes] = msgspec.field(name="libraries", default={})
+    # ACL rules by user name, as `security.users` serializes them.
     users: dict[bytes, bytes] = msgspec.field(name="users", default={})
+    # The version of the last ACL change, until every node has applied it; then 0.
     users_changed: int = msgspec.field(name="users_changed", default=0)
+    # Whether every node knows that ACL users exist.
     guarded: bool = msgspec.field(name="guarded", default=False)
+    # The key that signs authentication tokens.
     token_key: str = msgspec.field(name="token_key", default="")
+    # Revoked token IDs, each with the token's expiry time.
     revoked: dict[str, int] = msgspec.field(name="revoked", default={})
+    # The join token of each node that may join.
     invited: dict[int, str] = msgspec.field(name="invited", default={})
+    # Shard maps by keyspace. `default` appears only if it has groups other than the metadata group.
     shards: dict[str, Shards] = msgspec.field(name="shards", default={})
+    # Dropped keyspaces whose keys now belong to `default` but stay in their old groups.
     kept: tuple[str, ...] = msgspec.field(name="kept", default=())
+    # The desired state of each keyspace that has not reached it yet.
     wishes: dict[str, DesiredState] = msgspec.field(name="wishes", default={})
+    # Migrations in progress, by keyspace.
     moves: dict[str, Migration] = msgspec.field(name="moves", default={})
+    # Why a desired state was abandoned, by keyspace.
     troubles: dict[str, str] = msgspec.field(name="troubles", default={})
+    # The location that each node has reported.
     machines: dict[int, Machine] = msgspec.field(name="machines", default={})
+    # Placement constraints: the nodes that may host each restricted keyspace.
     homes: dict[str, tuple[int, ...]] = msgspec.field(name="homes", default={})
+    # Recent automatic actions, as (Unix milliseconds, reason).
     decisions: tuple[tuple[int, str], ...] = msgspec.field(name="decisions", default=())
+    # The shard count that the operator requested, by keyspace.
     asked: dict[str, int] = msgspec.field(name="asked", default={})
+    # Active alerts, keyed by rule name and subject.
     alerts: dict[str, Alert] = msgspec.field(name="alerts", default={})
     exceptions: dict[int, dict[str, str]] = msgspec.field(name="exceptions", default={})
-    """By node, the settings in which it does not go by those of all."""
+    """Per-node overrides of the cluster-wide settings, by node ID."""
     revisions: tuple[Revision, ...] = msgspec.field(name="revisions", default=())
-    """The last changes of settings, the oldest first."""
+    """The most recent changes of settings, oldest first."""
     leftovers: dict[str, str] = msgspec.field(name="leftovers", default={})
-    """Spaces that no group has any more and that are not empty yet, each with the URL of its engine."""
+    """Namespaces in external backends that no group uses and that still await deletion, each with its backend
+    URL.
+    """
     directories: dict[int, str] = msgspec.field(name="directories", default={})
     """The name of the data directory of each node that is or was a member. Empty before format 8."""
 
     def names_group(self, number: int) -> bool:
-        """Whether it says anything of the group with that number."""
+        """Return True if a group definition, shard map or migration refers to this group ID."""
         maps = [*self.shards.values(), *(move.after for move in self.moves.values() if move.after)]
         return (
             any(group.number == number for group in self.keyspaces.values())
@@ -198,22 +215,22 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def has(self, name: str) -> bool:
-        """Whether there is a keyspace of that name."""
+        """Return True if a keyspace with this name exists."""
         return name in self.placed() and name not in self.kept
 
     def placed(self) -> dict[str, Shards]:
-        """By keyspace, which groups have its keys."""
+        """Return the shard map of each keyspace."""
         return self.shards if self.format >= WITH_SHARDS else _whole(self.keyspaces)
 
     def groups_of(self, name: str) -> list[GroupSpec]:
-        """The groups that have the keys of a keyspace."""
+        """Return the groups that store the keys of a keyspace."""
         shards = self.placed().get(name)
         numbers = shards.groups if shards is not None else ()
         return [group for group in self.keyspaces.values() if group.number in numbers]
 
 
 def _whole(groups: dict[str, GroupSpec]) -> dict[str, Shards]:
-    """Each group has all of its keyspace."""
+    """Derive shard maps for formats that predate sharding, where each active group is a whole keyspace."""
     return {
         name: Shards(WHOLE, (b"",), (group.number,))
         for name, group in groups.items()
@@ -227,7 +244,7 @@ encode = msgspec.msgpack.Encoder().encode
 
 
 class _Encoded(Catalogue, frozen=True, kw_only=True):
-    """A catalogue whose keyspaces are not decoded."""
+    """A catalogue whose group definitions are still encoded."""
 
     keyspaces: dict[str, msgspec.Raw] = msgspec.field(name="keyspaces", default={})  # type: ignore[assignment]
 
@@ -237,15 +254,17 @@ _decode_keyspace = msgspec.msgpack.Decoder(GroupSpec).decode
 
 
 class Reader:
-    """Decodes one catalogue after another, and of each only what the one before did not have."""
+    """Decodes successive catalogues, reusing the group definitions that have not changed."""
 
     def __init__(self) -> None:
         self._encoded: dict[str, msgspec.Raw] = {}
         self._keyspaces: dict[str, GroupSpec] = {}
 
     def read(self, data: bytes) -> tuple[Catalogue, list[GroupSpec]]:
-        """The catalogue, the empty one of nothing, and those of its keyspaces that are new or changed. Raises
-        `msgspec.MsgspecError`."""
+        """Return the catalogue and its new or changed groups. Empty `data` yields the empty catalogue.
+
+        Raises `msgspec.MsgspecError` for malformed data.
+        """
         found = _decode(data) if data else _Encoded()
         before, encoded = self._encoded, found.keyspaces
         fresh = {name: _decode_keyspace(each) for name, each in encoded.items() if before.get(name) != each}
@@ -257,7 +276,7 @@ class Reader:
 
 
 def check_name(name: str) -> None:
-    """Raise `KeyspaceError` for a name that keys cannot carry."""
+    """Raise `KeyspaceError` unless `name` is valid as a keyspace name, and so as a key prefix."""
     if not name or ":" in name or not name.isprintable() or len(name) > NAME_CHARACTERS:
         raise KeyspaceError(
             f"keyspace name {name!r} must be 1 to {NAME_CHARACTERS} printable characters without ':'"
@@ -267,8 +286,10 @@ def check_name(name: str) -> None:
 def with_groups(
     catalogue: Catalogue, name: str, wanted: DesiredState, places: Sequence[tuple[int, ...]]
 ) -> tuple[Catalogue, tuple[int, ...]]:
-    """The catalogue with further groups for a keyspace, which have no keys yet, and their numbers. places:
-    the nodes of each. Raises `KeyspaceError`."""
+    """Add an empty group to a keyspace for each node set in `placements`.
+
+    Return the new catalogue and the new group IDs. Raises `KeyspaceError` beyond `MAX_GROUPS`.
+    """
     keyspaces, first = dict(catalogue.keyspaces), catalogue.numbers
     if len(keyspaces) + len(places) > MOST_GROUPS:
         raise KeyspaceError(
@@ -298,8 +319,10 @@ def with_groups(
 
 
 def find(catalogue: Catalogue, name: str) -> GroupSpec:
-    """The first group of the keyspace of that name: what holds for one holds for all. Raises `KeyspaceError`
-    where there is none."""
+    """Return the first group of a keyspace; all its groups have the same mode, level and options.
+
+    Raises `KeyspaceError` if the keyspace does not exist.
+    """
     if not catalogue.has(name):
         others = [other for other in catalogue.placed() if catalogue.has(other) and other != DEFAULT]
         known = ", ".join([DEFAULT, *others])
@@ -308,27 +331,27 @@ def find(catalogue: Catalogue, name: str) -> GroupSpec:
 
 
 def named(catalogue: Catalogue, name: str) -> GroupSpec:
-    """The group of that name. Raises `KeyspaceError` where there is none."""
+    """Return the group with this name, or raise `KeyspaceError`."""
     if name not in catalogue.keyspaces:
         raise KeyspaceError(f"there is no shard {name!r}")
     return catalogue.keyspaces[name]
 
 
 def changed(catalogue: Catalogue, name: str, **fields: Any) -> Catalogue:
-    """The catalogue with these fields of one group changed."""
+    """Return the catalogue with these fields of one group replaced."""
     keyspace = msgspec.structs.replace(named(catalogue, name), **fields)
     return msgspec.structs.replace(catalogue, keyspaces={**catalogue.keyspaces, name: keyspace})
 
 
 def alter(catalogue: Catalogue, name: str, level: str, nodes: tuple[int, ...], replicas: int) -> Catalogue:
-    """The catalogue with another level of a group, or other nodes for it. Raises `KeyspaceError`."""
+    """Return the catalogue with a new consistency level and placement for a group. Raises `KeyspaceError`."""
     before = named(catalogue, name)
     altered = before.altered if level == before.level else catalogue.version + 1
     return changed(catalogue, name, level=level, nodes=nodes, replicas=replicas, altered=altered)
 
 
 def without_groups(catalogue: Catalogue, numbers: Collection[int]) -> Catalogue:
-    """The catalogue without these groups, of which nobody needs anything any more."""
+    """Remove these groups, and queue their data in external backends for deletion."""
     kept = {name: group for name, group in catalogue.keyspaces.items() if group.number not in numbers}
     gone = [group for group in catalogue.keyspaces.values() if group.number in numbers and group.space]
     left = [*catalogue.leftovers.items(), *((group.space, group.options["url"]) for group in gone)]
@@ -336,7 +359,7 @@ def without_groups(catalogue: Catalogue, numbers: Collection[int]) -> Catalogue:
 
 
 def with_spaces(catalogue: Catalogue, draw: Callable[[int], bytes]) -> Catalogue:
-    """The catalogue in which new groups in engines have a space that no other cluster will ever name."""
+    """Give each new group in an external backend a random namespace, so that clusters never collide there."""
     new = {
         name: msgspec.structs.replace(group, space=draw(10).hex())
         for name, group in catalogue.keyspaces.items()
@@ -346,17 +369,17 @@ def with_spaces(catalogue: Catalogue, draw: Callable[[int], bytes]) -> Catalogue
 
 
 def without_settings(catalogue: Catalogue, name: str) -> dict[str, str]:
-    """The settings of the catalogue but for those of one keyspace."""
+    """Return the cluster-wide settings without those that are scoped to keyspace `name`."""
     return {key: value for key, value in catalogue.settings.items() if not key.startswith(f"{name}:")}
 
 
 def with_machine(catalogue: Catalogue, node: int, machine: Machine) -> Catalogue:
-    """The catalogue with what a node tells of itself."""
+    """Return the catalogue with the labels and cluster-mode address that a node has reported."""
     return msgspec.structs.replace(catalogue, machines={**catalogue.machines, node: machine})
 
 
 def decided(catalogue: Catalogue, wall_ms: int, reason: str) -> Catalogue:
-    """The catalogue that tells what was done, and why."""
+    """Append the reason for an automatic action to the catalogue's bounded list of decisions."""
     return msgspec.structs.replace(
         catalogue, decisions=(*catalogue.decisions, (wall_ms, reason))[-MOST_DECISIONS:]
     )
@@ -368,7 +391,7 @@ def with_alerts(
     ended: Collection[str] = (),
     told: Collection[str] = (),
 ) -> Catalogue:
-    """The catalogue with new alerts, without those that are over, and with what somebody was told of."""
+    """Add the alerts in `begun`, remove those in `ended`, and mark those in `told` as notified."""
     alerts = {name: alert for name, alert in catalogue.alerts.items() if name not in ended}
     alerts = {
         name: msgspec.structs.replace(alert, told=alert.told or name in told)
@@ -378,56 +401,55 @@ def with_alerts(
 
 
 def with_homes(catalogue: Catalogue, name: str, homes: tuple[int, ...]) -> Catalogue:
-    """The catalogue in which a keyspace may be on these nodes only, or on any."""
+    """Restrict a keyspace to these nodes. An empty tuple removes the restriction."""
     others = {other: nodes for other, nodes in catalogue.homes.items() if other != name}
     return msgspec.structs.replace(catalogue, homes={**others, name: homes} if homes else others)
 
 
 def layout_of(catalogue: Catalogue) -> Layout:
-    """Which nodes have which groups."""
+    """Return the current placement of groups on nodes."""
     return Layout(catalogue.machines, (group.nodes for group in catalogue.keyspaces.values()))
 
 
 def with_cluster_key(catalogue: Catalogue, cluster_key: str) -> Catalogue:
-    """The catalogue with what nodes show one another."""
+    """Return the catalogue with the shared secret that nodes use to authenticate each other."""
     return msgspec.structs.replace(catalogue, cluster_key=cluster_key)
 
 
 def with_format(catalogue: Catalogue, number: int) -> Catalogue:
-    """The catalogue with a newer format, which every member reads."""
+    """Return the catalogue with a newer cluster format version, which every member must support."""
     return msgspec.structs.replace(catalogue, format=number, shards=catalogue.placed())
 
 
 def with_libraries(catalogue: Catalogue, libraries: dict[str, bytes]) -> Catalogue:
-    """The catalogue with these libraries of functions."""
+    """Return the catalogue with these function libraries."""
     return msgspec.structs.replace(catalogue, libraries=libraries)
 
 
 def with_users(catalogue: Catalogue, users: dict[bytes, bytes]) -> Catalogue:
-    """The catalogue with these users."""
+    """Return the catalogue with these ACL users, marking the change as not yet applied by every node."""
     return msgspec.structs.replace(catalogue, users=users, users_changed=catalogue.version + 1)
 
 
 def with_tokens(catalogue: Catalogue, token_key: str, revoked: dict[str, int]) -> Catalogue:
-    """The catalogue with this key for tokens, and with those that are worth nothing any more. It holds as
-    changes of users do."""
+    """Set the token signing key and the revoked tokens. The change propagates like an ACL change."""
     return msgspec.structs.replace(
         catalogue, token_key=token_key, revoked=revoked, users_changed=catalogue.version + 1
     )
 
 
 def with_invited(catalogue: Catalogue, invited: dict[int, str]) -> Catalogue:
-    """The catalogue with these invitations, see `comity.node.control.join_tokens`."""
+    """Return the catalogue with these join tokens. See `comity.node.control.join_tokens`."""
     return msgspec.structs.replace(catalogue, invited=invited)
 
 
 def with_users_known(catalogue: Catalogue) -> Catalogue:
-    """The catalogue once every node goes by its users."""
+    """Record that every node has applied the latest ACL change."""
     return msgspec.structs.replace(catalogue, users_changed=0, guarded=bool(catalogue.users))
 
 
 def with_view(catalogue: Catalogue, name: str, view: View) -> Catalogue:
-    """The catalogue with the next view of a keyspace. Raises `KeyspaceError` where it is not the next."""
+    """Install a group's next view. Raises `KeyspaceError` unless its epoch is the current one plus 1."""
     keyspace = named(catalogue, name)
     if view.epoch != keyspace.view.epoch + 1:
         raise KeyspaceError(f"view {view.epoch} does not follow view {keyspace.view.epoch} of {name!r}")
@@ -435,7 +457,7 @@ def with_view(catalogue: Catalogue, name: str, view: View) -> Catalogue:
 
 
 def check_replicas(members: int, replicas: int) -> None:
-    """Raise `KeyspaceError` where there are not as many members."""
+    """Raise `KeyspaceError` unless the replica count is between 1 and the number of members."""
     if not 1 <= replicas <= members:
         raise KeyspaceError(
             f"cannot place {replicas} replicas in a cluster of {members} members; choose 1 to {members}, or "
@@ -446,8 +468,11 @@ def check_replicas(members: int, replicas: int) -> None:
 def choose_nodes(
     members: Sequence[int], replicas: int, number: int, layout: Layout | None = None
 ) -> tuple[int, ...]:
-    """Where a new group lives: `replicas` of the members, see `Layout`; where that makes no difference, its
-    number does. Raises `KeyspaceError` where there are not so many."""
+    """Choose the nodes for a new group, preferred leader first.
+
+    `layout` ranks the members, and the group's `number` breaks ties. Raises `KeyspaceError` if there are too
+    few members.
+    """
     check_replicas(len(members), replicas)
     ordered = sorted(members)
     start = number % len(ordered)

@@ -1,4 +1,4 @@
-"""Which commands are possible in a keyspace, and why others are not."""
+"""Determines which commands a keyspace supports, and why it rejects the others."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from comity.store.command_table import TABLE
 from comity.store.semantics import Semantics
 
 KEY_BY_KEY = frozenset({"DEL", "UNLINK", "EXISTS", "TOUCH", "MGET", "MSET"})
-"""Commands on several keys that mean something key by key."""
+"""Multi-key commands that can be executed as independent single-key commands."""
 
 _ONE_KEY = "only one key at a time, because a multi-key command would not be atomic"
 _EACH_KEY = "with several keys, the command runs separately for each key and is not atomic"
@@ -22,7 +22,7 @@ _CONDITIONS = "SET with NX or XX"
 
 
 class CommandSupport(msgspec.Struct, frozen=True, kw_only=True):
-    """The commands on data, by what becomes of them. possible: names. limited, refused: (why, names)."""
+    """Data commands grouped by support. `limited` and `refused` contain (reason, command names) pairs."""
 
     possible: tuple[str, ...]
     limited: tuple[tuple[str, tuple[str, ...]], ...]
@@ -30,7 +30,7 @@ class CommandSupport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> CommandSupport:
-    """What becomes of every command that concerns keys, at that level."""
+    """Classify every command that accesses keys, for a protocol at a consistency level."""
     names = [entry for entry in TABLE.values() if entry.first_key and "connection" not in entry.flags]
     if not isinstance(protocol, KeyedProtocol):
         return CommandSupport(
@@ -63,7 +63,7 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
 
 
 def _reason(semantics: Semantics, protocol: KeyedProtocol, entry: Command) -> str | None:
-    """Why a command is refused in its plainest form; None where it is not."""
+    """Return why the simplest form of a command is rejected, or None if it is supported."""
     reason = semantics.refusal(protocol.atomic, [entry.name, b"key", b"value", b"value"])
     if reason is None and "script" in entry.flags:
         return _SCRIPTS
@@ -75,7 +75,7 @@ def _reason(semantics: Semantics, protocol: KeyedProtocol, entry: Command) -> st
 
 
 def _fewest_keys(entry: Command) -> int:
-    """How many keys a command has at least."""
+    """Return the minimum number of keys that a command takes."""
     if entry.counted:
         return 1 + (entry.first_key < entry.counted)
     if "streams" in entry.flags or entry.last_key == entry.first_key:
@@ -85,7 +85,7 @@ def _fewest_keys(entry: Command) -> int:
 
 
 def _conditions(semantics: Semantics, protocol: KeyedProtocol) -> tuple[str, str] | None:
-    """SET decides by what is there when it is told to: (which options, why not); None where it may."""
+    """Return the SET options that the protocol cannot support and the reason, or None if it supports all."""
     if protocol.semantics == "lattice":
         return _CONDITIONS, (_reason(semantics, protocol, TABLE[b"SETNX"]) or "")
     reason = semantics.refusal(protocol.atomic, [b"SET", b"key", b"value", b"NX"])

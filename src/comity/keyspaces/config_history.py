@@ -1,4 +1,4 @@
-"""Changes of settings, as functions on the catalogue: for all nodes or for one, remembered, and undone."""
+"""Cluster-wide and per-node changes of settings, with history and undo, as functions on the catalogue."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from comity.keyspaces.catalogue import Catalogue, KeyspaceError, Revision, encod
 ALL_NODES = 0
 MOST_SETTINGS = 1000
 MOST_REVISIONS, REVISION_BYTES = 100, 16 << 10
-"""The catalogue is written as a whole, so its history is short. The newest revision is always kept."""
+"""Limits on the history, which is rewritten with every catalogue update. The newest revision is
+always kept.
+"""
 
 
 def in_force(catalogue: Catalogue, node: int) -> dict[str, str]:
-    """The settings that a node goes by, but for defaults."""
+    """Return the explicitly set values that apply to a node: cluster-wide settings plus its overrides."""
     return catalogue.settings | catalogue.exceptions.get(node, {})
 
 
@@ -25,14 +27,16 @@ def _given(catalogue: Catalogue, node: int) -> dict[str, str]:
 
 
 def differing(catalogue: Catalogue, node: int, values: Mapping[str, str | None]) -> list[str]:
-    """The settings, of a node or of all, that do not have these values."""
+    """Return the names in `values` whose current value differs, for one node or for `ALL_NODES`."""
     given = _given(catalogue, node)
     return [name for name, value in values.items() if given.get(name) != value]
 
 
 def revised(catalogue: Catalogue, wanted: Revision, unrecorded: Collection[str]) -> Catalogue:
-    """The catalogue with a change, which gets its number and its `before` here. unrecorded: settings that the
-    history leaves out. Raises `KeyspaceError`."""
+    """Apply a change of settings and append it to the history, filling in its `number` and `before`.
+
+    Settings named in `unrecorded` are left out of the history. Raises `KeyspaceError`.
+    """
     node, before = wanted.node, _given(catalogue, wanted.node)
     changed = differing(catalogue, node, wanted.after)
     if not changed:
@@ -66,7 +70,7 @@ def revised(catalogue: Catalogue, wanted: Revision, unrecorded: Collection[str])
 
 
 def numbered(catalogue: Catalogue, number: int) -> Revision:
-    """The revision with that number. Raises `KeyspaceError` where it is not remembered."""
+    """Return the revision with this number, or raise `KeyspaceError` if it is not in the history."""
     kept = catalogue.revisions
     if not kept or not kept[0].number <= number <= kept[-1].number:
         known = f"changes {kept[0].number} to {kept[-1].number}" if kept else "none"

@@ -1,4 +1,4 @@
-"""Creating a keyspace from what somebody asks for: the same whether by command or by a node's settings."""
+"""Validates a requested keyspace and starts its creation, for both commands and node settings."""
 
 from __future__ import annotations
 
@@ -14,18 +14,20 @@ from comity.placement import HASH, PARTITIONS, RANGE, WHOLE
 
 Edit = Callable[[Catalogue], Catalogue]
 Drivers = dict[int, tuple[int, int]]
-"""See `Move.drivers`."""
+"""Source group -> (node, incarnation) of its migration worker."""
 
 MOST_SHARDS = 1024
 
 REPLICAS_TRIED = range(1, 10)
-"""Where a definition leaves open how many replicas there are to be, these show whether it can be at all."""
+"""The replica counts that `check` tries when a spec does not give one."""
 
 
 class KeyspaceSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """A keyspace as it is asked for. level: "" for the strongest. replicas: 0 for all members. options: of
-    its protocol, as words. partition: "" for what fits the number of shards, 0 for one. homes: see
-    `DesiredState`."""
+    """A keyspace as a user requests it, before defaults are filled in.
+
+    An empty `level` means the strongest, 0 `replicas` all members, 0 `shards` one shard, and an empty
+    `partition` whatever suits the shard count. `options` are the protocol's options as text.
+    """
 
     name: str
     replication: str = "raft"
@@ -38,7 +40,7 @@ class KeyspaceSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def wanted_of(protocols: Mapping[str, AnyProtocol], members: int, wish: KeyspaceSpec) -> DesiredState:
-    """What is asked for, with all that it leaves open. Raises `KeyspaceError` where it cannot be."""
+    """Validate a spec and fill in its defaults. Raises `KeyspaceError`."""
     protocol = catalogued(protocols, wish.replication)
     options = checked_options(protocol, wish.options)
     members = len(wish.homes) or members
@@ -57,8 +59,10 @@ def wanted_of(protocols: Mapping[str, AnyProtocol], members: int, wish: Keyspace
 
 
 def checked_partition(protocol: AnyProtocol, partition: str, shards: int, ranges: int = 1) -> str:
-    """How keys are parted into so many shards. ranges: into how many they can be by range. Raises
-    `KeyspaceError` where they cannot be."""
+    """Return the partitioning to use for this shard count, or raise `KeyspaceError`.
+
+    `ranges` is the largest shard count that range partitioning allows.
+    """
     if partition not in ("", *PARTITIONS):
         raise KeyspaceError(f"unknown partitioning {partition!r}; choose one of: {', '.join(PARTITIONS)}")
     partition = partition or (HASH if shards > 1 else WHOLE)
@@ -87,9 +91,11 @@ def creation(
     leader: Drivers,
     wish: KeyspaceSpec,
 ) -> Edit:
-    """The change of the catalogue that begins to create a keyspace. nodes: where its groups may be. leader:
-    of the control group, where this is the one. Raises `KeyspaceError` where it cannot be, and so does the
-    change itself."""
+    """Return the catalogue edit that starts to create a keyspace.
+
+    `nodes` supplies the candidate nodes. `leader` names the metadata group's leader as migration worker, if
+    that is this node. Both this function and the edit can raise `KeyspaceError`.
+    """
     wanted = wanted_of(protocols, len(voters), wish)
 
     def edit(catalogue: Catalogue) -> Catalogue:
@@ -104,14 +110,14 @@ def creation(
 
 
 def begun(catalogue: Catalogue, name: str, nodes: migrations.Members, leader: Drivers) -> Catalogue:
-    """The catalogue with the move for a wish, where that need not wait."""
+    """Start the migration to a keyspace's desired state, unless it has to wait for another migration."""
     if not migrations.may_begin(catalogue, name):
         return catalogue
     return migrations.begin(catalogue, name, nodes, leader)
 
 
 def check(protocols: Mapping[str, AnyProtocol], wish: KeyspaceSpec) -> None:
-    """Raise `KeyspaceError` for a keyspace that no cluster could have."""
+    """Raise `KeyspaceError` if the spec is invalid regardless of the cluster's size."""
     catalogue.check_name(wish.name)
     if wish.name == catalogue.DEFAULT:
         raise KeyspaceError("the keyspace 'default' always exists and always uses raft")
@@ -122,7 +128,7 @@ def check(protocols: Mapping[str, AnyProtocol], wish: KeyspaceSpec) -> None:
     if wish.replicas < 0:
         raise KeyspaceError(f"the number of replicas must be 1 or more, not {wish.replicas}")
     trouble: KeyspaceError | None = None
-    # What speaks for three replicas, the usual number, is what is said.
+    # Try three replicas first, so that the error that is reported is the one for the usual size.
     for replicas in (wish.replicas,) if wish.replicas else (3, *REPLICAS_TRIED):
         try:
             chosen_level(protocol, options, replicas, wish.level or None)
@@ -135,7 +141,7 @@ def check(protocols: Mapping[str, AnyProtocol], wish: KeyspaceSpec) -> None:
 
 
 def contradiction(protocols: Mapping[str, AnyProtocol], found: GroupSpec, wish: KeyspaceSpec) -> str:
-    """In what a keyspace is not what is asked for, "" where it is; what is not asked for does not matter."""
+    """Describe how an existing keyspace differs from the values that a spec sets; "" if it matches."""
     said: list[str] = []
     if wish.replication != found.replication:
         said.append(f"is {found.replication}, not {wish.replication}")

@@ -1,4 +1,4 @@
-"""What a keyspace promises, spelled out: as plain text for people and as JSON-friendly values for programs.
+"""Describes a keyspace's guarantees, as text and as JSON-compatible values.
 
 CAP: Gilbert & Lynch, "Brewer's Conjecture and the Feasibility of Consistent, Available, Partition-Tolerant
 Web Services", 2002. PACELC: Abadi, "Consistency Tradeoffs in Modern Distributed Database System Design",
@@ -19,7 +19,7 @@ from comity.replica import Guarantees, KeyedProtocol
 from comity.replica.guarantees import ANYWHERE, RoundTrips, counted, spelled
 
 WIDTH = 76
-"""redis-cli numbers the lines that it prints: they have to fit 80 columns with that."""
+"""The text width. It leaves room within 80 columns for the line numbers that redis-cli adds."""
 LABEL = 14
 USERS = {
     "C": (
@@ -28,7 +28,7 @@ USERS = {
     ),
     "A": "a node that cannot reach the metadata group keeps using its last known ACLs",
 }
-"""What a partition does to rights, by what the keyspace does in one."""
+"""How ACLs behave during a network partition, by the keyspace's CAP class."""
 
 
 def explain(
@@ -39,11 +39,11 @@ def explain(
     replicas: int,
     voters: int = 0,
 ) -> dict[str, Any]:
-    """Everything that is promised, JSON-friendly.
+    """Return all guarantees of a keyspace as a JSON-compatible dict.
 
-    name: "" for one that is only described. level: what the keyspace gives unless asked for less. voters: of
-    the control group, 0 for as many as replicas. Raises `KeyspaceError` for a protocol that states no
-    promise, or does not give the level.
+    `name` is "" for a hypothetical keyspace, and `level` is its default consistency level. `voters` is the
+    size of the metadata group, or 0 for the same as `replicas`. Raises `KeyspaceError` if the protocol
+    declares no guarantees or does not support the level.
     """
     promise = promise_of(protocol, options, replicas)
     if promise is None:
@@ -102,20 +102,20 @@ def explain(
 
 
 def looked_into(explained: dict[str, Any], engine: Engine) -> dict[str, Any]:
-    """The same with what the configuration of its engine means. Raises `EngineError`."""
+    """Extend an explanation with what the external backend's configuration implies. Raises `EngineError`."""
     found = engine.inspect()
     loss = {**explained["loss"], "possible": found.loses, "text": found.loss}
     return {**explained, "loss": loss, "engine": {**found._asdict(), "abilities": engine.abilities._asdict()}}
 
 
 def unseen(explained: dict[str, Any], error: Exception) -> dict[str, Any]:
-    """The same where its engine does not answer."""
+    """Mark an explanation's durability as unknown, because the external backend could not be inspected."""
     text = f"unknown, because the external backend could not be inspected: {error}"
     return {**explained, "loss": {**explained["loss"], "possible": True, "text": text}}
 
 
 def _at(promise: Guarantees, level: str, replicas: int) -> dict[str, Any]:
-    """What requests at one level cost, where they are served, and which class that makes them."""
+    """Return the PACELC class, quorums, round trips and availability of one consistency level."""
     service = promise.at(level)
     reads, writes = classes(promise, level)
     return {
@@ -138,8 +138,10 @@ def _at(promise: Guarantees, level: str, replicas: int) -> dict[str, Any]:
 
 
 def classes(promise: Guarantees, level: str) -> tuple[str, str]:
-    """The PACELC classes of (reads, writes) at a level: a keyspace whose writes wait for others may still
-    answer weaker reads alone."""
+    """Return the PACELC classes of (reads, writes) at a level.
+
+    They can differ: a keyspace whose writes wait for other replicas may still serve weaker reads locally.
+    """
     service = promise.at(level)
     read_partition = "A" if service.reads == ANYWHERE and service.stale else promise.partition
     read_else = "L" if service.stale else promise.otherwise
@@ -148,11 +150,11 @@ def classes(promise: Guarantees, level: str) -> tuple[str, str]:
     return f"P{read_partition}/E{read_else}", f"P{promise.partition}/E{write_else}"
 
 
-# -- for people
+# -- text output
 
 
 def as_text(explained: Mapping[str, Any]) -> str:
-    """The same as plain text of `WIDTH` columns: a summary of at most ten lines, then the details."""
+    """Format the result of `explain` in `WIDTH` columns: a summary of at most ten lines, then the details."""
     level, replicas = explained["level"], explained["replicas"]
     here = explained["at"][level]
     title = f"keyspace {explained['name']}" if explained["name"] else "a keyspace"
@@ -208,7 +210,7 @@ def as_text(explained: Mapping[str, Any]) -> str:
 
 
 def _summary(explained: Mapping[str, Any], here: Mapping[str, Any]) -> list[str]:
-    """The main guarantees, one line each."""
+    """Format the main guarantees, one line each."""
     foreign = explained["replication"] == ENGINE
     stale = here["stale"] and explained["replicas"] > 1
     lines = _row("reads", "may be stale" if stale else "always see the latest acknowledged write")
@@ -309,7 +311,7 @@ def _costs(here: Mapping[str, Any]) -> str:
 
 
 def span(round_trips: RoundTrips | list[float]) -> str:
-    """From the least to the most: 1, or 1 to 2."""
+    """Format a (minimum, maximum) pair as "1" or "1 to 2"."""
     least, most = round_trips
     return f"{least:g}" if least == most else f"{least:g} to {most:g}"
 

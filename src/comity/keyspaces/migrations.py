@@ -1,18 +1,18 @@
-"""Moves: how keys get from the groups that have them to new ones while they are read and written.
+"""The migration state machine: moves keys to new groups while clients keep reading and writing them.
 
-A new keyspace takes its keys out of `default`; another protocol, or another number of shards, has all keys of
-a keyspace go into new groups; one that is dropped has none to go to. All are this one move, in three stages,
-each of them an entry of the control group's log:
+Creating a keyspace migrates its keys out of `default`. Changing its protocol or shard count migrates all its
+keys to new groups. Dropping it is a migration without targets. Each of the three stages starts with an entry
+in the metadata group's log:
 
-*copying*  The targets are there, and nobody is sent to them. Of each source one node, its driver, brings them
-           every key, and whatever changes meanwhile.
-*sealed*   The sources take nothing more about these keys: clients wait. The drivers bring what is left.
-           Then the targets have the keys. A seal that lasts is broken, and the move goes back to copying.
-*clearing* Where a source has other keys still, those that have left are deleted there. Others go once every
-           node has told its clients what became of all that they had asked there.
+- `COPYING`: The targets exist but get no client traffic. One worker per source copies every key, and then the
+  keys that changed meanwhile.
+- `FROZEN`: The sources accept no commands on these keys, so clients wait. The workers copy the rest, and the
+  shard map cuts over. A freeze that lasts too long is lifted, and copying resumes.
+- `CLEARING`: A source that stores other keys deletes the migrated ones. Other sources are removed once every
+  node has answered its clients' outstanding requests to them.
 
-Targets are always new groups. So a driver that has been given up can spoil nothing: whoever comes after it
-begins with targets of its own.
+Targets are always new groups. An abandoned worker therefore cannot corrupt anything: its replacement starts
+with fresh targets.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ CLEARING = "clearing"
 
 AT_ONCE = 8
 CONTROL = Shards(WHOLE, (b"",), (0,))
-"""The keys of `default`, as long as all are in the control group."""
+"""The shard map of `default` while the metadata group stores all of its keys."""
 
 
 replace = msgspec.structs.replace
@@ -59,16 +59,17 @@ def _without(found: Mapping[str, Any], name: str) -> dict[str, Any]:
     return {other: value for other, value in found.items() if other != name}
 
 
-# -- wishes
+# -- desired state
 
 
 def wish(catalogue: Catalogue, name: str, wanted: DesiredState) -> Catalogue:
-    """The catalogue in which a keyspace is to be like this, sooner or later. Raises `KeyspaceError`."""
+    """Record the state that a keyspace should reach. Raises `KeyspaceError`."""
     if name != DEFAULT:
         check_name(name)
     if wanted.replication == ENGINE and catalogue.format < WITH_ENGINES:
         raise KeyspaceError(f"a keyspace with an external backend {ONCE_FINAL}")
-    # Whose keys were kept counts: its groups are there still. It can be created again, and dropped with them.
+    # A keyspace dropped with KEEP counts, because its groups still exist. It can be created again and then
+    # dropped fully.
     known = catalogue.placed().keys() | catalogue.wishes.keys()
     if not wanted.gone and name not in known and len(known) >= MOST_KEYSPACES:
         raise KeyspaceError(
@@ -79,8 +80,10 @@ def wish(catalogue: Catalogue, name: str, wanted: DesiredState) -> Catalogue:
 
 
 def given_up(catalogue: Catalogue, name: str, trouble: str) -> Catalogue:
-    """The catalogue without a wish that cannot be, and without what was begun for it. Where something else is
-    wanted by now, that stays."""
+    """Abandon a keyspace's desired state and migration, and record the error.
+
+    If the desired state has changed since the migration began, only the migration is removed.
+    """
     move = catalogue.moves.get(name)
     if move is not None:
         catalogue = without_groups(catalogue, move.targets)
@@ -96,14 +99,16 @@ def given_up(catalogue: Catalogue, name: str, trouble: str) -> Catalogue:
 
 
 def sources_of(catalogue: Catalogue, name: str) -> Shards:
-    """Who has the keys of a keyspace now, be it there or not."""
+    """Return the shard map that now stores a keyspace's keys; that of `default` if it does not exist yet."""
     placed = catalogue.placed()
     return placed.get(name) or placed.get(DEFAULT) or CONTROL
 
 
 def as_it_is(catalogue: Catalogue, name: str, members: int) -> DesiredState:
-    """How a keyspace is to be, as of now. members: of the cluster. Raises `KeyspaceError` where there is
-    none."""
+    """Return a keyspace's pending desired state, or else its current state in the same form.
+
+    `members` is the size of the cluster. Raises `KeyspaceError` if the keyspace does not exist.
+    """
     if name in catalogue.wishes:
         return replace(catalogue.wishes[name], part=None)
     if name != DEFAULT:
@@ -123,11 +128,11 @@ def as_it_is(catalogue: Catalogue, name: str, members: int) -> DesiredState:
 
 
 def may_begin(catalogue: Catalogue, name: str) -> bool:
-    """Whether a wish need not wait for moves that are under way."""
+    """Return True if the keyspace has a pending change that no running migration blocks."""
     moves = catalogue.moves
     if name not in catalogue.wishes or name in moves or len(moves) >= AT_ONCE:
         return False
-    # What takes keys out of the groups of `default` and what replaces these groups wait for one another.
+    # Migrating keys out of `default` and replacing the groups of `default` exclude each other.
     own = name in catalogue.placed()
     if name == DEFAULT:
         return all(other in catalogue.placed() for other in moves)
@@ -135,7 +140,7 @@ def may_begin(catalogue: Catalogue, name: str) -> bool:
 
 
 def state_of(catalogue: Catalogue, name: str) -> str:
-    """What becomes of a keyspace now, in a word."""
+    """Return a keyspace's state: active, waiting, creating, moving or dropping."""
     move, wanted = catalogue.moves.get(name), catalogue.wishes.get(name)
     if move is None or move.stage == CLEARING:
         return "active" if wanted is None else "waiting"
@@ -148,14 +153,13 @@ def state_of(catalogue: Catalogue, name: str) -> str:
 
 
 Members = Callable[[int], Sequence[int]]
-"""On which nodes a new group may be that wants so many."""
+"""Returns the candidate nodes for a new group, given its replica count."""
 
 
 def begin(
     catalogue: Catalogue, name: str, members: Members, drivers: dict[int, tuple[int, int]], reason: str = ""
 ) -> Catalogue:
-    """The catalogue in which the keys of a keyspace are being copied, to where they are wanted. Raises
-    `KeyspaceError`."""
+    """Create the target groups and start copying towards the desired state. Raises `KeyspaceError`."""
     wanted = catalogue.wishes[name]
     before, part = sources_of(catalogue, name), wanted.part
     sources = before.groups if part is None else part.groups
@@ -191,7 +195,7 @@ def begin(
 def _with_groups(
     catalogue: Catalogue, name: str, wanted: DesiredState, members: Members
 ) -> tuple[Catalogue, tuple[int, ...]]:
-    """The catalogue with as many new groups as are wanted, and their numbers."""
+    """Place and add a migration's target groups. Return the new catalogue and their IDs."""
     before = [group for group in catalogue.groups_of(name) if len(group.nodes) == wanted.replicas]
     places: list[tuple[int, ...]] = []
     possible = members(wanted.replicas)
@@ -210,19 +214,18 @@ def _with_groups(
 
 
 def with_move(catalogue: Catalogue, name: str, move: Migration) -> Catalogue:
-    """The catalogue with a move as it is now."""
+    """Return the catalogue with a keyspace's migration added or replaced."""
     return replace(catalogue, moves={**catalogue.moves, name: move})
 
 
 def driven(catalogue: Catalogue, name: str, drivers: dict[int, tuple[int, int]]) -> Catalogue:
-    """The catalogue in which these nodes see to the sources of a move that nobody did."""
+    """Assign workers to source groups of a migration."""
     move = catalogue.moves[name]
     return with_move(catalogue, name, replace(move, drivers={**move.drivers, **drivers}))
 
 
 def anew(catalogue: Catalogue, name: str, members: Members) -> Catalogue:
-    """The catalogue in which a move begins anew, for a driver is lost, or a target. Raises
-    `KeyspaceError`."""
+    """Restart a migration with fresh targets, after a worker or target was lost. Raises `KeyspaceError`."""
     move = catalogue.moves[name]
     catalogue = without_groups(catalogue, move.targets)
     return begin(
@@ -239,8 +242,10 @@ def anew(catalogue: Catalogue, name: str, members: Members) -> Catalogue:
 def sealed(
     catalogue: Catalogue, name: str, absent: Sequence[int] = (), fenced: Collection[int] = ()
 ) -> Catalogue:
-    """The catalogue with the sources of a move sealed. absent: who is not waited for. fenced: sources whose
-    replicas vote on each key: in the next epoch nothing counts that an absent one has begun."""
+    """Freeze a migration's sources, without waiting for the `absent` nodes.
+
+    The leaderless sources in `fenced` get a new epoch, which voids operations that an absent node has begun.
+    """
     move = catalogue.moves[name]
     groups = {
         key: replace(group, view=View(group.view.epoch + 1, group.view.nodes, outgoing=group.view.outgoing))
@@ -253,14 +258,16 @@ def sealed(
 
 
 def opened(catalogue: Catalogue, name: str) -> Catalogue:
-    """The catalogue with a move that is copying again, for it was sealed for too long."""
+    """Return a migration to the copying stage, because its freeze has lasted too long."""
     move = replace(catalogue.moves[name], stage=COPYING, since=catalogue.version + 1, absent=())
     return with_move(catalogue, name, move)
 
 
 def switched(catalogue: Catalogue, name: str, floors: Mapping[int, tuple[bytes, ...]]) -> Catalogue:
-    """The catalogue in which the targets of a move have the keys. floors: by target, what readers there have
-    to have seen."""
+    """Switch the shard map to a migration's targets, and start the clearing stage.
+
+    `floors` has, for each target, the session tokens that its reads must cover.
+    """
     move = catalogue.moves[name]
     placed = catalogue.placed()
     shards = _without(placed, name) if move.after is None else {**placed, name: move.after}
@@ -286,15 +293,14 @@ def switched(catalogue: Catalogue, name: str, floors: Mapping[int, tuple[bytes, 
 
 
 def cleared(catalogue: Catalogue, name: str) -> Catalogue:
-    """The catalogue without a move that is over, and the groups that nobody needs any more."""
+    """Remove a completed migration and the source groups that no longer store any keys."""
     move = catalogue.moves[name]
     catalogue = without_groups(catalogue, set(move.sources) - set(move.staying))
     return replace(catalogue, moves=_without(catalogue.moves, name))
 
 
 def kept(catalogue: Catalogue, name: str) -> Catalogue:
-    """The catalogue in which a keyspace is no more, and its keys belong to `default`, where they are. Only
-    for groups with a log."""
+    """Drop a log-replicated keyspace but leave its keys in place, as keys of `default`."""
     return replace(
         catalogue,
         kept=(*catalogue.kept, name),

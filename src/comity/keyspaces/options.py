@@ -1,4 +1,4 @@
-"""What may be chosen for a keyspace: a protocol's options, and the levels it gives with them."""
+"""Protocol capabilities, and validation of a keyspace's options and consistency level."""
 
 from __future__ import annotations
 
@@ -21,62 +21,68 @@ from comity.replica import (
 )
 
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
-"""All levels, the strongest first. Every replicated log can give all of them."""
+"""All consistency levels, strongest first. Every log-replicated protocol can provide all of them."""
 
 MOST = 1 << 48
-"""Of any option: three days in nanoseconds, and more bytes than a node holds."""
+"""The limit for any numeric option: three days in nanoseconds, and more bytes than a node can store."""
 
 AnyProtocol = Protocol | KeyedProtocol
 
 
 def is_log(protocol: AnyProtocol) -> bool:
-    """Whether a protocol orders everything in one log, rather than each register on its own."""
+    """Return True if the protocol orders all writes in one log, rather than replicating each key
+    separately.
+    """
     return isinstance(protocol, Protocol)
 
 
 def is_lattice(protocol: AnyProtocol) -> bool:
-    """Whether values are joined, so that only some commands mean anything."""
+    """Return True if the protocol merges values as CRDTs, and so supports only some commands."""
     return isinstance(protocol, KeyedProtocol) and protocol.semantics == "lattice"
 
 
 def is_foreign(protocol: AnyProtocol) -> bool:
-    """Whether another engine holds the keys."""
+    """Return True if an external backend stores the keys."""
     return protocol.name == ENGINE
 
 
 def is_viewed(protocol: AnyProtocol) -> bool:
-    """Whether the control group decides who replicates, and not the protocol's own members."""
+    """Return True if the metadata group, rather than the protocol itself, decides the replica set."""
     return not isinstance(protocol, Protocol) or protocol.views
 
 
 def is_chartered(protocol: AnyProtocol) -> bool:
-    """Whether an operator's charter defines its keyspaces, rather than the catalogue."""
+    """Return True if the protocol's keyspaces are defined by a signed charter, not by the catalogue."""
     return isinstance(protocol, Protocol) and protocol.chartered
 
 
 def usual_replicas(protocol: AnyProtocol) -> int:
-    """With how many it bears one that fails as it may."""
+    """Return the number of replicas needed to tolerate one fault: 4 for Byzantine protocols, otherwise 3."""
     return 4 if is_chartered(protocol) else 3
 
 
 def can_move(protocol: AnyProtocol) -> bool:
-    """Whether other nodes can take a keyspace over while it is served."""
+    """Return True if the protocol can change its replica set while serving requests."""
     return protocol.members or (isinstance(protocol, Protocol) and protocol.views)
 
 
 def one_survives(protocol: AnyProtocol) -> bool:
-    """Whether any single replica has everything that a move needs; else it takes a majority of them."""
+    """Return True if one surviving replica is enough to migrate the data; otherwise a majority is needed."""
     return protocol.views if isinstance(protocol, Protocol) else is_lattice(protocol) or is_foreign(protocol)
 
 
 def majority_settles(protocol: AnyProtocol) -> bool:
-    """Whether a move is over once a majority of the nodes left behind have settled, rather than all."""
+    """Return True if a replica change completes once a majority of the old nodes, not all, have
+    handed over.
+    """
     return isinstance(protocol, KeyedProtocol) and protocol.majority_settles
 
 
 def is_settled(protocol: AnyProtocol, keyspace: GroupSpec) -> bool:
-    """Whether the control group has nothing to do about a keyspace, nor will have, unless its definition or
-    the members of the cluster change. Of a log with views it watches who lives."""
+    """Return True if a group needs no attention until its definition or the cluster's membership changes.
+
+    A log whose membership the metadata group manages is never settled, because its failover must be driven.
+    """
     view = keyspace.view
     return (
         keyspace.state == ACTIVE
@@ -87,7 +93,7 @@ def is_settled(protocol: AnyProtocol, keyspace: GroupSpec) -> bool:
 
 
 def find_protocol(protocols: Mapping[str, AnyProtocol], name: str) -> AnyProtocol:
-    """The protocol of that name. Raises `KeyspaceError` where there is none."""
+    """Return the protocol with this name, or raise `KeyspaceError`."""
     protocol = protocols.get(name)
     if protocol is None:
         raise KeyspaceError(
@@ -97,7 +103,7 @@ def find_protocol(protocols: Mapping[str, AnyProtocol], name: str) -> AnyProtoco
 
 
 def catalogued(protocols: Mapping[str, AnyProtocol], name: str) -> AnyProtocol:
-    """The same, for a keyspace of the catalogue."""
+    """Return the protocol with this name. Raises `KeyspaceError` if it is unknown or requires a charter."""
     protocol = find_protocol(protocols, name)
     if is_chartered(protocol):
         raise KeyspaceError(
@@ -109,7 +115,7 @@ def catalogued(protocols: Mapping[str, AnyProtocol], name: str) -> AnyProtocol:
 
 
 def checked_options(protocol: AnyProtocol, options: Mapping[str, str]) -> dict[str, Any]:
-    """Options as their protocol has them, from words. Raises `KeyspaceError`."""
+    """Parse textual options into the protocol's option types. Raises `KeyspaceError`."""
     known = [field.name for field in msgspec.structs.fields(protocol.options)]
     for name in options:
         if name not in known:
@@ -133,8 +139,10 @@ def checked_options(protocol: AnyProtocol, options: Mapping[str, str]) -> dict[s
 
 
 def promise_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int) -> Guarantees | None:
-    """What the protocol promises with these options; None where it states nothing. Raises `KeyspaceError` for
-    no replicas."""
+    """Return the protocol's guarantees with these options, or None if it declares none.
+
+    Raises `KeyspaceError` if there are too few replicas.
+    """
     if replicas < 1:
         raise KeyspaceError(f"the number of replicas must be 1 or more, not {replicas}")
     if is_chartered(protocol) and replicas < usual_replicas(protocol):
@@ -145,14 +153,13 @@ def promise_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int)
 
 
 def levels_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int) -> tuple[str, ...]:
-    """The levels that it gives, the strongest first. Raises `KeyspaceError`."""
+    """Return the consistency levels that the protocol supports, strongest first. Raises `KeyspaceError`."""
     promise = promise_of(protocol, options, replicas)
     return LEVELS if promise is None else promise.levels
 
 
 def chosen_level(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int, wanted: str | None) -> str:
-    """The level asked for, or what it gives unless asked for less. Raises `KeyspaceError` where it cannot be
-    given."""
+    """Return the level `wanted`, or the strongest if that is None. Raises `KeyspaceError` if unsupported."""
     promise, levels = promise_of(protocol, options, replicas), levels_of(protocol, options, replicas)
     if wanted is None:
         return levels[0]

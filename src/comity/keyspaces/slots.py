@@ -1,7 +1,7 @@
-"""The slot map that cluster clients are told: they know one owner of a slot, whatever keyspace a key is in.
+"""The slot map reported to Redis Cluster clients, which expect one owner per slot across all keyspaces.
 
-It follows one keyspace, the leading one, so that most commands come to a node that has their keys. Those of
-other keyspaces are carried out as everywhere: by that node, or through it.
+The map follows the shards of one keyspace, so that most commands reach a node that stores their keys. A node
+executes or proxies commands for other keyspaces as usual.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from comity.placement import HASH, SLOTS, Shards, divided
 
 
 class SlotRange(NamedTuple):
-    """Slots that follow one another, and who has them: the owner first, then its replicas."""
+    """Consecutive hash slots and their nodes: the owner first, then its replicas."""
 
     first: int
     last: int
@@ -22,8 +22,10 @@ class SlotRange(NamedTuple):
 
 
 def leading(catalogue: Catalogue) -> Shards | None:
-    """The map of `default` if its slots are in several groups, else of the first keyspace by name of which
-    that is so; None where there is none."""
+    """Return the shard map that the slot map follows, or None if no keyspace has several hash shards.
+
+    `default` is preferred, and then the first such keyspace by name.
+    """
     placed = catalogue.placed()
     for name in sorted(placed, key=lambda name: (name != DEFAULT, name)):
         shards = placed[name]
@@ -33,12 +35,12 @@ def leading(catalogue: Catalogue) -> Shards | None:
 
 
 def slot_map(catalogue: Catalogue, members: Sequence[int], living: Collection[int]) -> list[SlotRange]:
-    """Who has which slots. members: those that speak to cluster clients, in order; living: which of them are
-    up, one at least.
+    """Assign every slot to an owner and replicas.
 
-    The first node of a group leads it where that can be, so the first that lives owns its slots. Where none
-    does, or no keyspace leads, slots are divided evenly. Nodes may differ on who lives: a client that is sent
-    on gets nearer to the front of the same list each time, so it arrives.
+    `members` are the nodes that serve cluster clients, in order; `living` is the non-empty subset that is up.
+    A group's first node is its preferred leader, so its first live node owns its slots. Slots without such a
+    node are divided evenly. Nodes may disagree on liveness, but each redirection moves a client towards the
+    front of the same list, so redirections end.
     """
     shards = leading(catalogue)
     holders = {group.number: group.nodes for group in catalogue.keyspaces.values()}
@@ -58,7 +60,7 @@ def slot_map(catalogue: Catalogue, members: Sequence[int], living: Collection[in
 
 
 def _joined(stretches: Sequence[SlotRange]) -> list[SlotRange]:
-    """The same with neighbours that the same nodes have as one."""
+    """Merge adjacent slot ranges that have the same nodes."""
     found: list[SlotRange] = []
     for stretch in stretches:
         if found and found[-1].nodes == stretch.nodes:

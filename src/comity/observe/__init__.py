@@ -1,5 +1,5 @@
-"""What a running node tells people: structured events (`log`) and metrics (`metrics`).
+"""Observability: structured log events (`log`) and Prometheus metrics (`metrics`).
 
-Nothing here knows the rest of comity: a node counts and notes, and this room puts it into words. A new
-counter is a line in `node/runtime/metrics.py`, counted where it happens; other metrics are in `metrics` here.
+This package only formats what a node records, and imports nothing else from comity. Add a new counter in
+`node/runtime/metrics.py`, and other kinds of metrics in `metrics` here.
 """

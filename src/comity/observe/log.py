@@ -1,4 +1,4 @@
-"""Structured events on stderr: JSON lines for machines, plain lines for people."""
+"""Writes structured log events to stderr, as JSON lines or plain text."""
 
 from __future__ import annotations
 
@@ -39,30 +39,30 @@ WARNINGS = frozenset(
         "torn end of the log cut",
     }
 )
-"""Events after which something is missing: a node, a leader, a part of what was sent."""
+"""Events that are logged at the warning level."""
 
 _BURST = 20
 _WINDOW_NS = 10_000_000_000
 
 
 def level_of(event: str, fields: Mapping[str, Any] | None = None) -> str:
-    """How bad it is: what failed is an error, what is missing a warning, unless it was planned."""
+    """Return an event's log level: error for a failure, warning if in `WARNINGS` and unplanned, else info."""
     if "failed" in event:
         return "error"
     return "warning" if event in WARNINGS and not (fields and fields.get("planned")) else "info"
 
 
 class Restraint:
-    """Lets 20 events of a kind pass in 10 seconds.
-
-    A peer that sends rubbish at full speed must not fill a disk or a memory with what is said about it.
-    """
+    """Limits each kind of event to 20 per 10 seconds, so that a misbehaving peer cannot flood the log."""
 
     def __init__(self) -> None:
         self._counts: dict[str, tuple[int, int]] = {}
 
     def passes(self, event: str, now_ns: int) -> tuple[bool, int]:
-        """(whether one passes, how many did not in the time before). now_ns: of any monotonic clock."""
+        """Count an event at the monotonic time `now_ns`.
+
+        Return whether to log it and, at the start of a window, how many were suppressed in the previous one.
+        """
         began_ns, count = self._counts.get(event, (now_ns, 0))
         missed = 0
         if now_ns - began_ns > _WINDOW_NS:
@@ -73,7 +73,7 @@ class Restraint:
 
 
 class EventLog:
-    """Writes events, not too many of a kind; what was held back is counted and said."""
+    """A rate-limited logger of structured events, which reports how many it has suppressed."""
 
     def __init__(self, level: str = "info", style: str = "auto", stream: TextIO | None = None) -> None:
         stream = stream or sys.stderr
@@ -90,7 +90,9 @@ class EventLog:
         self._bound |= fields
 
     def emit(self, level: str, event: str, now_ns: int, /, **fields: Any) -> None:
-        """One event; `now_ns` is any monotonic clock, for the limit. exc_info: the exception behind it."""
+        """Log an event. `now_ns` is a monotonic time for rate limiting; the field `exc_info` adds a
+        traceback.
+        """
         if LEVELS[level] < self._threshold:
             return
         passes, missed = self._restraint.passes(event, now_ns)
@@ -117,7 +119,7 @@ def _json(event: dict[str, Any]) -> str:
 
 
 def _plain(event: dict[str, Any]) -> str:
-    """2024-05-01T10:00:00Z info    listening redis=127.0.0.1:7001"""
+    """Format an event like `2024-05-01T10:00:00Z info    listening redis=127.0.0.1:7001`."""
     when, level, message = event.pop("timestamp"), event.pop("level"), event.pop("message")
     del event["event"]
     trouble = event.pop("exception", None)

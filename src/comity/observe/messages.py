@@ -134,7 +134,9 @@ _SHARD = re.compile(r"([^\s:]+):(\d+)")
 
 
 def message_of(event: str, fields: Mapping[str, Any]) -> str:
-    """The message for an event. An unknown event, such as one from a protocol plugin, keeps its name."""
+    """Return the message for an event. An unknown event, such as one from a protocol plugin, keeps
+    its name.
+    """
     if fields.get("planned") and event in PLANNED:
         return PLANNED[event]
     if event.endswith(".dropped"):
@@ -143,7 +145,7 @@ def message_of(event: str, fields: Mapping[str, Any]) -> str:
 
 
 def shown_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of an event as text output shows them: `orders:2` becomes a keyspace and a shard."""
+    """Return an event's fields for text output, where `orders:2` becomes a keyspace and a shard."""
     shown: dict[str, Any] = {}
     for name, value in fields.items():
         if name not in ("keyspace", "group"):
@@ -156,5 +158,5 @@ def shown_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def shown_subject(subject: str) -> str:
-    """The subject of an alert as text output shows it: `keyspace orders (shard 2)`."""
+    """Format an alert's subject for text output, as in `keyspace orders (shard 2)`."""
     return _SHARD.sub(r"\1 (shard \2)", subject)

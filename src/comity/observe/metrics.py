@@ -1,4 +1,4 @@
-"""Prometheus metrics of a host, rendered when somebody asks."""
+"""Renders a node's Prometheus metrics on each scrape."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from prometheus_client.core import (
 from comity.observe.process import resident_bytes
 
 LEADING = frozenset({"leader", "primary", "head"})
-"""Roles of the one replica that takes the writes."""
+"""The role names that protocols give to the replica that accepts writes."""
 
 
 class _Histogram(Protocol):
@@ -27,14 +27,16 @@ class _Histogram(Protocol):
 
 
 def render(host: Any, frames_dropped: int = 0, links_refused: int = 0) -> str:
-    """The text for one scrape. host: a `comity.node.Host`; the rest is what its shell counted."""
+    """Return the metrics of a `comity.node.Host` in the text format. The counters come from the I/O
+    driver.
+    """
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(host, frames_dropped, links_refused))
     return generate_latest(registry).decode()
 
 
 def described(host: Any) -> list[tuple[str, str, tuple[str, ...], str]]:
-    """(name, kind, labels, what it is) of each metric, for its page in the docs."""
+    """Return the name, type, labels and help text of each metric, for the generated documentation."""
     return [
         (family.name, family.type, vars(family)["_labelnames"], family.documentation)
         for family in _Collector(host).collect()
@@ -48,7 +50,7 @@ class _Collector:
         self.links_refused = links_refused
 
     def collect(self) -> Iterable[Metric]:
-        """Everything, as of now."""
+        """Yield the current value of every metric."""
         yield from self._requests()
         yield from self._journal()
         yield from self._groups()
@@ -264,7 +266,7 @@ class _Collector:
 
 
 def _numbers(status: dict[str, Any], prefix: str = "") -> Iterable[tuple[str, float]]:
-    """Every number of a status, one level of names inside names deep."""
+    """Yield the numeric fields of a status, flattening one level of nested dicts."""
     for name, value in status.items():
         if isinstance(value, (int, float)):
             yield f"{prefix}{name}", float(value)

@@ -1,4 +1,4 @@
-"""What this process takes of its machine."""
+"""The resource usage of this process."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import resource
 
 
 def resident_bytes() -> int:
-    """Its memory now; 0 where the system does not say."""
+    """Return the resident memory of this process, or 0 if the system does not report it."""
     try:
         with open("/proc/self/statm", "rb") as file:
             return int(file.read().split()[1]) * resource.getpagesize()

@@ -1,4 +1,4 @@
-"""Plain tables: columns side by side, nothing drawn, the same on a terminal and in a pipe."""
+"""Plain-text tables without borders, which look the same on a terminal and in a pipe."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 def aligned(rows: Sequence[Sequence[object]]) -> list[str]:
-    """One line a row; numbers to the right, words to the left. The first row has the headings."""
+    """Format rows as lines, with numbers right-aligned and text left-aligned. The first row is the header."""
     columns = list(zip(*([str(cell) for cell in row] for row in rows), strict=True))
     cells = []
     for column in columns:

@@ -1,8 +1,8 @@
-"""Which shard serves a key: pure functions of an immutable map.
+"""Key partitioning, replica placement and load balancing, without I/O.
 
-A *partition* gives each key a point, and a shard has all keys between two points (`shards.Shards`). There are
-three: `whole` has one point and so one shard; `hash` has the slots of Redis Cluster; `range` has the keys in
-their own order.
+A partitioning maps each key to a point, and a shard owns the keys between two points (`shards.Shards`).
+`whole` has one point and so one shard, `hash` uses Redis Cluster's slots, and `range` uses the keys
+themselves.
 """
 
 from comity.placement.machines import NOWHERE, Layout, Machine, shared

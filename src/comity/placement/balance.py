@@ -1,11 +1,11 @@
-"""Which replica to move, or which group to have led by another node, so that all nodes are equally busy.
+"""Plans replica moves and leadership transfers that equalize CPU utilization across nodes.
 
-How busy a node is says what its machine can do: one of a third of the speed is as busy with a third of the
-work. What a group has a node do are its commands; whoever leads it has twice the work of one who follows. How
-much of its time a command takes a node follows from that, and so how busy another would be with it.
+Using utilization accounts for machine speed: a node with a third of the speed is as busy with a third of the
+work. A group's work is its command rate, doubled on its leader. Utilization divided by work gives each node's
+cost per command, which predicts the effect of a move.
 
-Nothing is moved before a node is clearly busier than another, for what is measured is never the same twice.
-Then all steps are planned at once, out of the same figures, until they make no difference worth having.
+Measurements are noisy, so planning starts only when one node is clearly busier than another. All steps are
+then planned from the same measurements, until further ones gain too little.
 """
 
 from __future__ import annotations
@@ -18,25 +18,31 @@ from typing import NamedTuple
 from comity.placement.machines import NOWHERE, Machine
 
 EMPTY = 0.05
-"""All replicas of a usual node count as much, of its time, where they have nothing to do: so their numbers
-are balanced too. Where there is much to do that matters little."""
+"""The utilization charged for all replicas of an average node even when idle, so that replica counts are
+balanced too. Under load it matters little.
+"""
 CLEARLY = 0.3
-"""By such a part has a node to be busier than another before anything is done: two that are equally busy seem
-to differ by a fifth where each is measured a tenth too high or too low."""
+"""The relative load difference that triggers rebalancing. Equal nodes appear to differ by a fifth if each
+measurement is off by a tenth.
+"""
 STILL = 0.15
-"""The same right after something was done: what a node does beside its groups shows only then."""
+"""The lower trigger right after a rebalancing, which reveals the load that does not come from groups."""
 SLIGHTLY = 0.08
-"""Nodes that differ by no more are left alone, whatever else is done."""
+"""The relative load difference below which no step is ever planned."""
 LITTLE = 0.2
-"""Of what a node has to do for a usual one of its groups: a step has to relieve it by more."""
+"""A step must relieve a node by more than this fraction of its average load per group."""
 TELLING = 0.05
-"""Of the commands of the node with most. Fewer say nothing of a machine: it is busy with being there."""
+"""Below this fraction of the busiest node's command rate, overhead dominates and a node's cost is not
+measured.
+"""
 MOST_STEPS = 32
 
 
 class Placed(NamedTuple):
-    """A group: on which nodes it is; where it may be, nowhere else where that is empty; how many commands a
-    second it has; and whether the first of its nodes leads it."""
+    """A group's placement and its commands per second.
+
+    An empty `allowed_nodes` pins the group. With `has_leader`, the first of `nodes` is the leader.
+    """
 
     name: str
     nodes: tuple[int, ...]
@@ -45,13 +51,16 @@ class Placed(NamedTuple):
     led: bool = True
 
     def work(self, node: int) -> float:
-        """How many commands that node has to do with."""
+        """Return the group's command rate on one node, counted twice on the leader."""
         return self.commands * (2 if self.led and node == self.nodes[0] else 1)
 
 
 class Step(NamedTuple):
-    """A group is to be on these nodes instead of those of before, for a reason. giver: the node that is so
-    much less busy then; taker: the one that is so much busier."""
+    """One rebalancing step, which changes a group's nodes from `before` to `nodes`.
+
+    The utilization of `source` is expected to fall by `source_relief`, and that of `target` to rise by
+    `target_cost`.
+    """
 
     name: str
     before: tuple[int, ...]
@@ -69,13 +78,16 @@ def plan(
     machines: Mapping[int, Machine],
     clearly: float = CLEARLY,
 ) -> list[Step]:
-    """All steps, those first that relieve the busiest node, each about another group. busy: by node that can
-    have groups, how much of its time it works. clearly: by such a part has one to be busier, or nothing is
-    done."""
+    """Return the rebalancing steps, at most one per group, relieving the busiest node first.
+
+    `busy` has the utilization of each eligible node. Nothing is planned unless the relative difference
+    between two nodes exceeds `threshold`.
+    """
     costs = _Costs(groups, busy)
     load = {node: hypot(part, costs.idle * costs.counts[node]) for node, part in busy.items()}
     steps: list[Step] = []
-    left = sorted(groups, key=lambda group: -group.commands)  # So that what is best is found soon.
+    # Busiest groups first, so that the search can prune early.
+    left = sorted(groups, key=lambda group: -group.commands)
     while len(steps) < MOST_STEPS:
         step = _next(left, load, costs, machines, SLIGHTLY if steps else clearly)
         if step is None:
@@ -88,7 +100,7 @@ def plan(
 
 
 class _Costs:
-    """What groups cost nodes. idle: of a node's time, what each replica does by being there."""
+    """Estimates the utilization that groups cause on each node. `idle` is the fixed cost of a replica."""
 
     def __init__(self, groups: Sequence[Placed], busy: Mapping[int, float]) -> None:
         self.counts = Counter(node for group in groups for node in group.nodes)
@@ -103,7 +115,9 @@ class _Costs:
         self._usual = known[len(known) // 2] if known else 0.0
 
     def of(self, commands: float, node: int) -> float:
-        """How much of its time so many commands a second take a node; one that has few is a usual one."""
+        """Return the utilization that a command rate causes on a node, using the median cost if
+        unmeasured.
+        """
         return commands * self._command.get(node, self._usual)
 
 
@@ -114,18 +128,17 @@ def _next(
     machines: Mapping[int, Machine],
     clearly: float,
 ) -> Step | None:
-    """What relieves the busiest node most that can be relieved, by one that has so much less to do; None
-    where nothing does."""
+    """Return the best step for the busiest node that can be relieved, or None if there is none."""
     for node in sorted(load, key=lambda each: (-load[each], each)):
         takers = {taker for taker, part in load.items() if load[node] - part > clearly * load[node]}
         best, most = None, LITTLE * load[node] / max(1, costs.counts[node])
         for group in groups if takers else ():
             if node not in group.nodes or costs.of(group.work(node), node) + costs.idle <= most:
-                continue  # All of it would be no more than what is found.
+                continue  # Even removing the whole group would not beat the best step so far.
             for step in _steps(group, node, takers, costs):
                 gain = min(step.less, load[node] - load[step.taker] - step.more)
                 if gain <= max(most, step.less / 4):
-                    continue  # The other would have too much in its turn.
+                    continue  # The gain is too small, or the target would become overloaded.
                 if _crowding(step.nodes, machines) <= _crowding(step.before, machines):
                     best, most = step, gain
         if best is not None:
@@ -134,7 +147,7 @@ def _next(
 
 
 def _steps(group: Placed, node: int, takers: Collection[int], costs: _Costs) -> Iterator[Step]:
-    """All that could be done with a group so that a node has less to do, and one of the takers more."""
+    """Yield every leadership transfer and replica move of a group from `node` to one of `takers`."""
     if not group.homes:
         return
     if group.led and node == group.nodes[0]:
@@ -154,6 +167,6 @@ def _steps(group: Placed, node: int, takers: Collection[int], costs: _Costs) -> 
 
 
 def _crowding(nodes: Sequence[int], machines: Mapping[int, Machine]) -> int:
-    """How many labels these nodes share."""
+    """Return how many location labels these nodes have in common, counting each repeat."""
     labels = Counter(item for node in nodes for item in machines.get(node, NOWHERE).labels.items())
     return sum(count - 1 for count in labels.values())

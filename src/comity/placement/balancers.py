@@ -1,7 +1,7 @@
-"""Which node a request goes to: a class for each way to balance, on one contract.
+"""Load balancing strategies that pick a node for a request.
 
-A balancer chooses among nodes that could all do it. It keeps no account: whoever sends the requests counts
-how many are under way, notes how long they take, and keeps what a node says of itself.
+A balancer chooses among equivalent nodes and keeps no statistics. The caller tracks requests in flight,
+observed latency, and the latency that each node reports.
 """
 
 from __future__ import annotations
@@ -12,96 +12,95 @@ from hashlib import blake2b
 from typing import Protocol, TypeVar
 
 VIRTUAL = 100
-"""So often each node is on the ring: then their parts of it differ by about a tenth."""
+"""The points per node on the hash ring. With this many, the nodes' shares differ by about a tenth."""
 BOUND = 1.25
-"""No node gets more than so many times its part of what is under way."""
+"""With consistent hashing, a node takes at most this multiple of the average load."""
 
 Draw = Callable[[], float]
-"""A number from 0 up to 1, at random."""
+"""Returns a random number in [0, 1)."""
 
 
 class Candidate(Protocol):
-    """A node, as a balancer sees it."""
+    """A node and its load statistics, as a balancer needs them."""
 
     @property
     def name(self) -> str:
-        """The same for as long as it is the same node."""
+        """A stable identifier of the node."""
 
     @property
     def under_way(self) -> int:
-        """How many requests it has from here, and has not answered."""
+        """The number of this client's unanswered requests to the node."""
 
     @property
     def took(self) -> float:
-        """How long it has taken lately, seen from here; 0 where nothing was asked yet."""
+        """The recent latency that this client has observed; 0 if there is no sample."""
 
     @property
     def takes(self) -> float:
-        """How long it takes for a request of anybody's, by its own word; 0 where it has said nothing yet."""
+        """The latency that the node reports over all its clients; 0 if it has not reported."""
 
 
 Node = TypeVar("Node", bound=Candidate)
 
 
 class Balancer(Protocol):
-    """Chooses a node."""
+    """A strategy for choosing the node that gets a request."""
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        """One of these, at least one there is. key: what the request is about, b"" for nothing."""
+        """Return one of `nodes`, which is not empty. `key` is the request's key, or b"" if it has none."""
 
 
 class RoundRobin:
-    """One after the other, whatever they have to do."""
+    """Chooses the nodes in turn, regardless of load."""
 
     def __init__(self, draw: Draw) -> None:
         self._next = int(1000 * draw())
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        """The next one."""
         self._next += 1
         return nodes[self._next % len(nodes)]
 
 
 class LeastConnections:
-    """Who has least from here."""
+    """Chooses the node with the fewest requests in flight, breaking ties at random."""
 
     def __init__(self, draw: Draw) -> None:
         self._draw = draw
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        """Of several that have as little, any."""
         least = min(node.under_way for node in nodes)
         idle = [node for node in nodes if node.under_way == least]
         return idle[int(self._draw() * len(idle))]
 
 
 class TwoChoices:
-    """Of two at random who will be done first, as it seems from here: nearly as good as to look at all, and
-    nobody is run over by all clients because it was idle a moment ago (Mitzenmacher, 2001)."""
+    """Chooses the less loaded of two random nodes, by observed latency and requests in flight.
+
+    This is nearly as good as comparing all nodes, and avoids herding on one that was just idle (Mitzenmacher,
+    2001).
+    """
 
     def __init__(self, draw: Draw) -> None:
         self._draw = draw
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        """By how long it has taken lately."""
         one, other = two(nodes, self._draw)
         return other if (1 + other.under_way) * other.took < (1 + one.under_way) * one.took else one
 
 
 class ResourceBased:
-    """The same by what nodes say of themselves: that counts what all others ask of them, too."""
+    """Like `TwoChoices`, but uses the latency that nodes report, which reflects the load from all clients."""
 
     def __init__(self, draw: Draw) -> None:
         self._draw = draw
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        """By how long it takes, by its own word."""
         one, other = two(nodes, self._draw)
         return other if (1 + other.under_way) * other.takes < (1 + one.under_way) * one.takes else one
 
 
 def two(nodes: Sequence[Node], draw: Draw) -> tuple[Node, Node]:
-    """Two at random; the same twice where there is one."""
+    """Return two distinct random nodes, or the same one twice if there is only one."""
     count = len(nodes)
     first = int(draw() * count)
     second = (first + 1 + int(draw() * (count - 1))) % count
@@ -109,16 +108,18 @@ def two(nodes: Sequence[Node], draw: Draw) -> tuple[Node, Node]:
 
 
 class ConsistentHashing:
-    """The same node for the same key, for as long as it is there: its caches know that key. A node that comes
-    or goes moves its own part of the keys alone (Karger and others, 1997), and one whose keys are asked for
-    most passes on what is too much (Mirrokni, Thorup and Zadimoghaddam, 2018)."""
+    """Sends each key to the same node, so that its caches stay warm.
+
+    Adding or removing a node remaps only its share of the keys (Karger et al., 1997). An overloaded node
+    spills over to the next (Mirrokni, Thorup and Zadimoghaddam, 2018).
+    """
 
     def __init__(self, draw: Draw) -> None:
         self._names: tuple[str, ...] = ()
         self._ring: list[tuple[int, int]] = []
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        """The first on the ring behind the key that has not too much."""
+        """Return the first node after the key on the ring that is below the load bound."""
         names = tuple(node.name for node in nodes)
         if names != self._names:
             self._ring = sorted(

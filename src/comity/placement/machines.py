@@ -1,4 +1,4 @@
-"""Where nodes run, and which of them are to have a group: far from one another, and with little to do."""
+"""Replica placement: spreads each group across failure domains, and groups evenly across nodes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ import msgspec
 
 
 class Machine(msgspec.Struct, frozen=True):
-    """What a node tells of itself. labels: where it is, such as its `zone` and its `machine`. cluster:
-    host:port where it speaks to cluster clients, "" where it does not."""
+    """A node's reported location labels, such as `zone`, and its Redis Cluster address ("" if it
+    has none).
+    """
 
     labels: dict[str, str] = msgspec.field(name="labels", default={})
     cluster: str = msgspec.field(name="cluster", default="")
@@ -23,12 +24,12 @@ NONE: Mapping[int, Machine] = MappingProxyType({})
 
 
 def shared(one: Machine, other: Machine) -> int:
-    """How many labels two have alike: the more, the nearer they are."""
+    """Return the number of labels that two machines share, a measure of their proximity."""
     return len(one.labels.items() & other.labels.items())
 
 
 class Layout:
-    """Which nodes have groups, and with whom: where the next ones go follows from that."""
+    """The current placement of groups on nodes, used to place further groups."""
 
     def __init__(self, machines: Mapping[int, Machine] = NONE, groups: Iterable[Sequence[int]] = ()) -> None:
         self.machines = machines
@@ -39,18 +40,17 @@ class Layout:
             self.add(nodes)
 
     def add(self, nodes: Sequence[int]) -> None:
-        """These have a group; the first leads it where that can be."""
+        """Record a group on these nodes, of which the first is its preferred leader."""
         self._groups.update(nodes)
         self._led[nodes[0]] += 1
         self._together.update(permutations(nodes, 2))
 
     def choose(self, possible: Sequence[int], count: int, beside: Sequence[int] = ()) -> list[int]:
-        """So many of the possible nodes: who shares fewest labels with the others, then who has fewest
-        groups, then who has most of them with those others, then who comes first. beside: others that have
-        it too.
+        """Choose `count` of the `possible` nodes for a group that already has replicas on `beside`.
 
-        Nodes that have their groups in common have few others to speak with; and there are few sets of nodes
-        whose death is that of a group (Cidon and others: "Copysets", 2013).
+        Nodes rank by fewest labels shared with the other replicas, then fewest groups, then most groups in
+        common with those replicas, then list order. Reusing node sets limits each node's peers, and the
+        number of failure combinations that lose a group (Cidon et al., "Copysets", 2013).
         """
         chosen: list[int] = []
         left = list(possible)
@@ -67,5 +67,5 @@ class Layout:
         return chosen
 
     def led_evenly(self, nodes: Iterable[int]) -> tuple[int, ...]:
-        """The same nodes, first the one that leads fewest groups."""
+        """Return the nodes sorted by how many groups they lead, fewest first."""
         return tuple(sorted(nodes, key=self._led.__getitem__))

@@ -1,4 +1,4 @@
-"""The map of a keyspace: which group has which of its keys."""
+"""The shard map of a keyspace, which assigns each key to a group."""
 
 from __future__ import annotations
 
@@ -28,38 +28,38 @@ def _itself(key: bytes) -> bytes:
 
 
 PARTITIONS: dict[str, Callable[[bytes], bytes]] = {WHOLE: _nowhere, HASH: _slot, RANGE: _itself}
-"""By name, the point of a key; points are ordered as bytes."""
+"""For each partitioning, the function that maps a key to its point. Points compare as bytes."""
 
 
 class Shards(msgspec.Struct, frozen=True, array_like=True):
-    """Who has the keys of a keyspace. groups: the number of each shard's group. starts: where each begins; it
-    has every point from there up to where the next begins."""
+    """A keyspace's shard map. Group `groups[i]` owns the points from `starts[i]` up to the next start."""
 
     partition: str
     starts: tuple[bytes, ...]
     groups: tuple[int, ...]
 
     def group_of(self, key: bytes) -> int:
-        """The number of the group that has a key."""
+        """Return the ID of the group that owns a key."""
         return self.groups[bisect_right(self.starts, PARTITIONS[self.partition](key)) - 1]
 
     def between(self, start: bytes, end: bytes) -> list[tuple[int, bytes, bytes]]:
-        """(group, from where, up to where) of each shard that may have keys from one up to another, which is
-        not among them; of a keyspace that is partitioned by range. One at least."""
+        """Split the key range [start, end) into (group, start, end) per shard. Only for range partitioning.
+
+        The result has at least one element.
+        """
         first = bisect_right(self.starts, start) - 1
         last = max(first + 1, bisect_left(self.starts, end))
         ends = [*self.starts[first + 1 : last], end]
         return list(zip(self.groups[first:last], [start, *ends], ends, strict=False))
 
     def slots(self) -> list[tuple[int, int, int]]:
-        """(first slot, last slot, group) of each shard of a keyspace that is partitioned by hash."""
+        """Return (first slot, last slot, group) for each shard. Only for hash partitioning."""
         firsts = [int.from_bytes(start, "big") for start in self.starts]
         lasts = [first - 1 for first in firsts[1:]] + [SLOTS - 1]
         return list(zip(firsts, lasts, self.groups, strict=True))
 
     def replaced(self, old: Sequence[int], starts: Sequence[bytes], new: Sequence[int]) -> Shards:
-        """The same with other groups in the place of some neighbours. starts: where those behind the first
-        begin."""
+        """Return the map with the adjacent shards `old` replaced by `new`, divided at the points `starts`."""
         first = self.groups.index(old[0])
         last = first + len(old)
         if self.groups[first:last] != tuple(old):
@@ -71,15 +71,17 @@ class Shards(msgspec.Struct, frozen=True, array_like=True):
         )
 
     def middle_of(self, group: int) -> bytes | None:
-        """Where a shard of slots can be parted into two halves; None where it has one slot."""
+        """Return the point that splits a hash shard in half, or None if it has only one slot."""
         first, last = next((first, last) for first, last, number in self.slots() if number == group)
         return ((first + last + 1) // 2).to_bytes(SLOT_BYTES, "big") if last > first else None
 
 
 def divided(partition: str, groups: Sequence[int], starts: Sequence[bytes] = ()) -> Shards:
-    """A map with a shard for each of these groups. Slots are divided evenly. starts: where those behind the
-    first begin, in a keyspace that is partitioned by range; it begins as one, for nobody knows which keys
-    will come."""
+    """Return a shard map with one shard per group.
+
+    Hash slots are divided evenly. Range partitioning uses the boundaries in `starts`; a new keyspace has
+    none, because its keys are not known yet.
+    """
     if partition == HASH:
         firsts = [at * SLOTS // len(groups) for at in range(len(groups))]
         starts = (b"", *(first.to_bytes(SLOT_BYTES, "big") for first in firsts[1:]))

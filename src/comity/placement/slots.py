@@ -1,16 +1,14 @@
-"""The slots of Redis Cluster: 16,384, each key in one, and keys with the same hash tag in the same."""
+"""Redis Cluster's 16,384 hash slots. Keys with the same hash tag share a slot."""
 
 from __future__ import annotations
 
 from binascii import crc_hqx
 
 SLOTS = 16384
-"""How many there are."""
 
 
 def slot_of(key: bytes) -> int:
-    """The slot of a key: CRC16 (XMODEM) of what stands between its first { and the next }, or of all of it
-    where nothing does."""
+    """Return a key's slot: the CRC16 (XMODEM) of its non-empty `{hash tag}`, or else of the whole key."""
     start = key.find(b"{")
     if start >= 0:
         end = key.find(b"}", start + 1)

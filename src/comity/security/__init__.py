@@ -1,8 +1,7 @@
-"""Who somebody is, and what he may do: users and their rules, passwords, tokens, the chain of the audit log.
+"""Authentication and authorization: ACL users, passwords, tokens, encryption and the audit log's hash chain.
 
-Nothing here has a clock, a socket or a file: a node asks, and decides when (`comity.node.auth.acl`).
-`users` has the users as values and Redis's rules that change them; `rights` says of a command whether a user
-may give it.
+This package does no I/O and reads no clock; `comity.node.auth.acl` drives it. `users` defines users and
+Redis's ACL rules, and `rights` checks a command against a user's permissions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Lines of an audit log, each with a hash of itself and of the one before: none can go, or change, unseen."""
+"""The audit log's hash chain. Each line's digest covers the previous one, which exposes edits and gaps."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import NamedTuple
 import msgspec
 
 FIRST = ""
-"""What stands before the first line."""
+"""The digest that precedes the first line."""
 
 
 class Line(msgspec.Struct, frozen=True):
-    """Something that happened. at_ms: Unix milliseconds. what: never a value, nor a password."""
+    """One audit event. `at_ms` is in Unix milliseconds, and `what` never contains values or passwords."""
 
     at_ms: int = msgspec.field(name="at_ms")
     kind: str = msgspec.field(name="kind")
@@ -24,14 +24,14 @@ class Line(msgspec.Struct, frozen=True):
 
 
 class Kept(Line, frozen=True, kw_only=True):
-    """A line as it is written."""
+    """An audit event as stored, with its sequence number and digest."""
 
     number: int = msgspec.field(name="number")
     digest: str = msgspec.field(name="digest")
 
 
 class Problem(NamedTuple):
-    """Where a log is not as it was written."""
+    """A break in the hash chain, at line `number`."""
 
     number: int
     reason: str
@@ -47,7 +47,9 @@ def _digest(before: str, line: Line, number: int) -> str:
 
 
 def chained(before: tuple[int, str], lines: Iterable[Line]) -> tuple[list[bytes], tuple[int, str]]:
-    """(the lines as they are written, the last one's number and digest)."""
+    """Encode lines that follow `before`, a (number, digest) pair. Return them and the new end of
+    the chain.
+    """
     number, digest = before
     written = []
     for line in lines:
@@ -59,12 +61,12 @@ def chained(before: tuple[int, str], lines: Iterable[Line]) -> tuple[list[bytes]
 
 
 def read(text: bytes) -> Kept:
-    """A written line. Raises `ValueError`."""
+    """Decode a stored line. Raises `ValueError`."""
     return _decode(text)
 
 
 def check(lines: Iterable[Kept]) -> Iterable[Problem]:
-    """What is wrong with successive lines: some are missing, or one was changed."""
+    """Yield a problem for each gap or digest mismatch in consecutive lines."""
     before: Kept | None = None
     for line in lines:
         if before is not None and line.number != before.number + 1:

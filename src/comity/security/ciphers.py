@@ -1,7 +1,7 @@
-"""What is written to a disk, so that only who has the key reads it.
+"""Ciphers for encryption at rest.
 
-Values are sealed with AES-GCM, and with them where they belong: none can be put in the place of another.
-Names of keys are hidden so that the same name is always the same bytes (AES-SIV), for they are looked up.
+Values use AES-GCM with their location as associated data, so that one cannot be swapped for another. Key
+names use the deterministic AES-SIV, because they must be looked up.
 """
 
 from __future__ import annotations
@@ -14,20 +14,23 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESSIV
 
 SEALED = 0xC1
-"""The first byte of what is sealed: none that msgpack ever writes."""
+"""The first byte of encrypted data. msgpack never writes this byte."""
 KEY_BYTES, START_BYTES, COUNTER_BYTES = 32, 8, 4
 MOST_KEYS = 255
-"""Their number is one byte."""
+"""The limit on data keys, whose ID is stored in one byte."""
 _HEAD = 2 + START_BYTES + COUNTER_BYTES
 
 
 class WrongKeyError(ValueError):
-    """What is there was sealed with a key that is not known, or was changed."""
+    """The data was encrypted with an unknown key, or was modified."""
 
 
 class Cipher:
-    """Seals and opens. keys: those for values, by number; the highest seals. start: bytes that no other
-    cipher with these keys had, which make each sealing different."""
+    """Encrypts and decrypts values and key names.
+
+    `keys` maps IDs to value keys, of which the highest encrypts. `names` is the key for key names. `start` is
+    the nonce prefix, which must be unique among all ciphers that use these keys.
+    """
 
     def __init__(self, keys: Mapping[int, bytes], names: bytes, start: bytes) -> None:
         self._names = AESSIV(names)
@@ -36,23 +39,23 @@ class Cipher:
         self.take(keys)
 
     def take(self, keys: Mapping[int, bytes]) -> None:
-        """Seal with a newer key from now on."""
+        """Replace the value keys. The one with the highest ID encrypts from now on."""
         self._keys = {number: AESGCM(key) for number, key in keys.items()}
         self._newest = max(keys)
 
     def seal(self, data: bytes, place: bytes = b"") -> bytes:
-        """Only who has the key can read it, and only at that place."""
+        """Encrypt `data`, bound to the location `place` as associated data."""
         rounds, number = divmod(next(self._count), 1 << 8 * COUNTER_BYTES)
         nonce = (self._start_of(rounds) if rounds else self._start) + number.to_bytes(COUNTER_BYTES, "big")
-        newest = self._newest  # Another thread may have it changed meanwhile.
+        newest = self._newest  # Read once, because another thread may rotate the keys.
         return bytes((SEALED, newest)) + nonce + self._keys[newest].encrypt(nonce, data, place)
 
     def _start_of(self, rounds: int) -> bytes:
-        """As good as drawn, once all numbers were used."""
+        """Derive a new nonce prefix after the counter has wrapped `rounds` times."""
         return blake2b(self._start + rounds.to_bytes(8, "big"), digest_size=START_BYTES).digest()
 
     def open(self, data: bytes, place: bytes = b"") -> bytes:
-        """The inverse. Raises `WrongKeyError`."""
+        """Decrypt and authenticate data that was encrypted for `place`. Raises `WrongKeyError`."""
         key = self._keys.get(data[1]) if len(data) > _HEAD and data[0] == SEALED else None
         if key is None:
             raise WrongKeyError("the data was encrypted with an unknown key")
@@ -62,11 +65,13 @@ class Cipher:
             raise WrongKeyError("the data was modified, or encrypted with a different key") from None
 
     def hide(self, name: bytes) -> bytes:
-        """A name of which only its length can be told, and whether it is the same as another."""
+        """Encrypt a key name deterministically, which reveals only its length and equality with
+        other names.
+        """
         return self._names.encrypt(name, None) if name else b""
 
     def reveal(self, hidden: bytes) -> bytes:
-        """The inverse. Raises `WrongKeyError`."""
+        """Decrypt a key name. Raises `WrongKeyError`."""
         try:
             return self._names.decrypt(hidden, None) if hidden else b""
         except InvalidTag:

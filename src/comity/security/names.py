@@ -1,4 +1,4 @@
-"""The names by which rules know commands: `get`, and of sub-commands `client|kill`."""
+"""The command names that ACL rules use, such as `get`, or `client|kill` for a subcommand."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ _WITHIN = {
     "xgroup": "create createconsumer delconsumer destroy help setid",
     "xinfo": "consumers groups help stream",
 }
-"""Commands that the table has as one, and rules as several."""
+"""Commands that are one entry in the command table but have subcommands in ACL rules."""
 
 _ELSEWHERE = """asking debug failover lolwut migrate move pfdebug pfselftest psync readonly readwrite replconf
 replicaof restore-asking shutdown slaveof swapdb sync"""
 ELSEWHERE = frozenset(_ELSEWHERE.split())
-"""Redis's other commands: rules that come from a Redis may name them, and change nothing."""
+"""Redis commands that comity lacks. Rules copied from Redis may name them, without effect."""
 
 
 def _parts() -> dict[str, frozenset[str]]:
@@ -31,15 +31,15 @@ def _parts() -> dict[str, frozenset[str]]:
 
 
 PARTS = _parts()
-"""Container -> the whole names of its sub-commands."""
+"""The full ACL names of each container command's subcommands."""
 
 COMMANDS = frozenset(entry.name.decode().lower() for entry in TABLE.values() if "internal" not in entry.flags)
 ALL = COMMANDS.union(*PARTS.values())
-"""Every name that can be allowed."""
+"""Every command and subcommand name that a rule can allow."""
 
 
 def name_of(command: Command, args: list[bytes]) -> str:
-    """The name of what is asked for: of the sub-command, where there is one."""
+    """Return the ACL name of a command invocation, including its subcommand if it has one."""
     name = command.name.decode().lower()
     parts = PARTS.get(name)
     if parts is None or len(args) < 2:
@@ -49,19 +49,19 @@ def name_of(command: Command, args: list[bytes]) -> str:
 
 
 def within(name: str) -> frozenset[str]:
-    """That name, and those of its sub-commands."""
+    """Return a command's name together with the names of its subcommands."""
     return PARTS.get(name, frozenset()) | {name}
 
 
 def named_by(word: str) -> frozenset[str]:
-    """The names that a word such as `get`, `client` or `@write` stands for; none for another."""
+    """Expand a word such as `get`, `client` or `@write` to command names; empty if it is unknown."""
     if word.startswith("@"):
         return of_category(word[1:]) or (ALL if word == "@all" else frozenset())
     return within(word) if word in ALL else frozenset()
 
 
 def of_category(category: str) -> frozenset[str] | None:
-    """The names in a category; None where there is no such category."""
+    """Return the command names in an ACL category, or None if the category does not exist."""
     if category not in CATEGORIES:
         return None
     return frozenset().union(*[within(name) for name in CATEGORIES[category]])

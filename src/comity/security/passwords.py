@@ -1,6 +1,6 @@
-"""Passwords: long ones that machines have drawn are kept as SHA-256, those of people as Argon2.
+"""Password hashing: SHA-256 for long generated passwords, and Argon2 for those that people choose.
 
-Argon2 takes so long, on purpose, that nobody guesses many; a node does that off its loop.
+Argon2 is deliberately slow, so a node runs it off the event loop.
 """
 
 from __future__ import annotations
@@ -13,31 +13,33 @@ import argon2
 from comity.security.users import User, hashed
 
 _hasher = argon2.PasswordHasher(time_cost=2, memory_cost=32 << 10, parallelism=1)
-"""About a twentieth of a second, and 32 MB."""
+"""The Argon2 parameters: about 50 ms and 32 MB per hash."""
 
 
 def slow_hash(password: str) -> str:
-    """What is kept of a person's password: a rule of ACL SETUSER."""
+    """Return the Argon2 hash of a password, which is also a valid ACL SETUSER rule."""
     return _hasher.hash(password)
 
 
 def matches(user: User | None, password: bytes) -> bool:
-    """Whether this is one of the user's passwords, as far as that is found out at once. Takes as long where
-    there is no such user."""
+    """Return True if the user needs no password or has this one as a SHA-256 hash.
+
+    The password is hashed for unknown users too, so that timing does not reveal whether a user exists.
+    """
     given = hashed(password)
     if user is None or user.nopass:
         return user is not None
     same = [hmac.compare_digest(given, each) for each in user.passwords if each[0] != "$"]
-    return any(same)  # All were compared, however soon one was right.
+    return any(same)  # All hashes were compared, so timing does not reveal which one matched.
 
 
 def slow_ones(user: User | None) -> list[str]:
-    """Those passwords of a user that take long to compare."""
+    """Return a user's Argon2 hashes, which are slow to check."""
     return [each for each in user.passwords if each[0] == "$"] if user is not None else []
 
 
 def matches_slowly(hashes: Iterable[str], password: bytes) -> bool:
-    """Whether this is one of them; in any thread."""
+    """Return True if the password matches one of these Argon2 hashes. Safe to call from any thread."""
     for each in hashes:
         try:
             if argon2.PasswordHasher().verify(each, password):

@@ -1,4 +1,4 @@
-"""Whether a user may give a command: asked once for each, so the usual answer has to be quick."""
+"""ACL permission checks. They run for every command, so the common case is cached."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ from comity.store.command_table import arity_fits, carried, find, keys_of
 from comity.store.glob import matcher
 
 COMMAND, KEY, CHANNEL = "command", "key", "channel"
-"""What may be missing, from the least to the most telling."""
+"""The kinds of denial, from least to most specific."""
 
 _LISTENING = {b"SUBSCRIBE": False, b"SSUBSCRIBE": False, b"PSUBSCRIBE": True}
 """Commands that name channels, and whether they name patterns."""
 _EVERY_KEY = {b"FLUSHALL": WRITES, b"FLUSHDB": WRITES, b"RANDOMKEY": 0, b"COMITY.BACKUP": READS}
-"""Commands that are about all keys there are."""
+"""Commands that implicitly access all keys, with the permission that they need."""
 _LISTS_KEYS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."
 _SPECIAL = b"*?[\\"
 _LONGEST = 1024
-"""So much of two keys is compared."""
+"""Only this many bytes of a range's bounds are compared."""
 _CHANGES = frozenset({b"SET", b"INCRBY"})
 
 
 class Denial(NamedTuple):
-    """Why a command may not be given. missing: a command, key or channel."""
+    """The reason why an ACL check failed. `missing` is `COMMAND`, `KEY` or `CHANNEL`."""
 
     missing: str
     name: bytes
-    """Of that command, key or channel."""
+    """The name of the denied command, key or channel."""
     text: str = ""
-    """What to say instead of the usual."""
+    """An error message that replaces the default one."""
 
 
 Touched = list[tuple[bytes, int]]
-"""The keys that a command names, and what it does to each: READS, WRITES, both; 0 to see if it is there."""
+"""A command's keys, each with its access: READS, WRITES, both, or 0 for an existence check."""
 
 
 class _Scope:
-    """One selector, ready to be asked."""
+    """An ACL selector with its patterns compiled."""
 
     def __init__(self, selector: Selector) -> None:
         self.names = selector.allowed()
@@ -57,7 +57,7 @@ class _Scope:
         ]
 
     def denial(self, command: Command, name: str, args: list[bytes], touched: Touched) -> Denial | None:
-        """Why it does not allow a command."""
+        """Return why this selector denies a command, or None if it allows it."""
         if name not in self.names and "no_auth" not in command.flags:
             argument = args[1].decode("latin-1").lower() if len(args) > 1 else ""
             if f"{name}|{argument}" not in self.arguments:
@@ -73,11 +73,11 @@ class _Scope:
         return None
 
     def reaches(self, key: bytes, does: int) -> bool:
-        """Whether that may be done to a key."""
+        """Return True if this selector grants the access `does` to a key."""
         return any((may & does) == does and matches(key) for may, matches in self._key_matchers)
 
     def _problem_with_all(self, command: Command, args: list[bytes]) -> Denial | None:
-        """Why it does not allow a command that shows, or changes, keys that it does not name."""
+        """Return the denial, if any, for a command that reads or changes keys without naming them."""
         name = command.name
         if name in _EVERY_KEY and not self._reaches_all(_EVERY_KEY[name]):
             return Denial(KEY, b"*")
@@ -101,7 +101,7 @@ class _Scope:
         return any((may & does) == does and pattern == b"*" for may, pattern in self.keys)
 
     def _lists(self, wanted: bytes, does: int = 0) -> bool:
-        """Whether all keys that match a pattern are among those it reaches, for that."""
+        """Return True if the access `does` is certainly granted for every key that matches `wanted`."""
         literal = _literal(wanted)
         for pattern in [pattern for may, pattern in self.keys if (may & does) == does]:
             if pattern in (b"*", wanted):
@@ -112,7 +112,7 @@ class _Scope:
         return False
 
     def _unheard(self, command: Command, args: list[bytes]) -> Denial | None:
-        """The first channel that it does not allow."""
+        """Return a denial for the first channel of the command that this selector does not allow."""
         if "publishes" in command.flags:
             channels, as_written = args[1:2], False
         elif command.name in _LISTENING:
@@ -125,7 +125,7 @@ class _Scope:
         return None
 
     def hears(self, channel: bytes, as_written: bool) -> bool:
-        """Whether it allows a channel; a pattern only as it is written in the rules."""
+        """Return True if a channel is allowed. With `as_written`, a pattern must literally match a rule."""
         if self.all_channels:
             return True
         if as_written:
@@ -134,7 +134,7 @@ class _Scope:
 
 
 class Rights:
-    """What one user may do."""
+    """The compiled permissions of one ACL user."""
 
     __slots__ = ("_free", "_prefixes", "_scopes", "everything", "name", "user")
 
@@ -144,14 +144,14 @@ class Rights:
         self._scopes = [_Scope(selector) for selector in (user.root, *user.selectors)]
         root = user.root
         self.everything = root.everything and not root.commands and root.all_keys and root.all_channels
-        """Whether nobody need be asked."""
+        """Whether the user may do everything, so that checks can be skipped."""
         self._free: set[bytes] = set()
-        """Commands that it may give with any arguments, found out when they first came."""
+        """A cache of the commands that the user may run with any arguments."""
         self._prefixes: dict[bytes, tuple[bytes, ...]] = {}
-        """Commands with one key -> with what that may begin."""
+        """A cache of the key prefixes for which each single-key command is allowed."""
 
     def denial(self, command: Command, args: list[bytes]) -> Denial | None:
-        """Why a command may not be given, None where it may."""
+        """Return why the user may not run a command, or None if it is allowed."""
         name = command.name
         if name in self._free:
             return None
@@ -169,7 +169,7 @@ class Rights:
                 return denied
         name = name_of(command, args)
         if command.subcommands and len(args) > 1 and "|" not in name:
-            return None  # There is no such sub-command: that is said, and nothing done.
+            return None  # An unknown subcommand executes nothing and gets its own error.
         touched = touched_by(command, args)
         worst: Denial | None = None
         for scope in self._scopes:
@@ -182,7 +182,7 @@ class Rights:
         return worst
 
     def _learn(self, command: Command, scope: _Scope) -> None:
-        """Remember what makes the next answer quick."""
+        """Cache what an allowed command implies, to speed up later checks."""
         whole = command.name.decode().lower() in scope.names and not command.subcommands
         if not whole or command.name == b"CLIENT":
             return
@@ -197,22 +197,22 @@ class Rights:
                 self._prefixes[command.name] = tuple(prefixes)
 
     def hears(self, channel: bytes, as_written: bool) -> bool:
-        """Whether the user may listen to a channel, or to a pattern."""
+        """Return True if the user may subscribe to a channel or, with `as_written`, to a pattern."""
         return any(scope.hears(channel, as_written) for scope in self._scopes)
 
     def reaches(self, key: bytes) -> bool:
-        """Whether the user may know of a key."""
+        """Return True if the user may learn that a key exists."""
         return any(scope.all_keys or scope.reaches(key, 0) for scope in self._scopes)
 
 
 def _weight(denied: Denial, args: list[bytes]) -> tuple[int, int]:
-    """Of several reasons the one that came furthest is told."""
+    """Rank a denial. Of several selectors' denials, the one that passed the most checks is reported."""
     place = args.index(denied.name) if denied.name in args else 0
     return (COMMAND, KEY, CHANNEL).index(denied.missing), place
 
 
 def touched_by(command: Command, args: list[bytes]) -> Touched:
-    """The keys that a command names, and what it does to them."""
+    """Return the keys that a command names, each with the access that it needs."""
     keys = keys_of(command, args) if len(args) >= abs(command.arity) else []
     if not keys:
         return []
@@ -230,7 +230,7 @@ def _does(access: str) -> int:
 
 
 def _of_variable(name: bytes, args: list[bytes]) -> int:
-    """What SET and BITFIELD do depends on their options."""
+    """Return the access that SET or BITFIELD needs, which depends on the options."""
     words = {word.upper() for word in args[3 if name == b"SET" else 2 :]}
     if name == b"SET":
         return WRITES | (READS if b"GET" in words else 0)
@@ -238,7 +238,7 @@ def _of_variable(name: bytes, args: list[bytes]) -> int:
 
 
 def _pattern_of(args: list[bytes]) -> bytes:
-    """Which keys one of `_LISTS_KEYS` lists, at most."""
+    """Return a pattern that covers every key that KEYS, SCAN or COMITY.RANGE could list."""
     name = args[0].upper()
     if name == b"KEYS":
         return args[1]
@@ -249,7 +249,7 @@ def _pattern_of(args: list[bytes]) -> bytes:
 
 
 def _within(start: bytes, end: bytes) -> bytes:
-    """A pattern that every key matches which is not below the one and below the other."""
+    """Return a glob pattern that matches every key from `start` up to, but excluding, `end`."""
     pairs = zip(start[:_LONGEST], end[:_LONGEST], strict=False)
     size = next((at for at, pair in enumerate(pairs) if pair[0] != pair[1]), None)
     if size is None:
@@ -260,6 +260,6 @@ def _within(start: bytes, end: bytes) -> bytes:
 
 
 def _literal(pattern: bytes) -> bytes:
-    """What every key that matches begins with."""
+    """Return the part of a glob pattern before its first special character."""
     end = next((at for at, byte in enumerate(pattern) if byte in _SPECIAL), len(pattern))
     return pattern[:end]

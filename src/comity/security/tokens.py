@@ -1,7 +1,7 @@
-"""Tokens: passwords that are signed, and end by themselves. Every node can check one without asking another.
+"""Signed, expiring authentication tokens, which any node can verify by itself.
 
-A token is `comity_`, what it says (msgpack in base64) and a signature of that: HMAC-SHA256 with a key that
-the nodes of one cluster share. So it is worth nothing at another cluster.
+A token is `comity_`, a msgpack payload in base64, and an HMAC-SHA256 signature. The signing key belongs to
+one cluster, so the token is invalid in any other.
 """
 
 from __future__ import annotations
@@ -15,29 +15,29 @@ import msgspec
 
 PREFIX = b"comity_"
 SKEW_MS = 5_000
-"""So much may the clocks of two nodes differ: for so long after its end a token may still be taken."""
+"""The tolerated clock difference between nodes. A token is accepted for this long after it expires."""
 MOST_BYTES = 1024
 MOST_LIFE_MS = 366 * 86_400_000
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True):
-    """What a token says."""
+    """The payload of an authentication token."""
 
     user: bytes
     number: str
-    """By which it is revoked."""
+    """The token's ID, by which it is revoked."""
     ends_ms: int
-    """Unix milliseconds."""
+    """The expiry time, in Unix milliseconds."""
     made_ms: int = 0
 
 
 def of_gone(user: bytes) -> str:
-    """What stands for all tokens of a user among those that are revoked: until they have ended."""
+    """Return the revocation-list key that stands for all tokens of a deleted user."""
     return "=" + user.hex()
 
 
 def gone_until(revoked: Mapping[str, int], user: bytes) -> int:
-    """Tokens that were made by then are worth nothing: whoever had that name was deleted."""
+    """Return when a user of this name was last deleted, or 0. Tokens issued until then are invalid."""
     return revoked.get(of_gone(user), MOST_LIFE_MS) - MOST_LIFE_MS
 
 
@@ -46,7 +46,7 @@ _decode = msgspec.msgpack.Decoder(Token).decode
 
 
 def issue(key: str, token: Token) -> bytes:
-    """The password that says it."""
+    """Sign a token and encode it as a password."""
     said = base64.urlsafe_b64encode(_encode(token)).rstrip(b"=")
     return PREFIX + said + b"." + _signature(key, said)
 
@@ -56,7 +56,7 @@ def _signature(key: str, said: bytes) -> bytes:
 
 
 def read(key: str, password: bytes, now_ms: int) -> Token | None:
-    """What a password says, None where it is no token of this cluster, or has ended."""
+    """Verify and decode a token. Return None if it is malformed, expired or not signed with `key`."""
     if not key or not password.startswith(PREFIX) or len(password) > MOST_BYTES:
         return None
     said, _, signature = password.removeprefix(PREFIX).partition(b".")

@@ -1,7 +1,7 @@
-"""Users, as values, and the rules that make one of another: those of Redis's ACL SETUSER.
+"""ACL users as immutable values, and the rules of Redis's ACL SETUSER that modify them.
 
-A user has passwords and selectors. A selector allows commands, keys and channels; a command is allowed where
-one selector allows all of it. The first selector, the root, is what rules outside of parentheses change.
+A user has passwords and selectors. A selector allows commands, keys and channels, and a command is permitted
+if a single selector allows all of it. Rules outside parentheses modify the root selector.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ import msgspec
 from comity.security.names import ALL, COMMANDS, ELSEWHERE, PARTS, of_category
 
 READS, WRITES = 1, 2
-"""What may be done to keys; both together are everything."""
+"""The bits of a key permission."""
 ANYTHING = READS | WRITES
 
 UNKNOWN = "Unknown command or category name in ACL"
 SYNTAX = "Syntax error"
 NO_HASH = "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
 MOST_RULES = 1000
-"""Of one user: each is looked at beside all others."""
+"""The limit on a user's rules, because each rule is compared with all the others."""
 _MOST_COSTS = (256 << 10, 16, 16)
-"""Of the check of one password: KiB, passes, lanes."""
+"""The limits on an Argon2 hash's memory in KiB, passes and lanes."""
 
 _HASH = re.compile(rb"[0-9a-f]{64}")
 _ARGON2 = re.compile(
@@ -32,7 +32,7 @@ _ARGON2 = re.compile(
 
 
 class RuleError(ValueError):
-    """A rule that cannot be: says why, in Redis's words."""
+    """An invalid ACL rule. The message matches Redis's."""
 
 
 _CHANGE_SETTINGS = frozenset({"config|seton", "config|reset", "config|undo"})
@@ -40,20 +40,20 @@ _CHANGE_SETTINGS = frozenset({"config|seton", "config|reset", "config|undo"})
 
 
 class Selector(msgspec.Struct, frozen=True, kw_only=True):
-    """What one part of a user's rules allows."""
+    """A set of permissions for commands, keys and channels."""
 
     everything: bool = False
-    """Whether all commands are allowed at first."""
+    """Whether all commands are allowed before `commands` is applied."""
     commands: tuple[str, ...] = ()
-    """Rules about them, in order, such as `+@string` and `-client|kill`."""
+    """The command rules in order, such as `+@string` and `-client|kill`."""
     all_keys: bool = False
     keys: tuple[tuple[int, bytes], ...] = ()
-    """(READS, WRITES or both, pattern)."""
+    """Key permissions, as (access bits, glob pattern) pairs."""
     all_channels: bool = False
     channels: tuple[bytes, ...] = ()
 
     def allowed(self) -> frozenset[str]:
-        """The names of all commands that it allows with any arguments."""
+        """Return the names of the commands that are allowed with any arguments."""
         found = ALL if self.everything else frozenset()
         for rule in self.commands:
             names = _named(rule[1:])
@@ -63,7 +63,7 @@ class Selector(msgspec.Struct, frozen=True, kw_only=True):
         return found
 
     def with_arguments(self) -> frozenset[str]:
-        """Commands that it allows where their first argument is that one, such as `select|0`."""
+        """Return the commands that are allowed only with a specific first argument, such as `select|0`."""
         found: set[str] = set()
         for rule in self.commands:
             name = rule[1:]
@@ -75,29 +75,29 @@ class Selector(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class User(msgspec.Struct, frozen=True, kw_only=True):
-    """A user. passwords: hashes, of SHA-256 or of Argon2."""
+    """An ACL user. `passwords` contains SHA-256 or Argon2 hashes."""
 
     enabled: bool = False
     nopass: bool = False
-    """Whether any password will do."""
+    """Whether any password is accepted."""
     trusted: bool = False
-    """Accepted, as Redis's `skip-sanitize-payload`: what is restored is always looked at."""
+    """Redis's `skip-sanitize-payload` flag. It has no effect, since RESTORE payloads are always validated."""
     passwords: tuple[str, ...] = ()
     root: Selector = Selector()
     selectors: tuple[Selector, ...] = ()
 
 
 FIRST = User(enabled=True, nopass=True, root=Selector(everything=True, all_keys=True, all_channels=True))
-"""The user `default` until somebody changes it: whoever connects may do everything."""
+"""The initial `default` user, which needs no password and may do everything."""
 
 
 def hashed(password: bytes) -> str:
-    """As Redis keeps passwords: good for long ones that a machine has drawn."""
+    """Hash a password as Redis does. This is safe only for long, randomly generated passwords."""
     return hashlib.sha256(password).hexdigest()
 
 
 def changed(user: User, rules: list[bytes]) -> User:
-    """The user with these rules, one after the other. Raises `RuleError`."""
+    """Return the user with these rules applied in order. Raises `RuleError`."""
     if sum([1 + rule.count(b" ") for rule in rules]) > MOST_RULES:
         raise RuleError(f"A user can have at most {MOST_RULES} rules")
     for rule in _merged(rules):
@@ -110,7 +110,7 @@ def changed(user: User, rules: list[bytes]) -> User:
 
 
 def _merged(rules: list[bytes]) -> list[bytes]:
-    """The same with each selector as one, where spaces within it have parted it."""
+    """Rejoin each parenthesized selector that was split into several arguments at its spaces."""
     merged: list[bytes] = []
     opened = False
     for rule in rules:
@@ -163,7 +163,7 @@ _STATES: dict[bytes, dict[str, object]] = {
 
 
 def _password(rule: bytes) -> str:
-    """The hash that is kept of `>password`, `#hash` or an Argon2 hash."""
+    """Return the hash to store for a `>password`, `#hash` or Argon2 rule."""
     if rule[:1] == b">":
         return hashed(rule[1:])
     if rule[:1] == b"$":
@@ -179,7 +179,7 @@ def _password(rule: bytes) -> str:
 
 
 def _allowed(selector: Selector, rule: bytes) -> Selector:
-    """The selector with one more rule."""
+    """Return the selector with one rule applied."""
     replace = msgspec.structs.replace
     word = _ALSO.get(rule.lower(), rule.lower())
     if word in _SCOPES:
@@ -240,7 +240,7 @@ def _check_spaces(pattern: bytes) -> None:
 
 
 def _check_name(sign: str, name: str) -> None:
-    """Raise where a rule names nothing."""
+    """Raise `RuleError` unless a rule names a known command or category."""
     if name.startswith("@"):
         if of_category(name[1:]) is None:
             raise RuleError(UNKNOWN)
@@ -257,14 +257,16 @@ def _check_name(sign: str, name: str) -> None:
 
 
 def _named(name: str) -> frozenset[str]:
-    """The commands that a rule is about."""
+    """Return the commands that a command name or `@category` covers."""
     if name.startswith("@"):
         return of_category(name[1:]) or frozenset()
     return PARTS.get(name, frozenset()) | ({name} & ALL)
 
 
 def open_part(rule: bytes) -> bytes:
-    """What others may see of a rule: of a password, also one without its sign, only the first byte."""
+    """Return a rule in a form that is safe to log. Anything that may be a password keeps only its
+    first byte.
+    """
     word = rule.lower()
     plain = (
         rule[:1] in b"~%&+-" or word in _STATES or word in _SCOPES or word in (b"reset", b"clearselectors")
@@ -276,7 +278,7 @@ def open_part(rule: bytes) -> bytes:
 
 
 def described(user: User) -> bytes:
-    """The rules that make this user of a new one, in the order of ACL LIST."""
+    """Return the rules that define a user, in the order of ACL LIST."""
     words = [word.encode() for word in flags_of(user)]
     words += [(password if password[0] == "$" else f"#{password}").encode() for password in user.passwords]
     words.append(_described(user.root))
@@ -285,12 +287,12 @@ def described(user: User) -> bytes:
 
 
 def read(text: bytes) -> User:
-    """The inverse. Raises `RuleError`."""
+    """Parse a user from its space-separated rules. Raises `RuleError`."""
     return changed(User(), text.split(b" "))
 
 
 def written(user: User) -> bytes:
-    """`described`, of which it is certain that it can be read again. Raises `RuleError`."""
+    """Return a user's rules as text. Raises `RuleError` if parsing them would not yield the same user."""
     text = described(user)
     if read(text) != user:
         raise RuleError("A rule cannot contain spaces or parentheses")
@@ -298,7 +300,7 @@ def written(user: User) -> bytes:
 
 
 def flags_of(user: User) -> list[str]:
-    """As Redis lists them."""
+    """Return a user's flags as Redis lists them."""
     flags = ["on" if user.enabled else "off", *(["nopass"] if user.nopass else [])]
     return [*flags, "skip-sanitize-payload" if user.trusted else "sanitize-payload"]
 
@@ -311,12 +313,12 @@ def _described(selector: Selector) -> bytes:
 
 
 def commands_of(selector: Selector) -> bytes:
-    """Its rules about commands."""
+    """Format a selector's command rules."""
     return " ".join(["+@all" if selector.everything else "-@all", *selector.commands]).encode()
 
 
 def keys_of(selector: Selector) -> bytes:
-    """Its rules about keys."""
+    """Format a selector's key rules."""
     if selector.all_keys:
         return b"~*"
     signs = {READS: b"%R~", WRITES: b"%W~", ANYTHING: b"~"}
@@ -324,5 +326,5 @@ def keys_of(selector: Selector) -> bytes:
 
 
 def channels_of(selector: Selector) -> bytes:
-    """Its rules about channels."""
+    """Format a selector's channel rules."""
     return b"&*" if selector.all_channels else b" ".join([b"&" + channel for channel in selector.channels])

@@ -1,1 +1,1 @@
-"""The asyncio shell: sockets, fsync, threads and real time around a host that has none of them."""
+"""The asyncio I/O driver: sockets, files, threads and clocks around the sans-I/O node."""

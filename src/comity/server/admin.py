@@ -1,7 +1,7 @@
-"""The admin port over HTTP: the dashboard, /health, /status, /metrics, and changes of members and keyspaces.
+"""The HTTP admin port: the dashboard, health, status, metrics, and changes to members and keyspaces.
 
-Browsers let any page send simple requests to any address, this machine's included. So what a page may have
-sent changes nothing, but for the dashboard itself, and there only for somebody who has logged in.
+Browsers let any page send simple requests to any address, including localhost. A request from a browser can
+therefore change something only if it comes from the dashboard and a logged-in user.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ if TYPE_CHECKING:
     from comity.server.driver import AsyncioDriver
 
 MOST_SAID_BYTES = 256
-"""Of what is asked of members, in the audit log."""
+"""How much of a POST body is recorded in the audit log."""
 MOST_CHECKED = 8
-"""Slow passwords at a time."""
+"""The limit on concurrent Argon2 password checks."""
 MOST_DIGITS = 20
 ANSWER_TIMEOUT_S = 15.0
 JSON = "application/json"
@@ -60,14 +60,13 @@ READ, ORDER = ("GET", "HEAD"), ("POST",)
 
 
 class KeyspaceRequest(msgspec.Struct):
-    """What is said to KEYSPACE."""
+    """The body of `POST /keyspaces`: the arguments of a KEYSPACE command."""
 
     words: list[str]
 
 
 class AdminRoute(NamedTuple):
-    """What is to be had at a path. answer: None for a page. needs: the command that one must be allowed to
-    give."""
+    """An HTTP route. `handler` is None for a static file. The user's ACL must allow `required_command`."""
 
     answer: Answer | None
     methods: tuple[str, ...] = READ
@@ -78,7 +77,7 @@ PAGE = AdminRoute(None, needs=(b"COMITY.CLUSTER",))
 
 
 class AdminPort:
-    """What a shell answers on its admin port, on the same loop."""
+    """Serves the admin routes on the node's event loop."""
 
     def __init__(
         self,
@@ -107,7 +106,7 @@ class AdminPort:
         self.server.close()
 
     async def respond(self, request: Request) -> Response:
-        """Answer one request."""
+        """Authenticate, authorize and dispatch one request."""
         if not self.shell.host.clients.limits.allows(request.remote):
             return refusal(403, "your address is not in the comity-allow list")
         rights, audit = await self._rights(request), self.shell.host.clients.audit
@@ -139,7 +138,7 @@ class AdminPort:
         return await door.answer(request, rights)
 
     async def _rights(self, request: Request) -> Rights | None:
-        """Who asks; None where nobody knows."""
+        """Return the permissions of the request's user, or None if authentication fails."""
         host = self.shell.host
         kind, _, said = request.headers.get("authorization", "").partition(" ")
         if not kind:
@@ -168,12 +167,12 @@ class AdminPort:
         return rights
 
     async def health(self, request: Request, rights: Rights) -> Response:
-        """200 when this node can serve every keyspace, 503 and the reason otherwise."""
+        """Respond with 200 if this node can serve every keyspace, and otherwise with 503 and the reason."""
         healthy, text = self.shell.host.health()
         return text_response(text + "\n", 200 if healthy else 503)
 
     async def status(self, request: Request, rights: Rights) -> Response:
-        """Everything `comity status` shows, as JSON."""
+        """Respond with the JSON that `comity status` shows."""
         status = self.shell.host.status()
         own = status.get("addresses", {}).get(status["node"])
         if own is not None and not own["redis"]:
@@ -183,24 +182,26 @@ class AdminPort:
         return json_response(status)
 
     async def metrics(self, request: Request, rights: Rights) -> Response:
-        """Prometheus text."""
+        """Respond with the metrics in the Prometheus text format."""
         peers = self.shell.peers
         text = render(self.shell.host, peers.introductions.dropped, peers.refused)
         return text_response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
     async def cluster(self, request: Request, rights: Rights) -> Response:
-        """What the dashboard shows, as JSON, with the events after ?since=. user: who asks, where he has said
-        so: only then does the page offer to change anything."""
+        """Respond with the dashboard's data, including the events after `?since=`.
+
+        The key `user` is set only for a user who logged in, and only then does the page offer changes.
+        """
         since, sights = request.query.removeprefix("since="), self.shell.host.sights
         self.shell.tell(sights.look)
-        # Outside of the host: what goes wrong here is one answer's trouble, and not the node's.
+        # Called outside `enter`, so that an error here fails only this request and not the node.
         told = sights.cluster(int(since) if since.isdecimal() and len(since) < MOST_DIGITS else 0)
         known = "authorization" in request.headers and not rights.user.nopass
         user = rights.name.decode(errors="replace") if known else ""
         return json_response({"user": user, "anybody": rights.user.nopass, **told})
 
     async def trace(self, request: Request, rights: Rights) -> Response:
-        """The steps of the trace ?id=, at all nodes, as JSON."""
+        """Respond with the spans of the trace `?id=`, collected from all nodes."""
         name = request.query.removeprefix("id=")
         if not is_trace(name):
             return refusal(400, "?id= must be a trace ID of 32 hexadecimal digits")
@@ -209,7 +210,7 @@ class AdminPort:
         return json_response(together.trace(name))
 
     async def keyspaces(self, request: Request, rights: Rights) -> Response:
-        """{"words": ["ALTER", "orders", "SHARDS", "8"]}, carried out as KEYSPACE is for this user."""
+        """Run a KEYSPACE command, such as `{"words": ["ALTER", "orders", "SHARDS", "8"]}`, as this user."""
         try:
             words = msgspec.json.decode(request.body, type=KeyspaceRequest).words
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -239,7 +240,10 @@ class AdminPort:
         return json_response({"done": True})
 
     async def members(self, request: Request, rights: Rights) -> Response:
-        """{"action": add|promote|remove|replace|transfer, "node": N, "peer": ..., "redis": ...}."""
+        """Change a group's members or leader.
+
+        The body is `{"action": add|promote|remove|replace|transfer, "node": N, "peer": ..., "redis": ...}`.
+        """
         try:
             order: dict[str, Any] = msgspec.json.decode(request.body, type=dict[str, Any])
             operation = _operation(order)
@@ -285,12 +289,15 @@ class AdminPort:
 def objection_to(
     request: Request, anybody: bool = False, allowed_hosts: Collection[str] = ()
 ) -> Response | None:
-    """The refusal of what a web page may have sent, None for all else. anybody: whether any password would
-    have been right. allowed_hosts: further names that the Host header may have, in lower case."""
+    """Return an error response for a possible CSRF or DNS rebinding request, and otherwise None.
+
+    `anybody` is True if the user needs no password. `allowed_hosts` are further accepted Host names, in lower
+    case.
+    """
     headers = request.headers
     host = headers.get("host", "")
     if "origin" in headers:
-        # Browsers add it to whatever could change something, and to all that asks another site.
+        # Browsers send Origin with every state-changing or cross-origin request.
         if headers["origin"].partition("://")[2] != host:
             return refusal(
                 403, f"cross-origin requests are not allowed; this request is from {headers['origin']}"
@@ -299,7 +306,7 @@ def objection_to(
             return refusal(403, "changes from a browser require a user with a password")
     exempt = request.path in PROBE_PATHS or _host_name(host) in allowed_hosts
     if not exempt and _is_loopback(request.local) and not _names_no_site(host):
-        # A page's own name can be made to stand for 127.0.0.1 once the page is loaded (DNS rebinding).
+        # A page's own domain can be repointed to 127.0.0.1 after the page has loaded (DNS rebinding).
         return refusal(
             421,
             f"the host {host!r} is not allowed on this port; use the address {request.local}, "
@@ -326,7 +333,7 @@ def _host_name(host: str) -> str:
 
 
 def _names_no_site(host: str) -> bool:
-    """Whether a Host header has an address, or a name of one word, which no web site has."""
+    """Return True if a Host header has an IP address or a local name, which no public site can use."""
     name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
     try:
         ipaddress.ip_address(name.strip("[]"))

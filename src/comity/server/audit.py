@@ -1,5 +1,4 @@
-"""The files of the audit log: lines appended, durable, and the oldest files removed when they are too
-many."""
+"""The audit log's files: durable appends, rotation, and removal of the oldest files."""
 
 from __future__ import annotations
 
@@ -13,24 +12,26 @@ from comity.security.ciphers import Cipher
 FILE_BYTES = 16 << 20
 PIECE_BYTES = 1 << 16
 USUAL_BYTES = 1 << 30
-"""Of all files together."""
+"""The default limit on the total size of the files."""
 SUFFIX = ".log"
 
 
 class AuditLog:
-    """Writes one node's lines. Everything here blocks: use it in a thread. cipher: seals them."""
+    """Writes a node's audit log, encrypted if there is a `cipher`. All methods block, so call them in a
+    thread.
+    """
 
     def __init__(self, directory: str, most_bytes: int = USUAL_BYTES, cipher: Cipher | None = None) -> None:
         self.directory = directory
         self.cipher = cipher
         self.most_bytes = most_bytes
         self.head = (0, FIRST)
-        """The number and the digest of the last line."""
+        """The sequence number and digest of the last line."""
         self._fd = -1
         self._size = 0
 
     def append(self, lines: Sequence[Line]) -> tuple[int, str]:
-        """Write lines, durably; where the log is then. Raises `OSError`, and none of them is there then."""
+        """Append lines durably and return the new `head`. On `OSError`, none of them was written."""
         if self._fd < 0:
             self._open()
         written, head = chained(self.head, lines)
@@ -53,14 +54,14 @@ class AuditLog:
         return head
 
     def _open(self) -> None:
-        """Go on with the last file, or begin the next."""
+        """Reopen the last file, or start a new one if it is full."""
         os.makedirs(self.directory, mode=0o750, exist_ok=True)
         names = files_in(self.directory)
         for name in reversed(names if not self.head[0] else []):
             last = None
             for line in lines_in(os.path.join(self.directory, name), self.cipher):
                 last = line
-            if last is not None:  # Else that file was only begun.
+            if last is not None:  # A file may have been created and never written.
                 self.head = (last.number, last.digest)
                 break
         full = not names or os.path.getsize(os.path.join(self.directory, names[-1])) > FILE_BYTES
@@ -71,7 +72,7 @@ class AuditLog:
         self._remove_oldest(names)
 
     def _whole(self) -> int:
-        """Cut off half a line that a crash has left; how long the file is."""
+        """Remove a partial last line that a crash left behind, and return the file's size."""
         size = whole = os.fstat(self._fd).st_size
         while whole:
             start = max(0, whole - PIECE_BYTES)
@@ -90,19 +91,18 @@ class AuditLog:
             sizes.pop(0)
 
     def close(self) -> None:
-        """Close the file."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
 
 def files_in(directory: str) -> list[str]:
-    """The names of the files of a log, the oldest first."""
+    """Return the names of an audit log's files, oldest first."""
     return sorted(name for name in os.listdir(directory) if name.endswith(SUFFIX))
 
 
 def lines_in(path: str, cipher: Cipher | None = None) -> Iterator[Kept]:
-    """The lines of a file. Raises `ValueError` for one that is none; half a line at the end is left out."""
+    """Yield the lines of a file, ignoring a partial last one. Raises `ValueError` for a malformed line."""
     with open(path, "rb") as file:
         for text in file:
             if text.endswith(b"\n"):

@@ -1,6 +1,6 @@
-"""Room on the disk that a node keeps for itself: a file that is given up, bit by bit, when there is no other.
+"""A ballast file: reserved disk space that is released in steps when the disk is full.
 
-With it a node on a full disk can still start, vote, finish what is under way, and cut its log.
+It lets a node on a full disk still start, vote, finish operations in progress and truncate its log.
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ import threading
 
 RESERVE_BYTES = 32 << 20
 SHARE = 16
-"""No more than this part of a small disk."""
+"""The ballast takes at most 1/16 of the disk."""
 LAST = 8
-"""This part of it is for starting and for small writes: votes, and what else a log has without clients."""
+"""The last 1/8 of the ballast is kept for startup and for small writes, such as votes."""
 SMALL_BYTES = 64 << 10
 
 
 class BallastFile:
-    """The file at `path`. Whoever needs room calls `give` until there is enough, or nothing is left.
+    """The ballast file at `path`. Call `shrink` until a write fits or nothing is left.
 
-    Threads may use it together. `fill` blocks.
+    It is thread-safe. `fill` blocks.
     """
 
     def __init__(self, path: str, most: int = RESERVE_BYTES) -> None:
@@ -29,7 +29,9 @@ class BallastFile:
         self._whole = min(most, disk.f_blocks * disk.f_frsize // SHARE)
 
     def give(self, wanted: int = 0) -> bool:
-        """Give up half of what is left, for a write of so many bytes; False where nothing is left for it."""
+        """Release half of the remaining ballast for a write of `wanted` bytes. Return False if none is
+        available.
+        """
         with self._changing:
             try:
                 size = os.stat(self._path).st_size
@@ -41,7 +43,7 @@ class BallastFile:
             return size > 0
 
     def fill(self) -> bool:
-        """Make the reserve whole, where the disk has as much room again beside it; whether it is whole."""
+        """Regrow the ballast if that leaves as much space free again. Return True if it has its full size."""
         with self._changing:
             fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
             try:
@@ -54,7 +56,7 @@ class BallastFile:
                 try:
                     os.posix_fallocate(fd, 0, self._whole)
                 except OSError:
-                    os.ftruncate(fd, size)  # What does not fit may leave the file longer all the same.
+                    os.ftruncate(fd, size)  # A failed fallocate may still have extended the file.
                     return False
                 return True
             finally:

@@ -1,7 +1,7 @@
-"""A certificate authority for one cluster, and what it signs: certificates of nodes, and of people.
+"""A cluster's certificate authority (CA), and the node and user certificates that it signs.
 
-Who somebody is stands in an address of the certificate: `comity://CLUSTER/node/3` or `comity://CLUSTER/user/ann`.
-Hosts are named too, for clients that look at them.
+The identity is a URI in the subject alternative name: `comity://CLUSTER/node/3` or
+`comity://CLUSTER/user/ann`. Host names are included too, for clients that verify them.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ NODE, USER = "node", "user"
 AUTHORITY_DAYS = 3650
 USUAL_DAYS = 365
 BACKDATED = timedelta(minutes=5)
-"""The clocks of other machines may be behind."""
+"""Certificates are valid from this long before their creation, to tolerate clock skew."""
 
 
 class Signed(NamedTuple):
-    """A certificate and its key, in PEM."""
+    """A certificate and its private key, in PEM."""
 
     certificate: bytes
     key: bytes
 
 
 class Identity(NamedTuple):
-    """Who a certificate says that somebody is. kind: node or user."""
+    """The subject of a certificate. `kind` is `NODE` or `USER`."""
 
     cluster: str
     kind: str
@@ -41,7 +41,7 @@ class Identity(NamedTuple):
 
 
 def authority(cluster: str, now: datetime) -> Signed:
-    """A new certificate authority."""
+    """Create a self-signed CA for a cluster."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"comity cluster {cluster}"[:64])])
     builder = _begun(name, name, key, now, AUTHORITY_DAYS)
@@ -56,7 +56,7 @@ def authority(cluster: str, now: datetime) -> Signed:
 def issue(
     by: Signed, who: Identity, now: datetime, days: int = USUAL_DAYS, hosts: Sequence[str] = ()
 ) -> Signed:
-    """A certificate for somebody. hosts: names and addresses where a node is reached."""
+    """Issue a certificate for `who`, signed by the CA `by`. `hosts` are a node's DNS names and addresses."""
     issuer, issuer_key = x509.load_pem_x509_certificate(by.certificate), _key(by.key)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{who.kind} {who.name}"[:64])])
@@ -120,16 +120,16 @@ def _host(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-# -- who it is
+# -- identities
 
 
 def address_of(who: Identity) -> str:
-    """The address that says it."""
+    """Return the `comity://` URI for an identity."""
     return "comity://" + "/".join(quote(part, safe="") for part in who)
 
 
 def identity_in(addresses: Iterable[str]) -> Identity | None:
-    """Who these addresses of a certificate say that somebody is; None where none is comity's."""
+    """Return the identity in a certificate's URIs, or None if it has no `comity://` URI."""
     for address in addresses:
         parts = address.removeprefix("comity://").split("/")
         if address.startswith("comity://") and len(parts) == 3:
@@ -138,7 +138,7 @@ def identity_in(addresses: Iterable[str]) -> Identity | None:
 
 
 class Described(NamedTuple):
-    """What people want to know of a certificate."""
+    """A certificate's identity, serial number and expiry time."""
 
     identity: Identity | None
     serial: str
@@ -146,7 +146,7 @@ class Described(NamedTuple):
 
 
 def describe(certificate: bytes) -> Described:
-    """Read a certificate. Raises `ValueError` where it is none."""
+    """Parse a PEM certificate. Raises `ValueError` if it is invalid."""
     found = x509.load_pem_x509_certificate(certificate)
     try:
         names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -156,11 +156,11 @@ def describe(certificate: bytes) -> Described:
     return Described(identity, f"{found.serial_number:x}", found.not_valid_after_utc)
 
 
-# -- those that are worth nothing any more
+# -- revocation
 
 
 def revoke(by: Signed, serials: Iterable[str], now: datetime) -> bytes:
-    """The list of revoked certificates, in PEM, as the authority signs it."""
+    """Return a certificate revocation list (CRL) with these serial numbers, signed by the CA, in PEM."""
     issuer = x509.load_pem_x509_certificate(by.certificate)
     builder = x509.CertificateRevocationListBuilder().issuer_name(issuer.subject)
     builder = builder.last_update(now - BACKDATED).next_update(now + timedelta(days=AUTHORITY_DAYS))
@@ -173,7 +173,7 @@ def revoke(by: Signed, serials: Iterable[str], now: datetime) -> bytes:
 
 
 def revoked_in(crl: bytes, authority_certificate: bytes) -> frozenset[str]:
-    """The serial numbers in such a list. Raises `ValueError` where that authority has not signed it."""
+    """Return the serial numbers in a CRL. Raises `ValueError` unless this CA signed it."""
     found = x509.load_pem_x509_crl(crl)
     key = x509.load_pem_x509_certificate(authority_certificate).public_key()
     try:

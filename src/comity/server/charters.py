@@ -1,4 +1,4 @@
-"""Charters and keys as files: NAME.charter, and node-N.key, client-NAME.key or operator.key."""
+"""Reads charter files (NAME.charter) and signing keys (node-N.key, client-NAME.key, operator.key)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from comity.server.errors import SettingsError
 
 
 def charter_at(path: Path) -> list[Charter]:
-    """All its versions. Raises `SettingsError`."""
+    """Read all versions of a charter from a file. Raises `SettingsError`."""
     try:
         return read_charters(path.read_bytes())
     except (OSError, CharterError) as error:
@@ -24,7 +24,7 @@ def charter_at(path: Path) -> list[Charter]:
 
 
 def secret_at(path: Path) -> bytes:
-    """What somebody signs with. Raises `SettingsError`."""
+    """Read a private signing key from a file. Raises `SettingsError`."""
     try:
         return read_secret(path.read_bytes())
     except (OSError, CharterError) as error:
@@ -36,7 +36,10 @@ def _unusable(path: Path, error: Exception) -> SettingsError:
 
 
 def charters_in(directory: Path, node: int) -> tuple[tuple[bytes, ...], bytes]:
-    """(all charters there, the node's secret if any of them names it). Raises `SettingsError`."""
+    """Return the encoded charters in a directory and this node's signing key.
+
+    The key is required if a charter lists the node. Raises `SettingsError`.
+    """
     found = [charter_at(path) for path in sorted(directory.glob("*.charter"))]
     if not found:
         raise SettingsError(

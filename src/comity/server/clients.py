@@ -1,7 +1,7 @@
-"""The Redis port: one asyncio protocol per client, which does as little as it can.
+"""The Redis port: a thin asyncio protocol for each client, with backpressure on slow readers.
 
-A client that reads slowly is judged by whether it goes on reading, not by how much waits for it: one answer
-may be larger than any buffer. What waits for all clients together is bounded.
+A client is disconnected for not reading at all, not for the size of its backlog, because one reply may be
+larger than any buffer. The total backlog of all clients is bounded.
 """
 
 from __future__ import annotations
@@ -20,60 +20,58 @@ from comity.server.tls import Tls
 HIGH_WATER_BYTES = 1 << 20
 LOW_WATER_BYTES = 256 << 10
 CLIENT_SILENCE_S = 300
-"""As Redis: a client whose machine is gone is found out in minutes, not in the system's two hours."""
+"""The TCP keepalive time, as in Redis. It detects a dead client in minutes instead of two hours."""
 REFUSED_AT_ONCE = 16
-"""So many over the bound are accepted, to be told that there are too many."""
+"""Connections accepted beyond the client limit, so that they can be sent an error."""
 LOOK_S = 0.5
 LOOK_BYTES = 16 << 20
-"""How often it is looked who takes what waits: after this time, and after so many more bytes."""
+"""Slow readers are checked after this time, or after this many further bytes were written to them."""
 STOPPED_S = 1.0
-"""Who has taken nothing for so long does not read just now."""
+"""A client that has read nothing for this long is the first to be dropped when buffers are full."""
 
 
 class Client(asyncio.Protocol):
-    """One client's socket."""
+    """The asyncio protocol of one client connection."""
 
     def __init__(self, port: ClientPort, number: int, clustered: bool) -> None:
         self.port = port
         self.number = number
         self.clustered = clustered
-        """Whether it came to the cluster port."""
+        """Whether the client connected to the Redis Cluster port."""
         self.transport: asyncio.Transport | None = None
         self.given = 0
-        """Bytes of answers written to it."""
+        """The total reply bytes passed to the transport."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """A client connected."""
         self.transport = cast("asyncio.Transport", transport)
         self.transport.set_write_buffer_limits(HIGH_WATER_BYTES, LOW_WATER_BYTES)
         self.port.connected(self)
 
     def data_received(self, data: bytes) -> None:
-        """Bytes of a client. The loop would read megabytes more before the next turn."""
+        """Pass input to the node, and pause at once if it asks: the loop could read megabytes
+        before a turn.
+        """
         shell = self.port.shell
         if shell.tell(shell.host.client_input.data, self.number, data) and self.transport is not None:
             self.transport.pause_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """A client is gone."""
         self.port.lost(self)
 
     def pause_writing(self) -> None:
-        """More waits for the client than it takes at once."""
         self.port.slow(self)
 
     def resume_writing(self) -> None:
-        """The client has taken most of it."""
         self.port.quick(self)
 
     @property
     def waiting_bytes(self) -> int:
-        """Answers that it has not taken."""
+        """The reply bytes in the transport's write buffer."""
         return self.transport.get_write_buffer_size() if self.transport is not None else 0
 
 
 class Pace:
-    """How a client with answers waiting takes them."""
+    """Tracks the progress of a client whose write buffer is above the high-water mark."""
 
     __slots__ = ("client", "since_s", "taken")
 
@@ -81,10 +79,10 @@ class Pace:
         self.client = client
         self.taken = client.given - client.waiting_bytes
         self.since_s = now_s
-        """When it was last seen to have taken more."""
+        """When the client was last seen to make progress."""
 
     def standstill_s(self, now_s: float) -> float:
-        """For how long it has taken nothing."""
+        """Return the seconds since the client last read anything."""
         taken = self.client.given - self.client.waiting_bytes
         if taken > self.taken:
             self.taken, self.since_s = taken, now_s
@@ -92,7 +90,7 @@ class Pace:
 
 
 class Loopback:
-    """A client in this process: no socket, otherwise treated as every other. It is its own transport."""
+    """An in-process client without a socket, which acts as its own transport."""
 
     def __init__(self, port: ClientPort, number: int, receive: Callable[[bytes], None]) -> None:
         self.port = port
@@ -103,7 +101,7 @@ class Loopback:
         self._held: list[bytes] | None = None
 
     def send(self, data: bytes) -> None:
-        """Requests of this client; held while the host reads no more of it."""
+        """Pass requests to the node, or buffer them while reading is paused."""
         if self._held is not None:
             self._held.append(data)
             return
@@ -112,50 +110,48 @@ class Loopback:
             self.pause_reading()
 
     def pause_reading(self) -> None:
-        """Hold what is sent from now on."""
+        """Buffer further requests."""
         if self._held is None:
             self._held = []
 
     def resume_reading(self) -> None:
-        """Send what was held."""
+        """Pass on the buffered requests."""
         held, self._held = self._held, None
         if held:
             self.send(b"".join(held))
 
     def close(self) -> None:
-        """Leave."""
         self.port.lost(self)
 
     def abort(self) -> None:
-        """Leave."""
         self.port.lost(self)
 
 
 class ClientPort:
-    """All clients of a shell."""
+    """Accepts and manages all client connections of a node."""
 
     def __init__(self, shell: HostLoop) -> None:
         self.shell = shell
         self.bounds = shell.host.config.bounds
         self.clients: dict[int, Client | Loopback] = {}
         self.paces: dict[int, Pace] = {}
-        """Of the clients for whom much waits."""
+        """The clients whose write buffers are full, by connection ID."""
         self._next = 1
         self._unseen_bytes = 0
-        """Written to those since they were last looked at."""
+        """The bytes written to slow readers since the last check."""
         self._look: asyncio.TimerHandle | None = None
         self._listeners: list[Listener] = []
         self.tls: Tls | None = None
 
     def listen(self, address: str, tls: Tls | None = None) -> int:
-        """Serve on host:port; the port in use. Raises `AddressError`."""
+        """Listen for clients on host:port, and return the bound port. Raises `AddressError`."""
         if tls is not None:
             tls.changed.append(self._close_revoked)
         self.tls = tls
         return self._listen(bind(address, "Redis", "--redis"), clustered=False)
 
     def listen_to_cluster(self, address: str) -> int:
-        """The same for cluster clients, once others are served."""
+        """Listen for Redis Cluster clients, and return the bound port. Call this after `listen`."""
         return self._listen(bind(address, "cluster", "--cluster-port"), clustered=True)
 
     def _listen(self, sockets: list[socket.socket], *, clustered: bool) -> int:
@@ -172,7 +168,7 @@ class ClientPort:
         return listener.port
 
     def _close_revoked(self) -> None:
-        """Part with clients whose certificates were revoked since."""
+        """Disconnect the clients whose certificates have been revoked."""
         assert self.tls is not None
         for client in list(self.clients.values()):
             if isinstance(client, Client) and client.transport and self.tls.is_revoked(client.transport):
@@ -187,8 +183,10 @@ class ClientPort:
         return Client(self, number, clustered)
 
     def loopback(self, receive: Callable[[bytes], None], user: bytes = b"") -> Loopback:
-        """A client in this process; `receive` is called with its answers, on the loop. user: who it is, where
-        that was found out."""
+        """Create an in-process client, already authenticated as `user` if that is given.
+
+        `receive` is called on the event loop with its replies.
+        """
         number = self._next
         self._next += 1
         client = self.clients[number] = Loopback(self, number, receive)
@@ -196,7 +194,7 @@ class ClientPort:
         return client
 
     def connected(self, client: Client) -> None:
-        """A client's socket is open."""
+        """Configure a new client's socket, and register the client with the node."""
         assert client.transport is not None
         self.clients[client.number] = client
         connection = client.transport.get_extra_info("socket")
@@ -209,15 +207,15 @@ class ClientPort:
         self.shell.tell(self.shell.host.client_input.connected, client.number, name, user, client.clustered)
 
     def lost(self, client: Client | Loopback) -> None:
-        """A client's socket is closed."""
+        """Unregister a closed client."""
         self.paces.pop(client.number, None)
         if self.clients.pop(client.number, None) is not None:
             self.shell.enter(self.shell.host.client_input.disconnected, client.number)
 
-    # -- answers
+    # -- replies
 
     def write(self, number: int, data: bytes) -> None:
-        """Answers for a client."""
+        """Write replies to a client, unless it has disconnected."""
         client = self.clients.get(number)
         if client is None or client.transport is None:
             return
@@ -229,7 +227,9 @@ class ClientPort:
                 self._look_at_paces()
 
     def slow(self, client: Client) -> None:
-        """Much waits for a client: nothing more is made for it, and it is watched."""
+        """Apply backpressure: stop reading from a client and executing its commands, and watch its
+        progress.
+        """
         self.paces[client.number] = Pace(client, self.shell.loop.time())
         if self._look is None:
             self._look = self.shell.loop.call_later(LOOK_S, self._look_again)
@@ -238,7 +238,7 @@ class ClientPort:
         self.shell.tell(self.shell.host.client_input.writable, client.number, False)
 
     def quick(self, client: Client) -> None:
-        """A client has taken what waited."""
+        """Lift the backpressure on a client whose write buffer has drained."""
         self.paces.pop(client.number, None)
         self.shell.tell(self.shell.host.client_input.writable, client.number, True)
 
@@ -249,8 +249,10 @@ class ClientPort:
             self._look = self.shell.loop.call_later(LOOK_S, self._look_again)
 
     def _look_at_paces(self) -> None:
-        """Close who takes nothing, and where too much waits for all, who has most: of those who have stopped
-        reading, if there are any."""
+        """Disconnect clients that have stopped reading, and enforce the limit on all buffers together.
+
+        Above that limit, stalled clients are dropped first, and then those with the largest buffers.
+        """
         self._unseen_bytes = 0
         now_s = self.shell.loop.time()
         patience_s = self.bounds.output_patience_ns / 1e9
@@ -281,16 +283,16 @@ class ClientPort:
         assert client.transport is not None
         client.transport.abort()
 
-    # -- what the host asks for
+    # -- called for the node's output
 
     def resume(self, number: int) -> None:
-        """Read from a client again."""
+        """Resume reading from a client."""
         client = self.clients.get(number)
         if client is not None and client.transport is not None:
             client.transport.resume_reading()
 
     def close(self, number: int) -> None:
-        """Close a client after its answers are flushed."""
+        """Close a client's connection after its replies are flushed."""
         client = self.clients.get(number)
         if client is not None and client.transport is not None:
             client.transport.close()

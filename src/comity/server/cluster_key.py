@@ -1,7 +1,8 @@
-"""The secret that the nodes of a cluster show one another when a link begins.
+"""The shared secret with which the nodes of a cluster authenticate each other in the peer handshake.
 
-The first leader of the control group decides on one, in its log (see `node.control.secret`), and every member
-keeps it in its data directory. Or the settings name a file that has it; then nobody without it is believed.
+The metadata group's first leader generates it and commits it to the log, and every member saves it in its
+data directory. Alternatively the settings name a key file, and then peers without the key are always
+rejected.
 """
 
 from __future__ import annotations
@@ -15,28 +16,30 @@ LEAST_CHARACTERS = 32
 
 
 class ClusterKeyFile:
-    """What this node shows, and wants to be shown. Empty until it is known."""
+    """A node's copy of the cluster key. `text` is empty until the key is known."""
 
     def __init__(self, file: str = "") -> None:
         self.given = bool(file)
-        """Whether the settings name its file: then it never changes, and is told to nobody."""
+        """Whether the settings name the key file. Such a key never changes and is never sent to
+        other nodes.
+        """
         self.text = _from_settings(file) if file else ""
         self.path = ""
-        """Where it is kept, "" for nowhere."""
+        """The file in which a learned key is saved; "" for none."""
 
     def keep_in(self, directory: str) -> None:
-        """Take what the data directory has, and keep there what comes."""
+        """Load the key from a data directory, and save it there from now on, unless it is configured."""
         if not self.given:
             self.path = os.path.join(directory, NAME)
             self.text = _kept(self.path)
 
     @property
     def key(self) -> bytes:
-        """For the proofs."""
+        """The key as bytes, for the handshake's proofs."""
         return self.text.encode()
 
     def write(self, text: str) -> None:
-        """Keep it, durably and for this user only. Raises `OSError`."""
+        """Save the key durably, readable only by this user. Raises `OSError`."""
         draft = self.path + ".new"
         descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         with open(descriptor, "w", encoding="ascii") as file:
@@ -67,8 +70,7 @@ def _from_settings(file: str) -> str:
 
 
 def _kept(path: str) -> str:
-    """What the data directory has. Where that is nothing, or damaged, the control group's log tells it
-    again."""
+    """Return the saved key, or "" if it is missing or damaged. The metadata log then supplies it again."""
     try:
         with open(path, encoding="ascii") as file:
             text = file.read().strip()

@@ -1,4 +1,4 @@
-"""Settings of a node: from flags, environment and a TOML file, in that order of precedence."""
+"""Node settings, from flags, the environment and a TOML file, in that order of precedence."""
 
 from __future__ import annotations
 
@@ -30,78 +30,82 @@ from comity.server.tls import CLUSTER_KEY, USERS
 ENGINES = ("rocksdb", "memory")
 PREFIX = "COMITY_"
 NO_SETTINGS = frozenset({"COMITY_CONFIG", "COMITY_URL", "COMITY_CA", "COMITY_AUTHORITY"})
-"""Which file to read; where the command line finds a cluster, and its certificates."""
+"""Environment variables that configure the command line rather than a node."""
 ALIASES = {"join_token": "invitation", "cluster_key_file": "key_file"}
 """The documented name of a setting -> its field in `ServerConfig`. Both names are accepted."""
 SERVED_RAFT: dict[str, Any] = {"eager_commit": False}
-"""Where a served node differs from the protocol's defaults: a busy leader's next Append carries the
-commit index soon enough to followers whose clients wait for nothing."""
+"""The server's overrides of Raft's defaults. A busy leader's next Append carries the commit index soon enough
+for followers that have no waiting clients.
+"""
 _HOST_NAME = re.compile(r"[\w-]+(\.[\w-]+)*\.?", re.ASCII)
 _UNITS_NS = {"ms": 1_000_000, "s": 1_000_000_000, "us": 1_000, "ns": 1}
 _UNITS_BYTES = {"kb": 1 << 10, "mb": 1 << 20, "gb": 1 << 30, "b": 1}
 
 
 class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """What `comity serve` is told.
+    """The settings of `comity serve`. docs/reference/configuration.md describes them for users."""
 
-    node: this node's number. cluster: its name; nodes of other names are refused. data: the data directory.
-    engine: rocksdb or memory. redis, peer, admin: host:port to listen on; admin "" for none. members:
-    N=peer/redis addresses of the first membership, comma separated; empty for a cluster of one. key_file: the
-    cluster's key; empty for the one it makes itself. joining: wait to be added instead. keyspaces: beside
-    default, served from the start and replicated by raft. keyspace: tables, by name, of those to be created
-    where they are missing, as KEYSPACE CREATE would. log_level, log_format: what goes to stderr.
-    stop_timeout_s: how long a graceful stop may take. reserve_bytes: room on the disk to go on with when it
-    is full. secrets: a directory that `comity init` has made for this node: then all its ports speak TLS, and
-    a new cluster begins with the users that are there. tls: "optional" where who does without it is heard
-    too, as long as a cluster changes over. insecure: ports may be open to other machines without any of that.
-    invitation: with which it joins a cluster that has users, see `comity member add`. encryption_key: where
-    the key is that seals what is on the disk, see `server.atrest`. audit: the directory of the audit log;
-    with secrets it is DATA/audit, unless this is "none". labels: where this node runs, as zone=a,machine=b:
-    replicas keep apart. cluster_port: where it speaks to cluster clients, on the host of `redis`; 0 for
-    nowhere. charters: a directory with the charters of Byzantine keyspaces, and this node's key for them.
-    charters_only: serve these and nothing else. protocol: files, folders or entry points of protocols that
-    are no part of comity. They are run, so no command changes this. admin_hosts: further host names that the
-    admin port accepts in the Host header, such as the name of a reverse proxy.
-    """
-
+    # This node's ID.
     node: int = 1
+    # The cluster's name. Nodes with another name are rejected.
     cluster: str = "comity"
     data: str = "comity-data"
+    # The storage engine: rocksdb or memory.
     engine: str = "rocksdb"
     redis: str = "127.0.0.1:6379"
     peer: str = "127.0.0.1:6479"
+    # Listen addresses are host:port; "" disables the admin port.
     admin: str = "127.0.0.1:6579"
+    # Further names that the admin port accepts in the Host header, such as that of a reverse proxy.
     admin_hosts: tuple[str, ...] = ()
+    # The initial members, as comma-separated N=peer/redis; empty for a single-node cluster.
     members: str = ""
+    # The file with the cluster key; empty to let the cluster generate one.
     key_file: str = ""
+    # This node's directory from `comity init`. It enables TLS and supplies a new cluster's users.
     secrets: str = ""
+    # "optional" also accepts plaintext, while a cluster migrates to TLS.
     tls: str = "on"
+    # Allow non-loopback addresses without TLS.
     insecure: bool = False
+    # The join token for a cluster that has users. See `comity member add`.
     invitation: str = ""
+    # The source of the master key for encryption at rest. See `comity.server.encryption`.
     encryption_key: str = ""
+    # The audit log's directory, or "none". With `secrets`, it defaults to DATA/audit.
     audit: str = ""
+    # The node's location, such as zone=a,machine=b. Replicas are spread across locations.
     labels: str = ""
+    # The port for Redis Cluster clients, on the host of `redis`; 0 for none.
     cluster_port: int = 0
+    # The directory with the charters of Byzantine keyspaces and this node's signing key.
     charters: str = ""
+    # Serve only the Byzantine keyspaces.
     charters_only: bool = False
+    # Wait to be added to an existing cluster instead of bootstrapping one.
     joining: bool = False
+    # Further static Raft keyspaces, comma-separated.
     keyspaces: str = ""
+    # Keyspaces to create if they are missing, as KEYSPACE CREATE would, by name.
     keyspace: dict[str, dict[str, Any]] = {}
+    # Files, directories or entry points of protocol plugins. They are code, so no command can change this.
     protocol: tuple[str, ...] = ()
     log_level: str = "info"
     log_format: str = "auto"
+    # The time limit for a graceful shutdown.
     stop_timeout_s: float = 10.0
     cache_bytes: int = 64 << 20
     block_cache_bytes: int = 128 << 20
+    # The size of the ballast file.
     reserve_bytes: int = RESERVE_BYTES
     bounds: dict[str, Any] = {}
     raft: dict[str, Any] = {}
 
     def host_config(self, version: str) -> HostConfig:
-        """The part of it that the host wants. Raises `SettingsError`."""
+        """Derive the sans-I/O node's configuration. Raises `SettingsError`."""
         members = self.membership()
         if self.joining and all(member.node != self.node for member in members):
-            members = (*members, self._own())  # So that it can say where it listens.
+            members = (*members, self._own())  # A joining node must be able to advertise its addresses.
         charters, signing_key = charters_in(Path(self.charters), self.node) if self.charters else ((), b"")
         try:
             return HostConfig(
@@ -127,29 +131,31 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
             raise SettingsError(str(error)) from error
 
     def membership(self) -> tuple[Member, ...]:
-        """The members as given, or this node alone."""
+        """Return the configured members, or by default this node alone."""
         if not self.members:
             return () if self.joining else (self._own(),)
         return tuple(_member(part.strip()) for part in self.members.split(","))
 
     @property
     def cluster_address(self) -> str:
-        """host:port for cluster clients, "" for none."""
+        """The host:port for Redis Cluster clients, or "" if there is none."""
         return f"{self.redis.rpartition(':')[0]}:{self.cluster_port}" if self.cluster_port else ""
 
     def _users(self) -> dict[bytes, bytes]:
-        """With which a new cluster begins."""
+        """Return the ACL users that a new cluster starts with."""
         return users_in(os.path.join(self.secrets, USERS)) if self.secrets else {}
 
     def audit_path(self) -> str:
-        """Where the audit log is, "" for nowhere."""
+        """Return the audit log's directory, or "" if the audit log is disabled."""
         if self.audit:
             return "" if self.audit == "none" else self.audit
         return os.path.join(self.data, "audit") if self.secrets and self.engine != "memory" else ""
 
     def key_path(self) -> str:
-        """The file with the cluster's key, "" where the cluster makes its own, or has done so before it had
-        secrets."""
+        """Return the configured cluster key file, or "" if the cluster generates its own key.
+
+        A key that was generated before the cluster switched to `secrets` stays in use.
+        """
         there = os.path.join(self.secrets, CLUSTER_KEY) if self.secrets else ""
         made = os.path.exists(os.path.join(self.data, CLUSTER_KEY))
         return self.key_file or (there if there and os.path.exists(there) and not made else "")
@@ -158,16 +164,16 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         return Member(self.node, self.peer, self.redis)
 
     def numbers(self) -> list[int]:
-        """The members as given; none for a node that waits to be added, which takes them from the others."""
+        """Return the configured member IDs; none for a joining node, which learns them from the cluster."""
         return [] if self.joining or not self.members else sorted(each.node for each in self.membership())
 
     def beginning(self) -> Bootstrap:
-        """What the data directory of a new node remembers of these settings."""
+        """Return the initial membership that a new data directory records."""
         members = (f"{member.node}={member.peer}/{member.redis}" for member in self.membership())
         return Bootstrap(",".join(members), self.joining)
 
     def rebuilt(self) -> ServerConfig:
-        """These settings for the successor that `comity rebuild` has put in their node's place, if any."""
+        """Return the settings adjusted for the replacement node that `comity rebuild` has set up, if any."""
         successor = successor_in(self.data) if self.engine != "memory" else None
         if successor is None or self.node not in (successor.place, successor.node):
             return self
@@ -181,15 +187,19 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def since(self, began: Bootstrap | None) -> ServerConfig:
-        """These settings for a node that has begun already, None for a new one. Who the first members were is
-        settled then; where they are now is for these settings to say."""
+        """Return the settings adjusted for the membership recorded at the first start; `began` is None if
+        new.
+
+        The initial member IDs are fixed by that record, but the current settings supply their addresses.
+        """
         if began is None:
             return self
         first = msgspec.structs.replace(self, members=began.members, joining=began.joining)
         now = {member.node: member for member in self.membership()}
         members = {member.node: now.get(member.node, member) for member in first.membership()}
         if began.joining:
-            members = {**members, **now}  # Nobody votes by this list: it says where the cluster may be found.
+            # For a joining node the list is only a set of seed addresses, not of voters.
+            members = {**members, **now}
         text = ",".join(f"{member.node}={member.peer}/{member.redis}" for member in members.values())
         return msgspec.structs.replace(first, members=text)
 
@@ -222,7 +232,7 @@ def _member(text: str) -> Member:
 
 
 def users_in(path: str) -> dict[bytes, bytes]:
-    """The users in a file, a line each as ACL LIST has them. Raises `SettingsError`."""
+    """Read ACL users from a file in the format of ACL LIST. Raises `SettingsError`."""
     found: dict[bytes, bytes] = {}
     try:
         with open(path, "rb") as file:
@@ -249,7 +259,7 @@ def users_in(path: str) -> dict[bytes, bytes]:
 
 
 def is_open(address: str) -> bool:
-    """Whether other machines reach an address."""
+    """Return True unless host:port is a loopback address."""
     host = address.rpartition(":")[0].strip("[]")
     try:
         return not ipaddress.ip_address(host.partition("%")[0]).is_loopback
@@ -267,7 +277,7 @@ def _address(name: str, text: str) -> None:
 def load(
     file: str | None, flags: Mapping[str, Any], environment: Mapping[str, str] | None = None
 ) -> ServerConfig:
-    """Put the sources together; a flag of None was not given. Raises `SettingsError`."""
+    """Merge and validate the settings from all sources. A flag of None is unset. Raises `SettingsError`."""
     environment = os.environ if environment is None else environment
     file = file or environment.get(PREFIX + "CONFIG")
     values: dict[str, Any] = {}
@@ -345,7 +355,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _table(table: str, values: object, options: type[msgspec.Struct], source: str) -> dict[str, Any]:
-    """Numbers with units: "250ms" for a name that ends in _ns, "64mb" for one that ends in _bytes."""
+    """Validate a table of options, parsing units: "250ms" for `*_ns` names and "64mb" for `*_bytes`."""
     if not isinstance(values, dict):
         raise SettingsError(f"{table} from {source} must be a table")
     known = {field.name: field.type for field in msgspec.structs.fields(options)}

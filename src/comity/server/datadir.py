@@ -1,13 +1,14 @@
-"""A node's data directory: whose it is, who uses it now, and what its journal holds.
+"""A node's data directory: its identity, its lock, and the segments of its write-ahead log (WAL).
 
-DIR/identity.json   cluster, node, format, a name of this directory alone, how its node began; written once
-DIR/cluster.key     what nodes of the cluster show one another (`comity.server.cluster_key`)
+DIR/identity.json   cluster, node ID, format, a unique directory ID and the initial membership
+DIR/cluster.key     the secret for peer authentication (`comity.server.cluster_key`)
 DIR/lock            flock'ed by the process that uses the directory; holds its pid
-DIR/wal/*.wal       the journal's segments
-DIR/written         how far the journal is known to have been durable
-DIR/state/          the state engine (RocksDB)
-DIR/reserve         room to go on with when the disk is full
-DIR/successor.json  of a node that was rebuilt, and DIR/damaged-N/ what it had (`comity.server.replacement`)
+DIR/wal/*.wal       the WAL segments
+DIR/written         the sequence number of a WAL frame that is known to be durable
+DIR/state/          the storage engine (RocksDB)
+DIR/reserve         the ballast file, released when the disk is full
+DIR/successor.json  present after a rebuild (`comity.server.replacement`)
+DIR/damaged-N/      the files of node N, which a rebuild replaced
 """
 
 from __future__ import annotations
@@ -34,22 +35,24 @@ _LOCK = "lock"
 _SEGMENT_SUFFIX = ".wal"
 _SEGMENT_DIGITS = 20
 FLUSH_SHARE = 64
-"""One flush takes about this part of a small disk, which keeps compactions small."""
+"""One flush writes at most about 1/64 of the disk, which keeps compactions small on a small disk."""
 LOG_SHARE = 4
-"""The log takes no more than this part of a small disk."""
+"""The WAL takes at most 1/4 of the disk."""
 
 
 class Bootstrap(NamedTuple):
-    """With which cluster a node began. Its log names the members only once they have changed, so a start
-    with other settings must not decide anew who they are."""
+    """The membership with which a node first started.
+
+    The log records members only once they change, so a restart with other settings must not redefine them.
+    """
 
     members: str
-    """The first membership, as the setting `members` has it."""
+    """The initial members, in the syntax of the setting `members`."""
     joining: bool
-    """Whether the node was not in it, and waited to be added."""
+    """Whether the node started outside the cluster and waited to be added."""
 
     def as_json(self) -> dict[str, Any]:
-        """The fields under the keys that they have in the identity file."""
+        """Return the fields under their keys in the identity file."""
         return {"members": self.members, "joining": self.joining}
 
 
@@ -57,8 +60,10 @@ ALONE = Bootstrap("", joining=False)
 
 
 def beginning(path: str, node: int) -> Bootstrap | None:
-    """What a directory remembers of this node's first start; None for a new one, and for another node's or an
-    unreadable one, which `DataDirectory` refuses."""
+    """Return the initial membership that a directory records for this node.
+
+    Return None for a new directory, and for a foreign or unreadable one, which `DataDirectory` rejects.
+    """
     found = identity_of(path)
     try:
         return Bootstrap(str(found["members"]), bool(found["joining"])) if found["node"] == node else None
@@ -67,7 +72,7 @@ def beginning(path: str, node: int) -> Bootstrap | None:
 
 
 def identity_of(path: str) -> dict[str, Any]:
-    """What a directory says of itself; nothing where that cannot be read."""
+    """Return the contents of a directory's identity file, or {} if it is unreadable."""
     try:
         found = json.loads(Path(path, _IDENTITY).read_bytes())
     except (OSError, ValueError):
@@ -76,13 +81,13 @@ def identity_of(path: str) -> dict[str, Any]:
 
 
 def first_addresses(path: str) -> list[str]:
-    """The Redis addresses of the members that the node of a directory began with."""
+    """Return the Redis addresses of the initial members that a directory records."""
     members = str(identity_of(path).get("members", "")).split(",")
     return [address for member in members if (address := member.partition("/")[2])]
 
 
 def written_in(path: str) -> int:
-    """The sequence of a frame of a directory's journal that was durable; 0 where that is not known."""
+    """Return the sequence number of a WAL frame that is known to be durable, or 0."""
     try:
         with open(os.path.join(path, "written"), "rb") as file:
             return int(file.read(64))
@@ -91,8 +96,10 @@ def written_in(path: str) -> int:
 
 
 def user_of(path: str, lock_name: str = _LOCK) -> int:
-    """The process that uses a data directory now, 0 for none. The number in its lock alone does not tell: it
-    stays there when the process is killed, and may be another's by now."""
+    """Return the pid of the process that has a data directory's lock file open, or 0.
+
+    The pid in the file is not enough: it survives a kill, and may have been reused.
+    """
     lock = os.path.join(path, lock_name)
     try:
         with open(lock, encoding="ascii") as file:
@@ -112,10 +119,10 @@ def _is(path: str, file: os.stat_result) -> bool:
 
 
 class DataDirectory:
-    """An open, locked data directory of one node.
+    """The open, locked data directory of one node.
 
-    Opening creates it where it does not exist, and refuses, by name and with what would help, a
-    directory that another process uses, that is not comity's, or that belongs to another node.
+    Opening creates the directory if necessary. It fails if the directory is in use, is not comity's, or
+    belongs to another node.
     """
 
     def __init__(self, path: str, cluster: str, node: int, began: Bootstrap = ALONE) -> None:
@@ -128,7 +135,7 @@ class DataDirectory:
         self.created = False
         """Whether this is the first time the directory is used."""
         self.name = ""
-        """What tells it from any other directory its node may ever have; "" where its file does not say."""
+        """A random ID that distinguishes this directory from any other of the same node; "" in old files."""
         self._make()
         self._refuse_foreign()
         self._lock()
@@ -140,10 +147,10 @@ class DataDirectory:
             self.close()
             raise
 
-    # -- the journal's segments
+    # -- WAL segments
 
     def segments(self) -> list[tuple[str, bytes]]:
-        """Every segment, oldest first, with its bytes."""
+        """Return the name and contents of every WAL segment, oldest first."""
         found = []
         for name in self.segment_names():
             path = os.path.join(self.wal_path, name)
@@ -158,11 +165,13 @@ class DataDirectory:
         return found
 
     def written(self) -> int:
-        """The sequence of a frame of the journal that was durable; 0 where that is not known."""
+        """Return the sequence number of a WAL frame that is known to be durable, or 0."""
         return written_in(self.path)
 
     def segment_names(self) -> list[str]:
-        """The names of the segments, oldest first; refuses a file that is not one."""
+        """Return the names of the WAL segments, oldest first. Fails if the WAL directory has any
+        other file.
+        """
         names = sorted(os.listdir(self.wal_path))
         for name in names:
             digits = name.removesuffix(_SEGMENT_SUFFIX)
@@ -174,7 +183,7 @@ class DataDirectory:
         return names
 
     def truncate(self, segment: str, length: int) -> int:
-        """Cut a torn tail off, durably; the number of bytes cut."""
+        """Durably truncate a segment's torn tail, and return the number of bytes removed."""
         path = os.path.join(self.wal_path, segment)
         try:
             fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
@@ -208,7 +217,7 @@ class DataDirectory:
             raise self._unusable(path, error) from error
 
     def corrupt(self, segment: str, offset: int, reason: str) -> CorruptDataError:
-        """The error for bytes in the middle of the journal that are not what was written."""
+        """Return the error for corruption in the middle of the WAL."""
         return CorruptDataError(
             f"log segment {os.path.join(self.wal_path, segment)} is corrupt at byte {offset}: {reason}",
             f"later records may hold acknowledged writes, so nothing was changed; {REPLACE}, or "
@@ -216,7 +225,7 @@ class DataDirectory:
         )
 
     def cut_short(self, segment: str, reason: str) -> CorruptDataError:
-        """The error for a journal that lacks an end which was durable."""
+        """Return the error for a WAL that has lost a durable tail."""
         return CorruptDataError(
             f"log segment {os.path.join(self.wal_path, segment)} is truncated: {reason}",
             f"acknowledged writes and votes may be lost; {REPLACE}, or, to accept the loss on a "
@@ -224,7 +233,7 @@ class DataDirectory:
         )
 
     def fit(self, bounds: NodeLimits) -> NodeLimits:
-        """The bounds of a log that never fills this disk alone."""
+        """Return the limits, lowered so that the WAL alone cannot fill this disk."""
         disk = os.statvfs(self.path)
         size = disk.f_blocks * disk.f_frsize
         return msgspec.structs.replace(
@@ -235,10 +244,10 @@ class DataDirectory:
         )
 
     def close(self) -> None:
-        """Let go of the directory."""
+        """Unlock the directory."""
         if self._lock_fd >= 0:
             with contextlib.suppress(OSError):
-                os.ftruncate(self._lock_fd, 0)  # The process id may soon be another's.
+                os.ftruncate(self._lock_fd, 0)  # Clear the pid, which may soon be reused.
             os.close(self._lock_fd)
             self._lock_fd = -1
 
@@ -356,7 +365,8 @@ class DataDirectory:
             # Only the identity file is left, so the peers must not take this for the directory they know.
             self.name = found["name"] = secrets.token_hex(16)
             self._write_identity(path, found)
-        if "members" not in found:  # Of an earlier version, which went by the settings of each start.
+        # Written by an earlier release, which took the members from the settings at each start.
+        if "members" not in found:
             self._write_identity(path, {**found, **began.as_json()})
 
     def _write_identity(self, path: str, identity: dict[str, Any]) -> None:

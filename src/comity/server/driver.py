@@ -1,4 +1,4 @@
-"""The asyncio shell of a host: it carries out what the host's turns ask of sockets and of the disk."""
+"""The asyncio I/O driver, which performs the network and disk I/O that each turn of a host requests."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from comity.server.wal_files import DiskFailedError, DiskFullError, NoFiles, Wal
 
 RETRY_FULL_DISK_S = 1.0
 SPARED_BYTES = 1 << 20
-"""What the state engine writes is larger than what the last of the reserve is for."""
+"""The assumed size of a storage engine write. It is too large to use the ballast kept for small writes."""
 WORKER_STOP_S = 5.0
 INLINE_SYNC_NS = 2_000_000
-"""While the disk is this quick, waiting for it costs less than handing the write to a thread and back."""
+"""Below this fsync latency, syncing on the event loop is cheaper than handing the write to a thread."""
 LARGE_WRITE_BYTES = 64 << 10
 LARGE_INLINE_SYNC_NS = 4_000_000
-"""A large write keeps the processors busy enough: for it the disk only has to be this quick on average."""
+"""Large writes are synced on the event loop while the average fsync latency is below this."""
 SYNCS_TO_AVERAGE = 8
 
 
 class AsyncioDriver(HostLoop):
     """Runs one host on the current event loop until it stops or fails.
 
-    advertised: the peer address others can dial, where the membership does not say.
+    `advertised` is this node's peer address, used if the membership does not list one.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class AsyncioDriver(HostLoop):
         self._secret = secret or ClusterKeyFile()
         self.peers = PeerPort(self, self._secret, advertised, tls, peer_addresses)
         self.settled = False
-        """Whether, once closed, no thread uses the engine or the log's files any more."""
+        """Whether `close` has stopped every thread that uses the storage engine or the WAL files."""
         self._journal = Worker(self.loop, "comity-journal")
         self._checks = Worker(self.loop, "comity-checks")
         self._records = Worker(self.loop, "comity-audit")
@@ -64,18 +64,18 @@ class AsyncioDriver(HostLoop):
         self._average_ns = 0
         self._making_room = False
         self._low = False
-        """Whether the reserve is in use, and will be made whole as soon as there is room."""
+        """Whether disk space is low, with a timer pending to check it again."""
         self._closed = False
 
     def start(self) -> None:
-        """The first turn."""
+        """Start the host and run its first turn."""
         self.enter(self.host.start)
         self.flush()
         self._restore()
 
     def carry_out(self, turn: Turn) -> None:
-        """Send, answer, write and begin what a turn asks for."""
-        # Frames first: the followers' disks then work while ours does.
+        """Send a turn's frames and replies, and start its disk writes and background work."""
+        # Send frames first, so that the followers write to disk in parallel with this node.
         self.peers.send(turn.frames)
         clients = self.clients
         for number, data in turn.replies:
@@ -96,7 +96,7 @@ class AsyncioDriver(HostLoop):
         if turn.links is not None:
             self.peers.keep(turn.links)
         if turn.cluster_key and not (self.host.chartered and self._secret.text):
-            # A liar that leads the control group could tell each node another, and so end all links.
+            # A Byzantine metadata leader could give each node a different key, and so break all connections.
             self.peers.introductions.adopt(turn.cluster_key)
         host = self.host
         if host.fatal is not None:
@@ -105,7 +105,7 @@ class AsyncioDriver(HostLoop):
             self.ended.set()
         if turn.journal is not None and self.fatal is None:
             if turn.frames or turn.replies:
-                # What was written to sockets leaves when this callback ends; the disk waits for that.
+                # Socket writes are flushed when this callback ends, so do not block on the disk before that.
                 self.loop.call_soon(self._append, turn.journal)
             else:
                 self._append(turn.journal)
@@ -115,7 +115,9 @@ class AsyncioDriver(HostLoop):
     # -- disk
 
     def _append(self, order: JournalWrite) -> None:
-        """Make a write durable: here while the disk is quick and no segment is made, else off the loop."""
+        """Append to the WAL, inline if the disk is fast and no segment is created, and otherwise on
+        a thread.
+        """
         if self.fatal is not None or self._closed:
             return
         quick = self._sync_ns < INLINE_SYNC_NS or (
@@ -124,7 +126,7 @@ class AsyncioDriver(HostLoop):
         if quick and not order.creates and not self._journal.waiting:
             try:
                 self.files.append(order)
-            except Exception as error:  # noqa: BLE001 - judged below, as the thread's would be
+            except Exception as error:  # noqa: BLE001  # Handled like an error from the WAL thread.
                 self._appended(order, error)
             else:
                 self._appended(order, None)
@@ -138,7 +140,7 @@ class AsyncioDriver(HostLoop):
             took_ns = self.files.sync_ns
             self.host.metrics.observe_sync(took_ns)
             if not order.creates:
-                # A slow write counts at once, quick ones win slowly: a bad disk must not stall us often.
+                # Rise at once and decay slowly, so that a bad disk rarely blocks the event loop.
                 self._sync_ns = max(took_ns, self._sync_ns - (self._sync_ns - took_ns) // 64)
                 self._average_ns += (took_ns - self._average_ns) // SYNCS_TO_AVERAGE
             if order.removes:
@@ -150,7 +152,7 @@ class AsyncioDriver(HostLoop):
             if self.files.wants_room and not self._making_room:
                 self._making_room = True
                 self._engine.submit(self.files.extend, self._made_room)
-            # Acknowledgements wait for this: no other event of this loop iteration is worth waiting for.
+            # Run the turn immediately, because acknowledgements are waiting for this write.
             if self.enter(self._written, order.sequence):
                 self.flush()
             elif self.fatal is None:
@@ -172,11 +174,11 @@ class AsyncioDriver(HostLoop):
             self.fail(str(error))
 
     def _made_room(self, error: BaseException | None) -> None:
-        # Room that could not be made is made when it is needed.
+        # An error is harmless, since appends extend the file too.
         self._making_room = False
 
     def _ran_low(self, reason: str) -> None:
-        """The reserve or the headroom is in use: the host accepts no new data until both are restored."""
+        """Make the host reject new data until the ballast file and the headroom are restored."""
         self.tell(self.host.disk.ran_low, reason)
         if not self._low:
             self._low = True
@@ -214,20 +216,20 @@ class AsyncioDriver(HostLoop):
         ):
             self._ran_low(self.files.short)
 
-    # -- the end
+    # -- shutdown
 
     def stop(self) -> None:
         """Begin a graceful stop; `ended` is set when it is done."""
         self.tell(self.host.stop)
 
     async def close(self) -> None:
-        """Close every socket and thread. Answers already given are flushed, for a moment."""
+        """Close all sockets and stop all threads, briefly flushing pending replies."""
         await self.clients.shut()
         self.peers.shut()
         self._errands.close()
         if self._timer is not None:
             self._timer.cancel()
-        self._closed = True  # A write that waits, for room or for its turn, must not open the files again.
+        self._closed = True  # A queued or retried write must not reopen the files.
         workers = (self._journal, self._engine, self._checks, self._records)
         ended = [worker.stop(WORKER_STOP_S) for worker in workers]
         self.settled = all(ended)

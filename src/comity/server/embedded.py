@@ -1,8 +1,7 @@
-"""`comity.open(path)`: one node inside the caller's process, with the directory and engine of a served one.
+"""Embedded mode, `comity.open(path)`: a node inside the caller's process.
 
-The node runs on an event loop in a thread of its own. A command goes the same way as that of a
-network client (log, fsync, apply), so what `execute` returned is as durable as with `comity serve`,
-and the directory can be served later.
+The node runs an event loop on its own thread. A command takes the same path as that of a network client (log,
+fsync, apply), so it is as durable as with `comity serve`, which can later use the same directory.
 """
 
 from __future__ import annotations
@@ -86,7 +85,7 @@ class Session:
         """Pipeline commands and return a future of their replies. Errors are returned, not raised."""
         encoded = [_encode(command) for command in commands]
         future: Future[list[Any]] = Future()
-        future.set_running_or_notify_cancel()  # A command given cannot be taken back.
+        future.set_running_or_notify_cancel()  # A submitted command cannot be cancelled.
         if not encoded:
             future.set_result([])
             return future
@@ -132,7 +131,7 @@ class Session:
             future.set_result(answers)
 
     def leave(self) -> None:
-        """Leave the node; what was not answered is indeterminate."""
+        """Disconnect from the node, and fail unanswered commands as indeterminate."""
         self._store.sessions.discard(self)
         if self._loopback is not None:
             self._loopback.close()
@@ -154,7 +153,7 @@ class Embedded:
         self.path = path
         self.node = Node(loaded, _note)
         self.over: CommandError | None = None
-        """Why commands are no longer taken."""
+        """The error that commands fail with once the store has closed or failed; None while it is open."""
         self.sessions: set[Session] = set()
         self.outstanding: set[Future[list[Any]]] = set()
         self._closing = threading.Lock()
@@ -192,8 +191,9 @@ class Embedded:
     ) -> list[Any]:
         """Pipeline commands and return their replies in order. This is faster than separate calls.
 
-        atomic: run them as one MULTI/EXEC transaction. errors: return errors among the replies instead of
-        raising the first one. As in Redis, a command that fails while executing does not stop the others.
+        With `atomic`, they run as one MULTI/EXEC transaction. With `errors`, errors are returned among the
+        replies instead of the first one being raised. As in Redis, a command that fails while executing does
+        not stop the others.
         """
         given = [tuple(command) for command in commands]
         for command in given:
@@ -202,7 +202,7 @@ class Embedded:
             answers = self._shared.submit([("MULTI",), *given, ("EXEC",)]).result()
             result = answers[-1]
             if isinstance(result, CommandError):
-                # EXECABORT says only that some command was bad; its own error says which and why.
+                # EXECABORT is unspecific, so prefer the error of the command that caused it.
                 raise next((answer for answer in answers[1:-1] if isinstance(answer, CommandError)), result)
         else:
             result = self._shared.submit(given).result()
@@ -245,7 +245,7 @@ class Embedded:
         return value
 
     def set(self, key: Argument, value: Argument, *, expire_ms: int | None = None) -> None:
-        """Set a key. expire_ms: its TTL in milliseconds; by default it does not expire."""
+        """Set a key, with a TTL of `expire_ms` milliseconds if given."""
         if expire_ms is None:
             self._shared.execute("SET", key, value)
         else:
@@ -276,9 +276,9 @@ class Embedded:
     ) -> None:
         """Create a keyspace for the keys that begin with "name:" (KEYSPACE CREATE).
 
-        replication: the replication mode. consistency: the default consistency level; if omitted, the
-        strongest that the mode supports. replicas: the number of replicas. options: options of the mode.
-        Raises `CommandError` if the keyspace cannot be created.
+        `replication` is the replication mode, and `options` are its options. `consistency` is the default
+        consistency level; if omitted, it is the strongest that the mode supports. Raises `CommandError` if
+        the keyspace cannot be created.
         """
         words: list[Argument] = ["REPLICATION", replication]
         if consistency is not None:
@@ -304,7 +304,7 @@ class Embedded:
         found: dict[str, Any] = json.loads(self.execute("KEYSPACE", "EXPLAIN", name, "JSON"))
         return found
 
-    # -- life
+    # -- lifecycle
 
     @property
     def closed(self) -> bool:
@@ -316,7 +316,7 @@ class Embedded:
         with self._closing:
             loop, ended = self._loop, self._ended
             if loop is not None and ended is not None and not loop.is_closed():
-                with contextlib.suppress(RuntimeError):  # It ended just now.
+                with contextlib.suppress(RuntimeError):  # The loop may have just closed.
                     loop.call_soon_threadsafe(ended.set)
             if threading.current_thread() is not self._thread:
                 self._thread.join()
@@ -346,14 +346,14 @@ class Embedded:
         try:
             with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
                 runner.run(self._main())
-        except BaseException as error:  # noqa: BLE001 - the caller's thread is told
+        except BaseException as error:  # noqa: BLE001  # Passed to the caller's thread, or logged.
             if not self._ready.done():
                 self._ready.set_exception(error)
             else:
                 _LOG.exception("the embedded node failed")
         finally:
             self.over = self.over or _closed()
-            # What reached the loop after its last round; from here on `call` finds it closed.
+            # Fail commands that were queued after the loop's last iteration. Later ones find the loop closed.
             for future in list(self.outstanding):
                 if not future.done():
                     future.set_exception(self.over)
@@ -390,7 +390,7 @@ class Embedded:
 
 
 async def _keyspaces_of_settings(host: Host) -> None:
-    """Wait until the keyspaces of the settings are there. Raises `SettingsError` for one that is another."""
+    """Wait until the configured keyspaces are active. Raises `SettingsError` if one cannot be."""
     while not host.control.ready:
         await asyncio.sleep(0.002)
     while True:
@@ -459,7 +459,7 @@ def _encode(command: Command) -> bytes:
 def open(path: str, **settings: Any) -> Embedded:  # noqa: A001 - comity.open, as one opens a file
     """Start an embedded node with its data in the directory `path`, which is created if necessary.
 
-    settings: the node settings that do not concern ports (engine, cache_bytes, cluster, node, keyspaces,
+    It accepts the node settings that do not concern ports (engine, cache_bytes, cluster, node, keyspaces,
     keyspace, bounds, raft). Raises `StartError` if a setting is invalid, or if the directory is in use, is
     corrupt, or belongs to another node.
     """

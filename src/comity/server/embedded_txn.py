@@ -1,4 +1,4 @@
-"""Transactions of an embedded store: read, compute, write, and all of it holds or nothing was done."""
+"""Optimistic transactions for an embedded store, built on WATCH, MULTI and EXEC."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ Command = Sequence[Argument]
 
 
 class Session(Protocol):
-    """One connection's worth of state, see `embedded.Session`."""
+    """The part of `embedded.Session` that a transaction uses."""
 
     def execute(self, *command: Argument) -> Any:
-        """One command; its answer."""
+        """Execute one command and return its reply."""
 
     def submit(self, commands: Iterable[Command]) -> Future[list[Any]]:
-        """Several; their answers, errors among them."""
+        """Pipeline commands and return a future of their replies, including errors."""
 
     def close(self) -> None:
-        """End it."""
+        """Close the session."""
 
 
 class ConflictError(Exception):

@@ -1,8 +1,7 @@
-"""The keys with which a data directory is sealed, and the key that opens them.
+"""Key management for encryption at rest, using envelope encryption.
 
-DIR/keys.json has the data keys, each sealed with a key that is elsewhere: in a file, in the environment, or
-what a command prints, which may ask a key service. To change that key, or to go on with a new data key,
-nothing that was written has to be written again: see `comity keys`.
+DIR/keys.json stores the data keys, encrypted with a master key that comes from a file, an environment
+variable or a command's output. Rotating the master key or the data key rewrites no data. See `comity keys`.
 """
 
 from __future__ import annotations
@@ -30,8 +29,7 @@ SOURCES = "file:PATH, env:NAME or command:COMMAND"
 
 
 def outer_key(source: str) -> bytes:
-    """The key that opens the data keys: 32 bytes, as hexadecimal digits or in base64. Raises
-    `SettingsError`."""
+    """Load the 32-byte master key, in hex or base64, from `source`. Raises `SettingsError`."""
     kind, _, rest = source.partition(":")
     try:
         if kind == "file":
@@ -40,7 +38,7 @@ def outer_key(source: str) -> bytes:
         elif kind == "env":
             text = os.environ.get(rest, "")
         elif kind == "command":
-            done = subprocess.run(  # noqa: S603 - the words of whoever starts the node
+            done = subprocess.run(  # noqa: S603  # The operator configures this command.
                 shlex.split(rest), capture_output=True, text=True, timeout=COMMAND_S, check=True
             )
             text = done.stdout
@@ -66,7 +64,7 @@ def _decoded(text: str) -> bytes:
 
 
 class DataKeys:
-    """The keys of one data directory."""
+    """The data keys of one data directory."""
 
     def __init__(self, directory: str, source: str, *, created: bool) -> None:
         self.path = os.path.join(directory, NAME)
@@ -121,14 +119,15 @@ class DataKeys:
         os.replace(draft, self.path)
 
     def cipher(self) -> Cipher:
-        """One of its own for each part that seals."""
+        """Return a new cipher with its own nonce prefix. It follows key rotations while `watch` runs."""
         cipher = Cipher(self._keys, self._names, secrets.token_bytes(START_BYTES))
         self._ciphers.append(cipher)
         return cipher
 
     def change(self, to: str = "") -> int:
-        """Seal what is written from now on with a new data key, and all of these with the key of another
-        source; the number of the new one."""
+        """Add a data key for new writes, and return its ID. With `to`, also switch to that master
+        key source.
+        """
         number = max(self._keys) + 1
         if number > MOST_KEYS:
             raise DataDirectoryError(
@@ -140,7 +139,7 @@ class DataKeys:
         return number
 
     async def watch(self, note: Callable[..., None]) -> None:
-        """Take up what is changed while the node runs, where the key that it was given opens that."""
+        """Poll the key file, and load rotated keys if this node's master key can decrypt them."""
         seen = self._stamp()
         while True:
             await asyncio.sleep(LOOK_S)
@@ -149,7 +148,7 @@ class DataKeys:
                 continue
             seen = stamp
             try:
-                await asyncio.to_thread(self._read)  # It may ask a key service.
+                await asyncio.to_thread(self._read)  # This may call a key management service.
             except StartError as error:
                 note(
                     "data keys were changed, and are not open to this node's key: start it with the new one",
@@ -168,7 +167,7 @@ class DataKeys:
 
 
 def is_sealed(directory: str) -> bool:
-    """Whether a data directory needs a key."""
+    """Return True if a data directory is encrypted."""
     return os.path.exists(os.path.join(directory, NAME))
 
 

@@ -1,5 +1,6 @@
-"""Carries out the host's calls of other engines. Each engine has threads of its own, so that one that hangs
-holds up no other."""
+"""Runs the node's calls to external backends. Each backend has its own threads, so a hung one blocks no
+other.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ IDLE_S = 60.0
 
 
 class EngineWorker:
-    """To one engine."""
+    """The thread pool and connection for one external backend."""
 
     def __init__(self, shell: HostLoop, url: str) -> None:
         self.shell, self.url = shell, url
@@ -32,7 +33,7 @@ class EngineWorker:
         self._connecting = threading.Lock()
 
     def submit(self, errand: EngineCall) -> None:
-        """Begin a call."""
+        """Queue a call, and start another thread if all are busy."""
         self.waiting += 1
         self.used_s = time.monotonic()
         self._queue.put((self.used_s, errand))
@@ -54,7 +55,7 @@ class EngineWorker:
             return errand.done, errand.call(engine)
         except EngineError as error:
             return errand.failed, error
-        except Exception as error:  # noqa: BLE001 - no driver, and no answer of an engine, stops a node
+        except Exception as error:  # noqa: BLE001  # No driver bug or bad reply may stop the node.
             return errand.failed, EngineError(f"the backend driver failed: {error!r}"[:500])
 
     def _tell(self, then: Callable[[Any], None], result: Any) -> None:
@@ -63,7 +64,7 @@ class EngineWorker:
             self.shell.tell(then, result)
 
     def close(self) -> None:
-        """Nobody is told anything any more."""
+        """Stop the threads and close the backend. Pending calls get no callback."""
         for _ in range(self.threads):
             self._queue.put(None)
         self.threads = 0
@@ -72,14 +73,14 @@ class EngineWorker:
 
 
 class EngineCallPool:
-    """All lines of a node."""
+    """Dispatches calls to one `EngineWorker` per backend URL, and closes idle workers."""
 
     def __init__(self, shell: HostLoop) -> None:
         self.shell = shell
         self._lines: dict[str, EngineWorker] = {}
 
     def submit(self, errand: EngineCall) -> None:
-        """Begin a call."""
+        """Queue a call on its backend's worker, creating the worker if necessary."""
         lines, loop = self._lines, self.shell.loop
         if errand.url not in lines:
             if len(lines) >= MOST_ENGINES:
@@ -97,6 +98,6 @@ class EngineCallPool:
             self._lines.pop(line.url).close()
 
     def close(self) -> None:
-        """End all of them."""
+        """Close all workers."""
         while self._lines:
             self._lines.popitem()[1].close()

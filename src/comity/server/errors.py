@@ -1,4 +1,4 @@
-"""Errors that end a process or refuse to start one: each says what, where, and what to do."""
+"""Errors that prevent a node from starting or continuing, each with a cause and a remedy."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ EXIT_USAGE = 2
 
 
 class StartError(Exception):
-    """A node cannot start, or cannot go on.
+    """A node cannot start or continue.
 
-    what: what is wrong and where, one sentence without a full stop. remedy: what would help.
-    code: the exit code of the process, 2 for usage and configuration, 1 for everything else.
+    `what` states the problem in one sentence without a full stop, and `remedy` says how to fix it. `code` is
+    the process's exit code: 2 for usage and configuration errors, otherwise 1.
     """
 
     code = EXIT_FAILURE
@@ -22,18 +22,18 @@ class StartError(Exception):
 
 
 class SettingsError(StartError):
-    """A setting that cannot be used: names it, its source and what would do."""
+    """An invalid setting. The message names it, its source and the valid values."""
 
     code = EXIT_USAGE
 
 
 class AddressError(StartError):
-    """A port that cannot be listened on."""
+    """A listen address cannot be bound."""
 
 
 class DataDirectoryError(StartError):
-    """A data directory that is taken, foreign, unusable or another node's."""
+    """The data directory is in use, is unusable, is not comity's, or belongs to another node."""
 
 
 class CorruptDataError(DataDirectoryError):
-    """Bytes on disk that are not what was written. Starting over them could lose acknowledged writes."""
+    """The data on disk is corrupt. Starting anyway could lose acknowledged writes."""

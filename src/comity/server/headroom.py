@@ -29,7 +29,7 @@ class Headroom:
         return self.shortage()
 
     def shortage(self, resuming: bool = False) -> str:
-        """Why the node must reject writes that add data, or "" if there is enough space."""
+        """Return why the node must reject writes that add data, or "" if there is enough space."""
         try:
             free = shutil.disk_usage(self.path).free
         except OSError:

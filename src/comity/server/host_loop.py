@@ -1,10 +1,10 @@
-"""A host on an event loop: told what happened, it takes its turns.
+"""Runs the sans-I/O node (`Host`) on an asyncio event loop.
 
-Every callback of the loop tells the host what happened and asks for one turn before the loop sleeps
-again; the turn's effects are carried out at once. So everything that arrived together is one batch.
+Each loop callback passes an input event to the host and schedules one turn before the loop sleeps. The turn's
+output is executed at once. All input that arrives together is therefore processed as one batch.
 
-There is one door into the host, `HostLoop.enter`. An exception behind it is a broken invariant, wherever the
-stimulus came from, and the node stops: better no node than a wrong answer.
+`HostLoop.enter` is the only entry point into the host. Any exception there is treated as a broken invariant
+and stops the node, rather than risk a wrong reply.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ Answer = TypeVar("Answer")
 
 
 class HostLoop(ABC):
-    """One host on the current event loop. Who carries its turns out is a subclass: the shell."""
+    """Schedules the turns and timers of one host. A subclass, the I/O driver, executes each turn's output."""
 
     def __init__(self, host: Host, note: Callable[..., None]) -> None:
         self.host = host
         self.note = note
         self.loop = asyncio.get_running_loop()
         self.fatal: str | None = None
-        """Why the node must not go on, once it must not."""
+        """The reason for a fatal error; None while the node is healthy."""
         self.ended = asyncio.Event()
         self._engine = Worker(self.loop, "comity-engine")
         self._timer: asyncio.TimerHandle | None = None
@@ -41,21 +41,21 @@ class HostLoop(ABC):
 
     @abstractmethod
     def carry_out(self, turn: Turn) -> None:
-        """Do what a turn asks for."""
+        """Perform the I/O that a turn requests."""
 
     def enter(self, stimulus: Callable[[*Given], Answer], *given: *Given) -> Answer | None:
-        """Tell the host what time it is and what happened; what it says, None where it is or was broken."""
+        """Update the host's clock and call `handler`. Return its result, or None if the node has failed."""
         if self.fatal is not None:
             return None
         self.host.at(elapsed_ns(), time.time_ns() // 1_000_000)
         try:
             return stimulus(*given)
-        except Exception as error:  # noqa: BLE001 - whatever it is, the node cannot know what it has done
+        except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
             self.fail(f"{type(error).__name__}: {error}", error)
             return None
 
     def tell(self, stimulus: Callable[[*Given], Answer], *given: *Given) -> Answer | None:
-        """`enter`, and have one turn before the loop sleeps, if that left any to do."""
+        """Call `handler` through `enter`, and schedule a turn if the host now has work."""
         return self.enter(self._stimulate, stimulus, given)
 
     def _stimulate(self, stimulus: Callable[[*Given], Answer], given: tuple[*Given]) -> Answer:
@@ -69,23 +69,25 @@ class HostLoop(ABC):
         return answer
 
     def flush(self) -> None:
-        """One turn."""
+        """Run one turn of the host."""
         self._flushing = False
         self.enter(self._turn)
 
     def _turn(self) -> None:
         host = self.host
         if host.deadline_ns <= host.context.now_ns:
-            # While the disk always has another write, each ends in a turn that puts `_due` off again.
+            # Under continuous writes, each completion postpones `_immediate`, so timers must also fire here.
             host.wake()
-        # A turn carried out by half would leave a write that never happens, and a node that waits for it.
+        # This runs inside `enter`: a half-executed turn would leave the node waiting for a write forever.
         self.carry_out(host.turn())
 
     def arm(self, deadline_ns: int) -> None:
-        """Wake at the deadline. A timer that fires too early is cheaper than one re-armed every turn."""
+        """Wake the host by the deadline. An earlier timer is kept, which is cheaper than re-arming every
+        turn.
+        """
         now_ns = elapsed_ns()
         if deadline_ns <= now_ns:
-            # Anew each time: what this turn wrote to sockets leaves before the next one begins.
+            # Reschedule each time, so that this turn's socket writes leave before the next turn starts.
             if self._due is not None:
                 self._due.cancel()
             self._due = self.loop.call_soon(self._on_due)
@@ -95,7 +97,7 @@ class HostLoop(ABC):
                 return
             self._timer.cancel()
         self._timer_ns = deadline_ns
-        # The loop counts in milliseconds: rounded down, the last of them would be spent asking for the time.
+        # Round up to the loop's millisecond resolution, to avoid spinning during the last millisecond.
         delay_s = min((deadline_ns - now_ns) // 1_000_000 + 1, 3_600_000) / 1000
         self._timer = self.loop.call_later(delay_s, self._on_timer)
 
@@ -114,11 +116,11 @@ class HostLoop(ABC):
             self.arm(self.host.deadline_ns)
 
     def work(self, work: Callable[[], object], done: Callable[[BaseException | None], None]) -> None:
-        """Do something with the disk off the loop, then call `done` on it with what went wrong."""
+        """Run blocking disk work on a thread, then call `done` on the loop with its exception or None."""
         self._engine.submit(work, done)
 
     def fail(self, reason: str, error: BaseException | None = None) -> None:
-        """The node must not go on: nothing more leaves it."""
+        """Stop the node after a fatal error. It produces no further output."""
         if self.fatal is None:
             self.fatal = reason
             self.note("node failed", reason=reason, exc_info=error)

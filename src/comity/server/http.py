@@ -1,6 +1,6 @@
-"""HTTP for the admin port: one small request a connection, read by h11, answered, closed.
+"""A minimal HTTP server for the admin port, built on h11. Each connection serves one small request.
 
-So little is asked for here that a web server's comforts would only be places where something is not bounded.
+The admin port needs so little that a full web server would only add resources that are not bounded.
 """
 
 from __future__ import annotations
@@ -20,21 +20,24 @@ from comity.server.tls import Tls
 
 HEAD_BYTES = 16 << 10
 BODY_BYTES = 64 << 10
-"""The longest request: an order has some hundred bytes."""
+"""The size limits of a request. An admin request needs only a few hundred bytes."""
 NEWCOMERS = 16
 CONNECTIONS = 24
-"""At one time, and how many of them may be without a whole request."""
+"""The limits on connections that have not sent a complete request yet, and on all connections."""
 REQUEST_S = 5.0
-"""How long a request may take to arrive,"""
+"""The time limit for receiving a request."""
 ANSWER_S = 30.0
-"""and everything together."""
+"""The time limit for receiving a request and responding to it."""
 LINGER_S = 5.0
-"""How long what a client still sends is read and dropped: else the system would take back the answer, too."""
+"""How long further input is drained after the response. Closing with unread input would discard the
+response.
+"""
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """What was asked. headers: names in lower case. local: the address it was sent to. remote: where it came
-    from."""
+    """An HTTP request. Header names are in lower case; `local` and `remote` are the two ends' IP
+    addresses.
+    """
 
     method: str
     path: str
@@ -46,7 +49,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Response(msgspec.Struct, frozen=True):
-    """What is answered."""
+    """An HTTP response."""
 
     status: int
     body: bytes
@@ -55,17 +58,15 @@ class Response(msgspec.Struct, frozen=True):
 
 
 def json_response(content: object, status: int = 200) -> Response:
-    """A value as JSON."""
     return Response(status, json.dumps(content).encode() + b"\n")
 
 
 def text_response(text: str, status: int = 200, media_type: str = "text/plain; charset=utf-8") -> Response:
-    """Text."""
     return Response(status, text.encode(), media_type)
 
 
 def refusal(status: int, reason: str) -> Response:
-    """An error that says what is wrong and what would do."""
+    """Return a JSON response with an error message."""
     return json_response({"error": reason}, status)
 
 
@@ -73,7 +74,7 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Exchange(asyncio.Protocol):
-    """One connection: a request and its answer."""
+    """The asyncio protocol of one HTTP connection, which serves a single request."""
 
     def __init__(self, server: HttpServer) -> None:
         self.server = server
@@ -86,7 +87,6 @@ class Exchange(asyncio.Protocol):
         self._end: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Somebody connected."""
         self.transport = cast("asyncio.Transport", transport)
         self.server.exchanges.add(self)
         self.server.newcomers.add(self.transport)
@@ -99,7 +99,7 @@ class Exchange(asyncio.Protocol):
         self._end = asyncio.get_running_loop().call_later(delay_s, self.transport.abort)
 
     def data_received(self, data: bytes) -> None:
-        """A part of the request, or what follows it and is not read."""
+        """Parse request data. Input after a complete request is ignored."""
         if self._answered or self._answering is not None:
             return
         try:
@@ -147,13 +147,13 @@ class Exchange(asyncio.Protocol):
         )
         try:
             response = await self.server.handler(request)
-        except Exception as error:  # noqa: BLE001 - looking inside must not end a node
+        except Exception as error:  # noqa: BLE001  # A failing admin request must not stop the node.
             self.server.note("admin request failed", path=request.path, exc_info=error)
             response = refusal(500, f"{type(error).__name__}: {error}; see the log of this node")
         self._answer(response)
 
     def _answer(self, response: Response) -> None:
-        """Answer, and read no more."""
+        """Send the response and start closing the connection."""
         assert self.transport is not None
         self._answered = True
         self.server.newcomers.remove(self.transport)
@@ -174,7 +174,7 @@ class Exchange(asyncio.Protocol):
         if self.transport.can_write_eof():
             self.transport.write_eof()
             self._abort_in(LINGER_S)
-        else:  # TLS has its own word for the end.
+        else:  # TLS does not support half-closing.
             self.transport.close()
 
     def _write(self, event: Any) -> None:
@@ -184,11 +184,10 @@ class Exchange(asyncio.Protocol):
             self.transport.write(data)
 
     def eof_received(self) -> bool:
-        """The client sends no more; it may still read."""
+        """Keep a half-closed connection open until the response has been sent."""
         return not self._answered
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection is gone."""
         assert self.transport is not None
         self.server.exchanges.discard(self)
         self.server.newcomers.remove(self.transport)
@@ -197,7 +196,7 @@ class Exchange(asyncio.Protocol):
 
 
 class HttpServer:
-    """Has a handler answer what comes to sockets that listen."""
+    """Serves HTTP requests on listening sockets by passing them to `handler`."""
 
     def __init__(
         self,
@@ -223,7 +222,7 @@ class HttpServer:
         return CONNECTIONS - len(self.exchanges)
 
     def close(self) -> None:
-        """Listen no more; who waits for an answer gets none."""
+        """Stop listening, and abort all open connections."""
         self.listener.close()
         for exchange in list(self.exchanges):
             if exchange.transport is not None:

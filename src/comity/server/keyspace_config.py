@@ -1,4 +1,4 @@
-"""Keyspaces that settings ask for: `carts=gossip:causal` as a flag, `[keyspaces.carts]` in a file."""
+"""Parses configured keyspaces: `carts=gossip:causal` as a flag, or `[keyspaces.carts]` in a file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FIELDS = ("replication", "consistency", "replicas", "options")
 
 
 def wishes_from(value: object, source: str) -> dict[str, dict[str, Any]]:
-    """{name: its table} from any of the forms. Raises `SettingsError`."""
+    """Convert either form to a table of settings for each keyspace name. Raises `SettingsError`."""
     if isinstance(value, str):
         return _from_words(value.split(","), source)
     if isinstance(value, Mapping):
@@ -68,7 +68,9 @@ def _table(name: str, table: object, source: str) -> dict[str, Any]:
 
 
 def wish(name: str, table: Mapping[str, Any], sources: Sequence[str]) -> KeyspaceSpec:
-    """The keyspace of a table. Raises `SettingsError` for one that no cluster could have."""
+    """Convert a table to a spec. `sources` are the protocol plugins. Raises `SettingsError` if it
+    is invalid.
+    """
     from comity.protocols.plugins import with_outside
 
     asked = KeyspaceSpec(
@@ -83,7 +85,7 @@ def wish(name: str, table: Mapping[str, Any], sources: Sequence[str]) -> Keyspac
     )
     protocols, troubles = with_outside(sources)
     if troubles and asked.replication not in protocols:
-        return asked  # Its file may be the broken one, and the node starts all the same.
+        return asked  # Its protocol may be the plugin that failed to load, which must not prevent startup.
     try:
         check(protocols, asked)
     except KeyspaceError as error:

@@ -1,8 +1,8 @@
-"""Ports that are listened on, and how many connections are taken there.
+"""Listening sockets with admission control, and the file descriptor budget.
 
-The system's own loops accept whatever comes: a burst takes every file descriptor there is, and then the state
-engine cannot open its files. Here a connection is accepted only while its port has room. Others wait in the
-system's queue, where they cost nothing.
+asyncio's servers accept every connection, so a burst can exhaust the file descriptors that the storage engine
+needs. Here a connection is accepted only while its port is below its limit. The others wait in the kernel's
+backlog at no cost.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from comity.server.errors import AddressError, StartError
 
 BACKLOG = 1024
 ACCEPTED_AT_ONCE = 64
-"""The loop has other things to do, too."""
+"""The most connections accepted in one callback, so that other work is not starved."""
 HANDSHAKES = 256
-"""So many begin TLS at a time, each within"""
+"""The limit on concurrent TLS handshakes on one port."""
 HANDSHAKE_S = 5.0
 TLS_HELLO = b"\x16"
 FULL_PAUSE_S = 0.05
 TROUBLE_PAUSE_S = 0.5
 
 OWN_DESCRIPTORS = 128
-"""For what is not a client: links, the admin port, the log, and all of the engine but its tables."""
+"""Descriptors reserved for peer connections, the admin port, the WAL and RocksDB's non-table files."""
 LEAST_TABLES = 32
 MOST_TABLES = 512
 LEAST_CLIENTS = 16
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """host:port -> (host, port); IPv6 hosts in brackets. Raises `ValueError`."""
+    """Split host:port, where an IPv6 host is in brackets. Raises `ValueError`."""
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdigit() or not 0 < int(port) < 65536:
         raise ValueError(f"{address!r} is not host:port")
@@ -44,23 +44,25 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 class FdBudget(NamedTuple):
-    """How the file descriptors of this process are shared out."""
+    """The division of this process's file descriptor limit."""
 
     limit: int
     clients: int
-    """Client connections at one time."""
+    """The maximum number of client connections."""
     tables: int = MOST_TABLES
-    """Tables that the state engine keeps open."""
+    """The maximum number of table files that the storage engine keeps open."""
 
 
 def descriptors_for(clients: int) -> int:
-    """How many a node needs to take so many clients."""
+    """Return the number of file descriptors that a node needs for this many clients."""
     return OWN_DESCRIPTORS + MOST_TABLES + clients + ACCEPTED_AT_ONCE
 
 
 def share_descriptors(clients: int) -> FdBudget:
-    """Take as many descriptors as `clients` connections need, if this process may, and keep enough of them
-    for what is not a client. Raises `StartError` where that leaves next to none."""
+    """Raise the open file limit to fit `clients` connections if possible, and divide what is available.
+
+    Raises `StartError` if too few descriptors remain for clients.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = descriptors_for(clients)
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -81,8 +83,7 @@ def share_descriptors(clients: int) -> FdBudget:
 
 
 def bind(address: str, what: str, option: str) -> list[socket.socket]:
-    """Sockets that listen on host:port, one for each address the host has; port 0 asks for any. Raises
-    `AddressError`."""
+    """Listen on each address of host:port; port 0 picks a free one. Raises `AddressError`."""
     host, _, port = address.rpartition(":")
     sockets: list[socket.socket] = []
     trouble: OSError | None = None
@@ -108,8 +109,8 @@ def bind(address: str, what: str, option: str) -> list[socket.socket]:
                 listener.close()
             trouble = error
             if error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}:
-                # A name may stand for an address of a kind that this machine has not; a taken port is another
-                # matter.
+                # An unsupported address family is skipped, but any other error, such as a port in use, is
+                # fatal.
                 break
     else:
         if sockets:
@@ -125,10 +126,10 @@ def bind(address: str, what: str, option: str) -> list[socket.socket]:
 
 
 class Listener:
-    """Accepts connections on one port while there is `room` for one more.
+    """Accepts connections on one port while `free_slots` allows.
 
-    With TLS a protocol hears of its connection once both ends have shown what they have to. Whoever begins
-    that and says no more is one of few: the oldest of them makes room.
+    With TLS, the protocol gets a connection only after the handshake. Pending handshakes are limited, and the
+    oldest is cancelled to admit a new one. With `optional`, plaintext is accepted too.
     """
 
     def __init__(
@@ -143,7 +144,7 @@ class Listener:
         self.loop = asyncio.get_running_loop()
         self.sockets = sockets
         self.opening: dict[asyncio.Task[Any], None] = {}
-        """Connections accepted whose protocols have not been told yet, the oldest first."""
+        """Accepted connections that have not been handed to their protocol yet, oldest first."""
         self._tls = tls
         self._optional = optional
         self._connection = connection
@@ -154,7 +155,7 @@ class Listener:
 
     @property
     def port(self) -> int:
-        """The port in use."""
+        """The bound port number."""
         return int(self.sockets[0].getsockname()[1])
 
     def _listen(self) -> None:
@@ -163,7 +164,7 @@ class Listener:
             self.loop.add_reader(listener, self._accept, listener)
 
     def _rest(self, pause_s: float) -> None:
-        """Accept nothing for a while: asking again at once would only keep the loop busy."""
+        """Stop accepting for a while, to avoid a busy loop."""
         for listener in self.sockets:
             self.loop.remove_reader(listener)
         self._pause = self.loop.call_later(pause_s, self._listen)
@@ -198,13 +199,13 @@ class Listener:
                     self._connection, accepted, ssl=tls(), ssl_handshake_timeout=HANDSHAKE_S
                 )
         except (OSError, TimeoutError):
-            accepted.close()  # It has left already, or cannot show what it has to.
+            accepted.close()  # The client disconnected, or its TLS handshake failed.
         except asyncio.CancelledError:
             accepted.close()
             raise
 
     def close(self) -> None:
-        """Listen no more."""
+        """Close the listening sockets and cancel pending handshakes."""
         if self._pause is not None:
             self._pause.cancel()
         for opening in list(self.opening):
@@ -216,7 +217,7 @@ class Listener:
 
 
 async def _speaks_tls(accepted: socket.socket) -> bool:
-    """Whether the first thing that somebody says is the hello of TLS. Nothing is taken from what he says."""
+    """Return True if a connection starts with a TLS handshake record, without consuming any input."""
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(HANDSHAKE_S):
         said: asyncio.Future[None] = loop.create_future()
@@ -234,9 +235,9 @@ def _told(said: asyncio.Future[None]) -> None:
 
 
 class PendingConnections:
-    """Connections that have not shown yet what they want, each for a short time, and only so many.
+    """Limits the number and age of connections that have not completed a handshake or request.
 
-    One more than that closes the oldest: whoever opens many and is silent keeps nobody else out.
+    A new connection at the limit evicts the oldest, so idle connections cannot lock others out.
     """
 
     def __init__(self, most: int, patience_s: float) -> None:
@@ -248,14 +249,14 @@ class PendingConnections:
         return len(self._timers)
 
     def add(self, transport: asyncio.Transport) -> None:
-        """Somebody connected."""
+        """Track a new connection and start its timeout."""
         if len(self._timers) >= self.most:
             self._expire(next(iter(self._timers)))
         loop = asyncio.get_running_loop()
         self._timers[transport] = loop.call_later(self.patience_s, self._expire, transport)
 
     def remove(self, transport: asyncio.Transport) -> None:
-        """It has shown what it wants, or is gone."""
+        """Stop tracking a connection that has completed its handshake or request, or has closed."""
         timer = self._timers.pop(transport, None)
         if timer is not None:
             timer.cancel()

@@ -1,4 +1,4 @@
-"""One node as a process or as a part of one: directory, engine, host and shell put together."""
+"""Assembles and runs one node: its data directory, storage engine, sans-I/O host and I/O driver."""
 
 from __future__ import annotations
 
@@ -46,21 +46,21 @@ if TYPE_CHECKING:
     from comity.store.engines.rocksdb import RocksEngine
 
 ADMIN_AFTER_S = 1.0
-"""How long the admin port waits at the most for what it costs to start not to delay the first client."""
+"""The admin port starts once the node is ready, or after this time. Its slow imports would delay clients."""
 
 SWITCH_INTERVAL_S = 0.0005
-"""How long a thread may hold the interpreter while the loop waits for it."""
+"""How long another thread may hold the GIL while the event loop waits for it."""
 
 
 class Node:
-    """Everything of one node on this machine. `open` it on an event loop, `close` it in the end."""
+    """Owns all resources of one node. Call `open` on an event loop, and `close` at the end."""
 
     def __init__(self, settings: ServerConfig, note: Callable[..., None]) -> None:
         self.settings = settings
         self.note = note
         self.shell: AsyncioDriver | None = None
         self.building = False
-        """Whether the host is being made of what the disk has, or could not be."""
+        """True while the host is being built from the data on disk, and after that has failed."""
         self.redis_port = 0
         self.cluster_port = 0
         self.peer_port = 0
@@ -78,24 +78,27 @@ class Node:
         self._bound: list[socket.socket] = []
 
     async def open(self, *, listen: bool = True) -> AsyncioDriver:
-        """Recover what the directory holds, start the host, serve. Raises `StartError`."""
+        """Recover the data directory, start the host and, with `listen`, open the ports. Raises
+        `StartError`.
+        """
         settings = self.settings
         if settings.engine != "memory":
             settings = settings.since(beginning(settings.data, settings.node))
             given = self.settings.numbers()
             if given and given != settings.numbers():
-                # Said once a start: whoever wants other members has comity member.
+                # The members of an existing cluster are changed with `comity member`.
                 self.note("members of the settings are for a new node only", given=given)
         config = settings.host_config(__version__)
         if listen:
-            # An embedded node has no clients, and a process that is not its own.
+            # An embedded node has no network clients, and must not change its process's limits.
             config = self._fit_descriptors(config)
         if listen and settings.secrets:
             self._tls = Tls(settings.secrets, optional=settings.tls == "optional", note=self.note)
             self._check_identity(self._tls)
             self._tls.watch()
         if settings.encryption_key and not os.path.exists(settings.data):
-            outer_key(settings.encryption_key)  # Nothing is begun that could not be gone on with.
+            # Check the key before creating a directory that would need it.
+            outer_key(settings.encryption_key)
         secret = ClusterKeyFile(settings.key_path())
         files, journal = self._recover(config, settings.beginning(), settings.reserve_bytes if listen else 0)
         if self._directory is not None:
@@ -183,7 +186,9 @@ class Node:
         return host
 
     def read(self, hooks: DriverHooks | None = None) -> Host:
-        """What the directory holds, in a host that no shell runs. Raises `StartError`; `close` it, too."""
+        """Recover the data directory into a host without an I/O driver. Raises `StartError`; call `close`
+        later.
+        """
         settings = self.settings.since(beginning(self.settings.data, self.settings.node))
         config = settings.host_config(__version__)
         files, journal = self._recover(config, settings.beginning(), 0)
@@ -193,11 +198,11 @@ class Node:
             files.close()
 
     def cipher(self) -> Cipher | None:
-        """Seals what is written to the directory, where that is wanted."""
+        """Return a cipher for encryption at rest, or None if that is disabled."""
         return self._keys.cipher() if self._keys is not None else None
 
     def _check_identity(self, tls: Tls) -> None:
-        """Raise `SettingsError` where the certificate is another node's."""
+        """Raise `SettingsError` if the TLS certificate was issued to another node."""
         wanted = Identity(self.settings.cluster, NODE, str(self.settings.node))
         if tls.identity != wanted:
             who = tls.identity
@@ -216,7 +221,7 @@ class Node:
             await asyncio.sleep(0.002 if time.monotonic() - began < 2 else 0.1)
 
     async def open_admin(self) -> None:
-        """Serve the admin port, which `open` bound. Its libraries are slow to import: late, in a thread."""
+        """Serve the admin port, which `open` has bound. Its slow imports run in a thread."""
         if not self._bound:
             return
         assert self.shell is not None
@@ -228,7 +233,7 @@ class Node:
         self._bound = []
 
     def _fit_descriptors(self, config: HostConfig) -> HostConfig:
-        """Take fewer clients where this process may not have descriptors for all and for itself."""
+        """Lower the client limit if the open file limit is too small for it."""
         wanted = config.bounds.connections
         limit, clients, self._open_tables = share_descriptors(wanted)
         if clients == wanted:
@@ -248,7 +253,7 @@ class Node:
     ) -> tuple[WalFiles | NoFiles, WriteAheadLog]:
         if self.settings.engine == "memory":
             journal = WriteAheadLog.recover([])
-            # Nothing remembers how often this node was started; batches of two starts must not be confused.
+            # No start count is stored, so use the time to keep the batches of different starts apart.
             journal.incarnation = time.time_ns() // 1_000_000
             return NoFiles(), journal
         directory = self._directory = DataDirectory(self.settings.data, config.cluster, config.node, began)
@@ -301,7 +306,7 @@ class Node:
         await self.shell.ended.wait()
 
     async def stop(self) -> None:
-        """A graceful stop: leadership handed over, state durable, bounded in time."""
+        """Shut down gracefully within `stop_timeout_s`: transfer leadership and make the state durable."""
         assert self.shell is not None
         self.shell.stop()
         try:
@@ -310,7 +315,7 @@ class Node:
             self.note("the graceful stop took too long; stopping at once, nothing acknowledged is lost")
 
     async def close(self) -> None:
-        """Release everything, in whatever state."""
+        """Release all resources, even after a failed or partial `open`."""
         for listener in self._bound:
             listener.close()
         if self._tls is not None:
@@ -332,9 +337,9 @@ class Node:
 def serve(
     settings: ServerConfig, note: Callable[..., None], ready: Callable[[Node], None], leash: int | None = None
 ) -> None:
-    """Run a node until SIGINT or SIGTERM; `ready` is called once it serves. Raises `StartError`.
+    """Run a node until SIGINT or SIGTERM, calling `ready` once it serves. Raises `StartError`.
 
-    leash: a file descriptor whose end of file stops the node too, however its writer died.
+    End of file on `parent_fd` also stops the node, so that it exits when its parent process dies.
     """
     import signal
 
@@ -344,9 +349,9 @@ def serve(
     keep_freed_memory()
 
     async def main(settings: ServerConfig) -> bool:
-        """Whether the node has failed, and is to go on with its chartered keyspaces."""
+        """Run the node. Return True if it failed and should restart with only its Byzantine keyspaces."""
         node = Node(settings, note)
-        # A liar in the control group can have a node fail, and again at every start.
+        # A Byzantine node in the metadata group can make this node fail, again at every start.
         retreats = settings.charters and settings.engine != "memory" and not settings.charters_only
         try:
             shell = await node.open()
@@ -395,7 +400,7 @@ async def _stop(node: Node) -> None:
 
 
 async def _watch(node: Node, ready: Callable[[Node], None]) -> None:
-    """Say once that the node serves. Where that takes long, the admin port is there to say why."""
+    """Call `ready` once the node serves. If that takes long, start the admin port first, for diagnosis."""
     assert node.shell is not None
     serving = asyncio.ensure_future(node.serving())
     await asyncio.wait({serving}, timeout=ADMIN_AFTER_S)

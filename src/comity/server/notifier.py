@@ -1,4 +1,4 @@
-"""Telling somebody of an alert: a web address, or a mail."""
+"""Sends alert notifications by webhook or email."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FAILURES = (OSError, HTTPException, smtplib.SMTPException, ValueError)
 
 
 class AlertNotifier:
-    """In a thread of its own: nobody waits for an address that does not answer."""
+    """Delivers alert notifications on its own thread, so that a slow receiver blocks nothing else."""
 
     def __init__(self, cluster: str, shell: HostLoop) -> None:
         self.cluster = cluster
@@ -30,7 +30,9 @@ class AlertNotifier:
         self._worker = Worker(shell.loop, "comity-alerts")
 
     def tell(self, addresses: str, message: bytes, done: Callable[[bool], None]) -> None:
-        """Tell all addresses; done: called with whether any of them was told."""
+        """Send an alert to the space-separated `addresses`, then call `done` with whether any delivery
+        worked.
+        """
         failures: dict[str, str] = {}
         wanted = addresses.split()
 
@@ -47,7 +49,7 @@ class AlertNotifier:
         self._worker.submit(work, worked)
 
     def _try(self, address: str, message: bytes) -> str:
-        """Why an address could not be told, "" where it was."""
+        """Deliver an alert to one address. Return the last error, or "" on success."""
         failure = ""
         for attempt in range(ATTEMPTS):
             time.sleep(attempt)

@@ -1,4 +1,4 @@
-"""What this node shows its peers, whom of them it believes, and what the host hears of its links."""
+"""Credentials and checks for the peer handshake, and reports of connection state."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from comity.server.tls import Tls
 
 
 class PeerAuthenticator:
-    """Both ends of every link share them."""
+    """The handshake state and policy that all incoming and outgoing peer connections share."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class PeerAuthenticator:
         own = next((member for member in config.members if member.node == config.node), None)
         self.node = config.node
         self.frame_bytes = config.bounds.frame_bytes
-        """A message that is larger goes in parts."""
+        """Messages larger than this are sent in parts."""
         self._hello = Hello(
             cluster=config.cluster,
             node=config.node,
@@ -43,22 +43,21 @@ class PeerAuthenticator:
             invitation=config.invitation,
         )
         self.told = dict(addresses)
-        """Where each node listens by the settings of this start: dialled too where the cluster knows another
-        address, at which the node is not."""
+        """Each peer's address in the current settings, tried when its address in the membership fails."""
         self.shown: dict[int, str] = {}
-        """The peers that have shown the key, each with its data directory."""
+        """The peers that have proved the cluster key, each with its data directory ID."""
         self.dropped = 0
-        """Frames for peers that had no link, or one that was full."""
+        """The number of frames dropped because the peer's connection was down or full."""
         self._refusals: dict[int, str] = {}
-        """Why each peer refused this node's link last, until it takes one."""
+        """The reason for each peer's last rejection of this node, until it accepts a connection."""
 
     def hello(self, nonce: bytes = b"", asks: bytes = b"") -> Hello:
-        """What this node says when it dials."""
+        """Return the first handshake message of an outgoing connection."""
         formats = self.shell.host.peers.own_formats
         return msgspec.structs.replace(self._hello, nonce=nonce, asks=asks, formats=formats)
 
     def check(self, hello: Hello) -> None:
-        """Raise `FrameError` for a hello that no peer of this node would say."""
+        """Raise `FrameError` if a hello is from another cluster or has an invalid node ID."""
         if hello.cluster != self._hello.cluster:
             raise FrameError(f"this is cluster {self._hello.cluster!r}, not {hello.cluster!r}")
         if hello.node == self.node:
@@ -67,7 +66,9 @@ class PeerAuthenticator:
             raise FrameError("node IDs start at 1")
 
     def needs_key(self, node: int, hello: Hello | None = None) -> str:
-        """Why a node that shows no key is not believed whatever else it can do, "" where that may be."""
+        """Return why a peer without the cluster key must be rejected, or "" if it may be verified
+        by address.
+        """
         if self.secret.given:
             return f"node {node} presented no cluster key; start it with --cluster-key-file or --secrets"
         if not self.shown.get(node):
@@ -80,7 +81,7 @@ class PeerAuthenticator:
         )
 
     def adopt(self, text: str) -> None:
-        """The cluster has decided on its key: keep it, and show it once it cannot be lost again."""
+        """Save the key that the cluster has agreed on, and start using it once it is durable."""
         secret = self.secret
         if secret.given or secret.text == text:
             return
@@ -98,17 +99,17 @@ class PeerAuthenticator:
             kept(None)
 
     def up(self, peer: int, formats: Formats) -> None:
-        """A link stands."""
+        """Tell the host that the connection to a peer is established."""
         self._refusals.pop(peer, None)
         self.shell.tell(self.shell.host.peers.link_up, peer, formats)
 
     def down(self, peer: int, refused: bool) -> None:
-        """A link broke, or could not be opened."""
+        """Tell the host that the connection to a peer broke or could not be opened."""
         self.shell.tell(self.shell.host.peers.link_down, peer, refused)
 
     def refused_by(self, peer: int, reason: str) -> None:
-        """A peer does not want this node's link, or is not who should listen there."""
-        if self._refusals.get(peer) != reason:  # It is dialled again and again, and says the same.
+        """Report that a peer rejected this node's connection, or failed to authenticate."""
+        if self._refusals.get(peer) != reason:  # Log each reason once, not at every reconnect.
             self._refusals[peer] = reason
             planned = {"planned": True} if reason == not_added(self.node, peer) else {}
             self.shell.note("peer refused the link", peer=peer, reason=reason, **planned)
@@ -116,7 +117,7 @@ class PeerAuthenticator:
 
 
 def not_added(node: int, listener: int) -> str:
-    """Why a new node is rejected until `comity member add`. This is a normal step of a join."""
+    """Return the reason for rejecting a new node until `comity member add`, a normal step of a join."""
     return (
         f"node {node} presented no cluster key, and node {listener} has no address for it; add it "
         f"to the cluster (comity member add {node} ...), or list it in --members of node {listener}"

@@ -1,9 +1,8 @@
-"""The link to a peer: the sending side.
+"""Outgoing peer connections.
 
-A link is one TCP connection in one direction of frames. Both ends prove who they are first (see
-`comity.formats.handshake`). It is dialled again for ever, at first quickly. A frame for a peer that cannot
-take it is dropped and counted: the protocols are made for loss, and a queue would only deliver stale messages
-late.
+Each TCP connection carries frames in one direction, after mutual authentication (see
+`comity.formats.handshake`). It reconnects forever, with backoff. A frame that cannot be sent is dropped and
+counted: the protocols tolerate loss, and a queue would only deliver stale messages.
 """
 
 from __future__ import annotations
@@ -39,22 +38,23 @@ from comity.server.listener import split_address
 from comity.server.peer_auth import PeerAuthenticator
 
 BUFFER_BYTES = 64 << 20
-"""Beyond it frames are dropped, and so are large messages behind a large one."""
+"""Frames are dropped when a connection's write buffer, or its queue of large messages, exceeds this."""
 AHEAD_BYTES = 1 << 20
-"""So much of a large message is given to the system before the next part: what others say passes it."""
+"""The write buffer limit while sending a large message in parts, so that other frames can overtake it."""
 JOINED_BYTES = 64 << 10
-"""With TLS, so much is sealed at once."""
+"""With TLS, the pieces of a frame up to this size are joined and encrypted together."""
 FIRST_RETRY_S = 0.02
 LAST_RETRY_S = 1.0
 DIAL_TIMEOUT_S = 2.0
 HANDSHAKE_S = 5.0
 SILENCE_S = 5
-"""A peer's system that acknowledges nothing for so long is not there: dialling anew finds it sooner than
-TCP, whose pauses between attempts double."""
+"""A connection without TCP acknowledgements for this long is closed. Reconnecting finds a returning peer
+sooner than TCP's exponential backoff would.
+"""
 
 
 def tune(transport: asyncio.Transport) -> None:
-    """Send at once, and find out soon that the other end is gone."""
+    """Disable Nagle's algorithm, and enable fast detection of a dead peer."""
     connection = transport.get_extra_info("socket")
     if connection is not None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -64,7 +64,7 @@ def tune(transport: asyncio.Transport) -> None:
 
 
 def keep_alive(connection: socket.socket, idle_s: int) -> None:
-    """Find out that the other end is gone though nothing is sent: within about twice `idle_s` seconds."""
+    """Enable TCP keepalive, which detects a dead peer within about twice `idle_s` seconds."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_KEEPIDLE"):
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle_s)
@@ -73,11 +73,11 @@ def keep_alive(connection: socket.socket, idle_s: int) -> None:
 
 
 class Refused(Exception):
-    """The other end does not want this link, or is not who should be there."""
+    """The peer rejected the connection or failed to authenticate."""
 
 
 class Outbound(asyncio.Protocol):
-    """One connection to a peer: a handshake, then frames."""
+    """The asyncio protocol of one outgoing peer connection, which performs the dialler's handshake."""
 
     def __init__(self, own: PeerAuthenticator, peer: int, hello: Hello) -> None:
         self.own = own
@@ -86,24 +86,24 @@ class Outbound(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         loop = own.shell.loop
         self.proved: asyncio.Future[str] = loop.create_future()
-        """Done once frames may be sent, with "", or may not, with the reason."""
+        """Resolves to "" when the handshake succeeds, and to the reason when it fails."""
         self.lost: asyncio.Future[None] = loop.create_future()
         self.writable = asyncio.Event()
-        """Whether little of what was written waits here."""
+        """Set while the write buffer is below its limit."""
         self.writable.set()
         self.formats = UNTOLD
-        """Which the listener reads."""
+        """The cluster format versions that the peer supports."""
         self._ended = False
         self._parser = FrameParser(HANDSHAKE_BYTES)
         self._challenge: Challenge | None = None
         self._expected = b""
-        """The proof of the listener, empty where one of both has no key."""
+        """The proof expected from the peer; empty if either side has no cluster key."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Dialled: say hello."""
+        """Check the peer's certificate and send the hello."""
         self.transport = cast("asyncio.Transport", transport)
         if self._ended:
-            self.transport.abort()  # Dialling was given up just as the connection came to stand.
+            self.transport.abort()  # The attempt was abandoned just as it succeeded.
             return
         tune(self.transport)
         tls = self.own.tls
@@ -113,7 +113,7 @@ class Outbound(asyncio.Protocol):
         self.transport.write(encode_hello(self.hello))
 
     def data_received(self, data: bytes) -> None:
-        """The other end's part of the handshake; later only a refusal."""
+        """Process the peer's handshake messages. After the handshake, it sends only a rejection."""
         try:
             for frame in self._parser.feed(data):
                 self._answered(frame)
@@ -144,11 +144,9 @@ class Outbound(asyncio.Protocol):
             self.proved.set_result("")
 
     def pause_writing(self) -> None:
-        """Much waits."""
         self.writable.clear()
 
     def resume_writing(self) -> None:
-        """Most of it has left."""
         self.writable.set()
 
     def _give_up(self, reason: str) -> None:
@@ -160,45 +158,44 @@ class Outbound(asyncio.Protocol):
         self.transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection is gone."""
         if not self.proved.done():
             self.proved.set_result("the peer closed the connection during the handshake")
         if not self.lost.done():
             self.lost.set_result(None)
 
     def end(self) -> None:
-        """Close the connection, whether it stands or not."""
+        """Abort the connection, even if it is still being opened."""
         self._ended = True
         if self.transport is not None:
             self.transport.abort()
 
 
 class PeerLink:
-    """To one peer, kept open."""
+    """A connection to one peer that reconnects automatically."""
 
     def __init__(self, own: PeerAuthenticator, peer: int, address: str) -> None:
         self.own = own
         self.peer = peer
         self.address = address
-        """Where the cluster knows the peer."""
+        """The peer's address in the cluster membership."""
         self.nonce = b""
-        """Of the last hello, so that it can be told whether this node has sent it."""
+        """The nonce of the last hello, with which this node can confirm that it sent that hello."""
         self.current: asyncio.Transport | None = None
-        """While frames can leave."""
+        """The transport while the connection is established and authenticated; otherwise None."""
         self._secure = False
-        """Whether it has TLS."""
+        """Whether the current connection uses TLS."""
         self._plain = False
-        """Whether the next connection does without TLS, for the peer did not speak it."""
+        """Whether the next attempt uses plaintext, because TLS is optional and failed."""
         self._large: asyncio.Queue[Message] = asyncio.Queue()
         self._large_bytes = 0
         self._there = asyncio.Event()
         self._task = own.shell.loop.create_task(self._keep())
 
     async def _keep(self) -> None:
-        """Dial again whenever the link is gone, whatever the reason was.
+        """Connect, and reconnect with backoff after any failure.
 
-        No `asyncio.wait_for` here: until Python 3.12 it loses a cancellation that comes together with the
-        result, and a link that was ended would dial for ever.
+        This avoids `asyncio.wait_for`, which before Python 3.12 can lose a cancellation that coincides with
+        the result. A closed link would then reconnect forever.
         """
         pause_s = FIRST_RETRY_S
         address = self.address
@@ -208,21 +205,22 @@ class PeerLink:
             try:
                 stood_s = await self._connect(address)
             except ConnectionRefusedError:
-                refused = address == self.address  # Nobody listens: its process is gone.
+                # Nothing listens at the peer's address, so its process is down.
+                refused = address == self.address
             except Refused as error:
                 self.own.refused_by(self.peer, str(error))
             except (OSError, TimeoutError, ValueError) as error:
                 self.own.shell.note("peer cannot be reached", peer=self.peer, error=str(error))
-            except Exception as error:  # noqa: BLE001 - a defect of the link is no reason to do without it
+            except Exception as error:  # noqa: BLE001  # Keep reconnecting even after a bug.
                 self.own.shell.note("link failed", peer=self.peer, exc_info=error)
             self.own.down(self.peer, refused)
             if not stood_s:
-                # All nodes may have moved at once, and nobody could tell the cluster.
+                # Alternate with the configured address: if all nodes moved at once, the membership is stale.
                 address = self.own.told.get(self.peer, address) if address == self.address else self.address
             if stood_s >= LAST_RETRY_S:
                 pause_s = FIRST_RETRY_S
                 continue
-            # A peer that refuses us (another cluster, another version) must not be dialled in a tight loop.
+            # A peer that rejects us (another cluster or version) must not be dialled in a tight loop.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s * random.uniform(0.5, 1.0)):
                     await self._there.wait()
@@ -230,7 +228,7 @@ class PeerLink:
             pause_s = min(pause_s * 1.5, LAST_RETRY_S)
 
     async def _connect(self, address: str) -> float:
-        """One connection, from its beginning to its end; for how long frames could leave."""
+        """Run one connection until it closes, and return how many seconds it was usable."""
         loop = self.own.shell.loop
         host, port = split_address(address)
         self.nonce = secrets.token_bytes(NONCE_BYTES)
@@ -259,26 +257,28 @@ class PeerLink:
             outbound.end()
 
     async def _dial(self, outbound: Outbound, host: str, port: int) -> None:
-        """Open the connection: with TLS where this node has it; where that is optional, and the other end
-        does not know it yet, without."""
+        """Open the connection, with TLS if configured. If optional TLS fails, the next attempt omits it."""
         loop, tls = self.own.shell.loop, self.own.tls
         if tls is not None and not self._plain:
             try:
                 await loop.create_connection(lambda: outbound, host, port, ssl=tls.dials)
                 return
             except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
-                self._plain = tls.optional  # The next time.
+                self._plain = tls.optional
                 raise
         self._plain = False
         await loop.create_connection(lambda: outbound, host, port)
 
     def takes(self, messages: Sequence[Message]) -> bool:
-        """Whether they are to be written as one frame now. They are not where the link is down or full, nor a
-        single message that would keep others waiting: that leaves in parts."""
+        """Return True if the caller should now `write` these messages as one frame.
+
+        Otherwise they were dropped because the connection is down or full, or are a single large message that
+        was queued to be sent in parts.
+        """
         transport = self.current
         size = len(messages[0][2]) if len(messages) == 1 else 0
         if transport is None or transport.is_closing() or transport.get_write_buffer_size() > BUFFER_BYTES:
-            self.own.dropped += 1  # A link that breaks has a transport until its task hears of it.
+            self.own.dropped += 1  # A broken connection keeps its transport until the task notices.
         elif size <= self.own.frame_bytes:
             return True
         elif self._large_bytes and self._large_bytes + size > BUFFER_BYTES:
@@ -289,14 +289,14 @@ class PeerLink:
         return False
 
     def write(self, frame: Sequence[bytes | memoryview]) -> None:
-        """Write a frame that it takes."""
+        """Write an encoded frame that `admit` has accepted."""
         assert self.current is not None
         if self._secure and sum(map(len, frame)) <= JOINED_BYTES:
-            frame = (b"".join(frame),)  # Each piece would be sealed by itself.
+            frame = (b"".join(frame),)  # Otherwise each piece would become its own TLS record.
         self.current.writelines(frame)
 
     async def _send_large(self, outbound: Outbound) -> None:
-        """Large messages, one after the other, each in parts between which other frames leave."""
+        """Send the queued large messages in parts, letting other frames go between the parts."""
         transport = outbound.transport
         assert transport is not None
         transport.set_write_buffer_limits(AHEAD_BYTES)
@@ -311,10 +311,10 @@ class PeerLink:
             self._large_bytes -= len(message[2])
 
     def peer_is_there(self) -> None:
-        """The peer has just dialled this node: if it is to be dialled again, then now."""
+        """Cut short the reconnect backoff, because the peer has just connected to this node."""
         if self.current is None:
             self._there.set()
 
     def end(self) -> None:
-        """Close for good."""
+        """Close the connection and stop reconnecting."""
         self._task.cancel()

@@ -1,8 +1,8 @@
-"""The peer port: who may speak for a node, and what arrives from it.
+"""The peer port: authenticates incoming peer connections and delivers their frames to the node.
 
-Until a link is proved nothing of size is read from it, little of it is kept, and it has seconds. A node that
-has the cluster's key is believed when it shows that; one that has none yet, and one that is asked by such a
-node, is believed when whoever listens at the address listed for its number says that it is its own hello.
+Unauthenticated connections are limited in number, frame size and time. A peer normally proves that it has the
+cluster key. If either side has no key yet, this node connects to the address listed for the peer's ID and
+asks whether the hello came from there.
 """
 
 from __future__ import annotations
@@ -42,34 +42,33 @@ from comity.store.limits import MAX_STORED_BYTES
 
 UNPROVED_LINKS = 24
 OPENING_LINKS = 8
-"""So many take the places of older ones at a time: those have some time to prove themselves."""
+"""The number of connections opened at once. Each can evict an unauthenticated one, so this is kept small."""
 MESSAGES_AT_ONCE = 4096
-"""More of them are handled in pieces, between which others have their turn."""
+"""Larger batches of messages are delivered in pieces, so that other work can run in between."""
 
 
 class Inbound(asyncio.Protocol):
-    """The receiving side of a peer's link."""
+    """The asyncio protocol of one incoming peer connection."""
 
     def __init__(self, port: PeerPort) -> None:
         self.port = port
         self.parser = FrameParser(HANDSHAKE_BYTES)
         self.joiner = Joiner(MAX_STORED_BYTES + port.introductions.frame_bytes)
         self.peer = 0
-        """Whose link it is, once that is proved."""
+        """The peer's node ID once it is authenticated; 0 before."""
         self.transport: asyncio.Transport | None = None
         self._hello: Hello | None = None
         self._challenge: Challenge | None = None
         self._asking: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Somebody dialled."""
         self.transport = cast("asyncio.Transport", transport)
         tune(self.transport)
         self.port.newcomers.add(self.transport)
         self.port.inbound.add(self)
 
     def data_received(self, data: bytes) -> None:
-        """A part of the handshake, or frames of a peer."""
+        """Process handshake messages or, once the peer is authenticated, its frames."""
         try:
             frames = self.parser.feed(data)
             if self.peer:
@@ -81,14 +80,14 @@ class Inbound(asyncio.Protocol):
             self._refuse(str(error))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The peer's link is gone; its own end will dial again."""
+        """Clean up. The peer is responsible for reconnecting."""
         assert self.transport is not None
         self.port.newcomers.remove(self.transport)
         self.port.inbound.discard(self)
         if self._asking is not None:
             self._asking.cancel()
 
-    # -- before it is proved
+    # -- handshake
 
     def _introduce(self, frame: list[Message]) -> None:
         assert self.transport is not None
@@ -124,7 +123,7 @@ class Inbound(asyncio.Protocol):
         self._welcome(hello, encode_proof(prove(own.secret.key, LISTENER, hello, challenge)))
 
     async def _ask(self, hello: Hello) -> None:
-        """No key on one side or the other: ask at the address listed for the number."""
+        """Authenticate a peer by calling back its listed address, because one side has no cluster key."""
         try:
             reason = self.port.introductions.needs_key(hello.node, hello) or await self.port.asked(hello)
             if reason:
@@ -146,7 +145,7 @@ class Inbound(asyncio.Protocol):
             hello.invitation,
         )
         if refusal is None:
-            return  # This node is broken.
+            return  # This node has failed.
         if refusal:
             raise FrameError(refusal)
         self.port.newcomers.remove(self.transport)
@@ -167,7 +166,7 @@ class Inbound(asyncio.Protocol):
         self.transport.write(encode_refusal(reason))
         self.transport.close()
 
-    # -- afterwards
+    # -- after the handshake
 
     def _hear(self, frames: list[list[Message]]) -> None:
         if not frames:
@@ -202,7 +201,7 @@ class Inbound(asyncio.Protocol):
 
 
 class PeerPort:
-    """All links of a shell."""
+    """Manages all incoming and outgoing peer connections of a node."""
 
     def __init__(
         self,
@@ -221,11 +220,11 @@ class PeerPort:
         self.inbound: set[Inbound] = set()
         self.newcomers = PendingConnections(UNPROVED_LINKS, HANDSHAKE_S)
         self.refused = 0
-        """Links of others that were refused: not comity, another cluster, another version, rubbish."""
+        """The number of incoming connections rejected, such as from another cluster or version."""
         self._listener: Listener | None = None
 
     def listen(self, address: str) -> int:
-        """Accept peers on host:port; the port in use. Raises `AddressError`."""
+        """Listen for peers on host:port, and return the bound port. Raises `AddressError`."""
         sockets = bind(address, "peer", "--peer")
         tls = self.tls
         self._listener = Listener(
@@ -239,7 +238,7 @@ class PeerPort:
         return self._listener.port
 
     def _close_revoked(self) -> None:
-        """Other certificates count now."""
+        """Close the peer connections whose certificates have been revoked."""
         assert self.tls is not None
         for transport in [each.transport for each in self.inbound] + [
             link.current for link in self.links.values()
@@ -247,16 +246,17 @@ class PeerPort:
             if transport is not None and self.tls.is_revoked(transport):
                 transport.abort()
 
-    # -- who is who
+    # -- verification by address
 
     def has_sent(self, nonce: bytes, peer: int) -> bool:
-        """Whether a hello with this nonce is this node's last to that peer."""
+        """Return True if `nonce` is that of this node's latest hello to `peer`."""
         link = self.links.get(peer)
         return bool(nonce) and link is not None and hmac.compare_digest(link.nonce, nonce)
 
     async def asked(self, hello: Hello) -> str:
-        """Ask whoever listens at the address listed for a node whether it has sent this hello: "" if so, else
-        why the hello is not believed."""
+        """Ask the node at a peer's listed address whether it sent this hello. Return "" if so, else
+        an error.
+        """
         node = hello.node
         link, own = self.links.get(node), self.introductions.node
         if link is None:
@@ -284,10 +284,10 @@ class PeerPort:
         finally:
             writer.close()
 
-    # -- links
+    # -- outgoing connections
 
     def keep(self, links: dict[int, str]) -> None:
-        """Have exactly these links."""
+        """Keep outgoing connections to exactly these peers, given as node ID -> address."""
         for peer, link in list(self.links.items()):
             if links.get(peer) != link.address:
                 link.end()
@@ -297,7 +297,7 @@ class PeerPort:
                 self.links[peer] = PeerLink(self.introductions, peer, address)
 
     def send(self, frames: Sequence[tuple[int, Sequence[Envelope]]]) -> None:
-        """A frame each to peers, if there are links. What is the same for several is encoded once."""
+        """Send one frame to each listed peer. Consecutive identical frames are encoded only once."""
         before: Sequence[Envelope] = ()
         pieces: Sequence[bytes | memoryview] = ()
         for peer, envelopes in frames:
@@ -310,7 +310,7 @@ class PeerPort:
                 link.write(pieces)
 
     def shut(self) -> None:
-        """Close the port and every link."""
+        """Close the port and all peer connections."""
         if self._listener is not None:
             self._listener.close()
         for link in self.links.values():

@@ -1,9 +1,9 @@
-"""The directory of secrets that `comity init` makes: the authority, and what each node is started with.
+"""The PKI directory that `comity init` creates: the certificate authority (CA) and each node's secrets.
 
-DIR/ca.crt ca.key          the authority; keep the key away from the nodes
-DIR/issued.json            every certificate that it has signed: whose, its number, when it ends
-DIR/node-N/                what node N is started with, see `comity.server.tls`
-DIR/user-NAME.crt .key     certificates of people
+DIR/ca.crt, ca.key         the CA; keep the key away from the nodes
+DIR/issued.json            the subject, serial number and expiry of every issued certificate
+DIR/node-N/                the secrets of node N; see `comity.server.tls`
+DIR/user-NAME.crt, .key    user certificates
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ AUTHORITY_KEY = "ca.key"
 ISSUED = "issued.json"
 ADMIN = "admin"
 PASSWORD = "admin.password"  # noqa: S105
-"""Of the first user, for `comity up --secure` alone."""
+"""The file with the admin user's password. Only `comity up --secure` uses it."""
 RENEW_DAYS = 30
 
 
 class Issued(NamedTuple):
-    """A certificate that was signed."""
+    """The record of an issued certificate."""
 
     kind: str
     name: str
@@ -42,7 +42,7 @@ class Issued(NamedTuple):
 
 
 class PkiDirectory:
-    """One such directory."""
+    """Issues, renews and revokes certificates with the CA in a PKI directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -74,11 +74,14 @@ class PkiDirectory:
         write(self.path / ISSUED, text.encode())
 
     def issue_node(self, node: int, hosts: Sequence[str], days: int = USUAL_DAYS) -> Path:
-        """A new certificate for a node, in its directory, with all else that is there for every node."""
+        """Issue a node's certificate, and write it with the shared secrets to the node's directory. Return
+        that.
+        """
         directory = self.path / f"node-{node}"
         directory.mkdir(mode=0o700, exist_ok=True)
         signed = self._sign(Identity(self.cluster, NODE, str(node)), days, hosts)
-        # The certificate last: a node that looks in between finds a pair that does not fit, and waits.
+        # Write the certificate last. A node that reloads in between finds a mismatched pair and keeps the old
+        # one.
         write(directory / tls.KEY, signed.key)
         write(directory / tls.CERTIFICATE, signed.certificate)
         write(directory / tls.AUTHORITY, self.authority.certificate)
@@ -88,14 +91,14 @@ class PkiDirectory:
         return directory
 
     def issue_user(self, name: str, days: int = USUAL_DAYS) -> Path:
-        """A certificate that logs its bearer in as that user."""
+        """Issue a client certificate that authenticates as this user, and return its path."""
         signed = self._sign(Identity(self.cluster, USER, name), days, ())
         write(self.path / f"user-{name}.key", signed.key)
         write(self.path / f"user-{name}.crt", signed.certificate)
         return self.path / f"user-{name}.crt"
 
     def renew(self, within_days: int = RENEW_DAYS) -> list[Issued]:
-        """New certificates for whose ends so soon; those that were renewed."""
+        """Reissue the certificates that expire within `within_days`, and return their old records."""
         last = {(each.kind, each.name): each for each in self.issued if not each.revoked}
         due = [each for each in last.values() if each.ends_s - time.time() < within_days * 86_400]
         for each in due:
@@ -106,8 +109,10 @@ class PkiDirectory:
         return due
 
     def revoke(self, which: str) -> list[Issued]:
-        """Have certificates be worth nothing any more, once nodes see the new list: that of a number, or all
-        of `node 3` or `user ann`. Raises `KeyError`."""
+        """Revoke the certificate with a serial number, or all of a subject such as `node 3` or `user ann`.
+
+        This takes effect when the nodes see the new revocation list. Raises `KeyError` if nothing matches.
+        """
         revoked = [
             each._replace(revoked=True)
             for each in self.issued
@@ -127,7 +132,10 @@ class PkiDirectory:
 
 
 def begin(path: Path, cluster: str, nodes: Mapping[int, Sequence[str]]) -> tuple[PkiDirectory, str]:
-    """Make such a directory, with a first user; his password. Raises `SettingsError` where there is one."""
+    """Create a PKI directory with an admin user. Return it and that user's password.
+
+    Raises `SettingsError` if the directory already has a CA.
+    """
     if (path / tls.AUTHORITY).exists():
         raise SettingsError(
             f"{path} already has a certificate authority",
@@ -152,7 +160,7 @@ def begin(path: Path, cluster: str, nodes: Mapping[int, Sequence[str]]) -> tuple
 
 
 def write(path: Path, data: bytes) -> None:
-    """Replace a file as a whole; nobody else on this machine may read it."""
+    """Replace a file atomically, readable only by its owner."""
     draft = path.with_name(path.name + ".new")
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with open(descriptor, "wb") as file:

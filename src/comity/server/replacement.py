@@ -1,7 +1,7 @@
-"""A node that takes the place of a damaged one: the same directory, settings and addresses, another number.
+"""Replaces a damaged node with one that has a new ID but the same directory, settings and addresses.
 
-`comity rebuild` only writes DIR/successor.json. The node puts the damaged files aside itself when it starts
-next, so that happens under the directory's lock and as the user who owns it (decision 028).
+`comity rebuild` only writes DIR/successor.json. The node moves the damaged files aside at its next start, so
+that this happens under the directory's lock and as its owner (decision 028).
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from comity.server.errors import CorruptDataError
 
 NAME = "successor.json"
 ASIDE = "damaged-"
-"""With the number of the damaged node: the directory in DIR that keeps its files."""
+"""The prefix of the subdirectory that keeps a damaged node's files. The node's ID follows."""
 FILES = ("wal", "state", "written", "keys.json", "audit", "identity.json")
-"""Of the damaged node. Whatever else somebody keeps in the directory stays."""
+"""The files that are moved aside. Any others in the directory stay."""
 
 
 class Replacement(msgspec.Struct, frozen=True, kw_only=True):
-    """What the file says."""
+    """The contents of successor.json."""
 
     place: int
-    """The number in the node's settings, which stay as they are."""
+    """The node ID in the settings, which need not be edited."""
     node: int
-    """Its number in the cluster."""
+    """The replacement's node ID in the cluster."""
     replaces: int
     members: str
-    """Where the cluster is found, as the setting `members` has it."""
+    """The cluster's addresses, in the syntax of the setting `members`."""
     invitation: str = ""
     begun: bool = False
-    """Whether the damaged files were put aside. That happens once: afterwards they are the successor's."""
+    """Whether the damaged files have been moved aside. After that, the files belong to the replacement."""
 
     def write(self, directory: Path) -> None:
-        """Durably, and for the owner of the directory only. Raises `OSError`."""
+        """Write the file durably, readable only by the directory's owner. Raises `OSError`."""
         draft, owner = directory / f"{NAME}.new", directory.stat()
         draft.unlink(missing_ok=True)
         with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
@@ -48,13 +48,13 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
         sync_directory(directory)
 
     def begin(self, directory: Path) -> None:
-        """Put the damaged files aside; after a crash, the rest of them. Raises `OSError`."""
+        """Move the damaged files to a subdirectory. This can resume after a crash. Raises `OSError`."""
         aside = directory / f"{ASIDE}{self.replaces}"
         aside.mkdir(0o750, exist_ok=True)
         for name in FILES:
             if os.path.lexists(directory / name):
                 (directory / name).rename(aside / name)
-        # Without TLS the others tell the key again. With it, this may be the only copy on this machine.
+        # Without TLS, the cluster supplies the key again. With TLS, this may be the machine's only copy.
         if not self.invitation and (directory / "cluster.key").exists():
             (directory / "cluster.key").rename(aside / "cluster.key")
         sync_directory(aside)
@@ -63,7 +63,7 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def successor_in(directory: str | Path) -> Replacement | None:
-    """None where the node of this directory was never rebuilt. Raises `CorruptDataError`."""
+    """Read a directory's successor.json, or return None if it has none. Raises `CorruptDataError`."""
     path = os.path.join(directory, NAME)
     if not os.path.exists(path):
         return None
@@ -78,7 +78,7 @@ def successor_in(directory: str | Path) -> Replacement | None:
 
 
 def sync_directory(path: str | Path) -> None:
-    """Make the names in it durable."""
+    """Fsync a directory, to make its entries durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

@@ -1,4 +1,4 @@
-"""What a node takes of its machine, for whoever looks at the cluster."""
+"""Measures a node's CPU, memory and disk usage for status reports."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from comity.observe.process import resident_bytes
 
 
 def resources_of(path: str, ends_s: Callable[[], float]) -> Callable[[], Resources]:
-    """path: where the node has its data, "" for nowhere. ends_s: when its certificate ends, 0 for none."""
+    """Return a function that samples the node's resource usage.
+
+    `path` is the data directory, or "" for none. `ends_s` returns the TLS certificate's expiry time, or 0.
+    """
 
     def read() -> Resources:
         try:
@@ -31,7 +34,7 @@ def resources_of(path: str, ends_s: Callable[[], float]) -> Callable[[], Resourc
 
 
 def _lacked_ns() -> int:
-    """How long the first thread of this process could have gone on, and had no processor."""
+    """Return the total time that the main thread was runnable but waiting for a CPU."""
     try:
         with open("/proc/self/schedstat", encoding="ascii") as file:
             return int(file.read().split()[1])

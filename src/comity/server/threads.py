@@ -1,4 +1,4 @@
-"""One thread that does disk work in order and reports back on the loop."""
+"""A worker thread that runs blocking tasks in order and reports back on the event loop."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ Done = Callable[[BaseException | None], None]
 
 
 class Worker:
-    """Runs what it is given, one piece at a time, in order, off the loop.
+    """Runs tasks one at a time, in order, on its own thread.
 
-    `done(error)` is called on the loop afterwards; error is None or what the work raised. The
-    thread is a daemon: a disk that never answers cannot keep a stopping process alive.
+    After each task, `done` is called on the loop with the exception or None. The thread is a daemon, so a
+    hung disk cannot prevent the process from exiting.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str) -> None:
@@ -24,15 +24,15 @@ class Worker:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
         self.waiting = 0
-        """Pieces handed over whose `done` has not been called."""
+        """The number of submitted tasks whose `done` has not been called yet."""
 
     def submit(self, work: Work, done: Done) -> None:
-        """Queue a piece of work; call this on the loop's thread."""
+        """Queue a task. Call this only on the loop's thread."""
         self.waiting += 1
         self._queue.put((work, done))
 
     def stop(self, timeout_s: float) -> bool:
-        """Finish what is queued and end the thread; False where it did not end in time."""
+        """Finish the queued tasks and stop the thread. Return False on timeout."""
         self._queue.put(None)
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
@@ -46,12 +46,12 @@ class Worker:
             error: BaseException | None = None
             try:
                 work()
-            except BaseException as raised:  # noqa: BLE001 - whatever it is, the loop decides
+            except BaseException as raised:  # noqa: BLE001  # The `done` callback decides what to do.
                 error = raised
             try:
                 self._loop.call_soon_threadsafe(self._finished, done, error)
             except RuntimeError:
-                return  # The loop is closed: nobody is left to tell.
+                return  # The loop is closed.
 
     def _finished(self, done: Done, error: BaseException | None) -> None:
         self.waiting -= 1

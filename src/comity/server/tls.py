@@ -1,12 +1,12 @@
-"""What a node keeps secret, in one directory, as `comity init` makes it.
+"""TLS contexts, built from the secrets directory that `comity init` creates for a node.
 
-ca.crt            the authority of the cluster: who has a certificate of it belongs to it
-node.crt, node.key   this node's own
-revoked.crl       certificates that are worth nothing any more
-cluster.key       what nodes show one another
-users.acl         with which users a new cluster begins
+    ca.crt               the cluster's certificate authority
+    node.crt, node.key   this node's certificate and private key
+    revoked.crl          the certificate revocation list
+    cluster.key          the secret for peer authentication
+    users.acl            the users that a new cluster starts with
 
-Its files are looked at again and again: a renewed certificate, or one that was revoked, counts from then on.
+The certificate files are polled, so renewals and revocations take effect without a restart.
 """
 
 from __future__ import annotations
@@ -26,13 +26,15 @@ AUTHORITY, CERTIFICATE, KEY, REVOKED = "ca.crt", "node.crt", "node.key", "revoke
 CLUSTER_KEY, USERS = "cluster.key", "users.acl"
 LOOK_S = 1.0
 SOON_S = 21 * 86_400
-"""A certificate that ends so soon is spoken of once a day."""
+"""A daily warning is logged when the certificate expires within this time."""
 DAY_S = 86_400
 
 
 class Tls:
-    """The certificates of one node, and what they are for. optional: whether who speaks without TLS is heard
-    too, as long as a cluster changes over."""
+    """A node's TLS contexts and certificate checks.
+
+    With `optional`, plaintext connections are accepted too, while a cluster migrates to TLS.
+    """
 
     def __init__(self, directory: str, *, optional: bool, note: Callable[..., None]) -> None:
         self.directory = directory
@@ -40,29 +42,29 @@ class Tls:
         self.note = note
         self.identity: Identity
         self.ends_s = 0.0
-        """When this node's certificate ends, in Unix seconds."""
+        """The expiry time of this node's certificate, in Unix seconds."""
         self.revoked: frozenset[str] = frozenset()
         """The serial numbers of revoked certificates."""
         self.changed: list[Callable[[], None]] = []
-        """Called when other certificates count."""
+        """Callbacks that run after the certificates have been reloaded."""
         self._seen: object = None
         self.clients: ssl.SSLContext
-        """For the Redis port: a client may show a certificate."""
+        """The context for the Redis port, where a client certificate is optional."""
         self.peers: ssl.SSLContext
-        """For the peer port: a node has to."""
+        """The context for the peer port, where a certificate is required."""
         self.admin: ssl.SSLContext
         self.dials: ssl.SSLContext
-        """For links to other nodes."""
+        """The context for outgoing peer connections."""
         self._timer: asyncio.TimerHandle | None = None
         self._warned_s = 0.0
         self._read()
 
     def path(self, name: str) -> str:
-        """Where one of the files is."""
+        """Return the path of a file in the secrets directory."""
         return os.path.join(self.directory, name)
 
     def _read(self) -> None:
-        """Take the files as they are now. Raises `SettingsError`, and changes nothing then."""
+        """Load the certificate files. On `SettingsError`, the previous ones stay in use."""
         stamp = self._stamp()
         try:
             with open(self.path(AUTHORITY), "rb") as file:
@@ -91,7 +93,7 @@ class Tls:
         self._seen = stamp
 
     def _stamp(self) -> object:
-        """What changes when a file does."""
+        """Return a value that changes whenever a certificate file does."""
         stamps = []
         for name in (AUTHORITY, CERTIFICATE, KEY, REVOKED):
             try:
@@ -104,7 +106,8 @@ class Tls:
     def _context(self, verify: ssl.VerifyMode, protocol: int = ssl.PROTOCOL_TLS_SERVER) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.check_hostname = False  # Who it is says the certificate itself, see `Identity`.
+        # The identity is checked by the certificate's URI instead; see `Identity`.
+        context.check_hostname = False
         context.verify_mode = verify
         context.load_cert_chain(self.path(CERTIFICATE), self.path(KEY))
         context.load_verify_locations(self.path(AUTHORITY))
@@ -112,19 +115,19 @@ class Tls:
             context.load_verify_locations(self.path(REVOKED))
             context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
         if protocol == ssl.PROTOCOL_TLS_SERVER:
-            context.num_tickets = 0  # Connections last long: nobody comes back to go on with one.
+            context.num_tickets = 0  # Connections are long-lived, so session resumption is not needed.
         return context
 
-    # -- who is there
+    # -- identifying the other end
 
     def peer(self, connection: Any) -> Identity | None:
-        """Who is at the other end of a transport, as the certificate says; None where none was shown."""
+        """Return the identity in the other end's certificate, or None if it presented none."""
         found = connection.get_extra_info("peercert") or {}
         names = found.get("subjectAltName", ())
         return certificates.identity_in(value for kind, value in names if kind == "URI")
 
     def objection(self, connection: Any, node: int) -> str:
-        """Why somebody at the other end of a transport cannot be that node, "" where he can."""
+        """Return why the other end of a transport cannot be this node ID, or "" if it can."""
         who = self.peer(connection)
         if who is None:
             return "" if self.optional else f"node {node} presented no certificate of this cluster"
@@ -134,20 +137,20 @@ class Tls:
         return ""
 
     def user(self, connection: Any) -> bytes:
-        """The user whom a client's certificate names, b"" where there is none."""
+        """Return the user that a client's certificate names, or b"" if there is none."""
         who = self.peer(connection)
         is_one = who is not None and (who.cluster, who.kind) == (self.identity.cluster, USER)
         return who.name.encode() if who is not None and is_one else b""
 
     def is_revoked(self, connection: Any) -> bool:
-        """Whether the certificate at the other end of a transport was revoked since it was shown."""
+        """Return True if the other end's certificate has been revoked since the handshake."""
         found = connection.get_extra_info("peercert") or {}
         return found.get("serialNumber", "").lower().lstrip("0") in self.revoked
 
-    # -- time
+    # -- reloading
 
     def watch(self) -> None:
-        """Look at the files now and then."""
+        """Start polling the certificate files for changes."""
         self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
 
     def _look(self) -> None:
@@ -159,7 +162,7 @@ class Tls:
         try:
             self._read()
         except SettingsError as error:
-            self._seen = stamp  # It is said once, and looked at again when they change again.
+            self._seen = stamp  # Log the error once, and retry when the files change again.
             self.note("certificates cannot be taken up; those of before are in use", reason=str(error))
             return
         self.note("certificates taken up", ends_s=int(self.ends_s), revoked=len(self.revoked))
@@ -173,6 +176,6 @@ class Tls:
             self.note("the certificate of this node ends soon: see comity certs renew", days=days)
 
     def close(self) -> None:
-        """Look no more."""
+        """Stop polling."""
         if self._timer is not None:
             self._timer.cancel()

@@ -1,6 +1,6 @@
-"""Bringing the steps of traces to a collector: OTLP over HTTP, in JSON.
+"""Exports trace spans to an OpenTelemetry collector, using OTLP over HTTP with JSON.
 
-See https://opentelemetry.io/docs/specs/otlp/. Each node brings its own; the collector puts them together.
+See https://opentelemetry.io/docs/specs/otlp/. Each node exports its own spans, and the collector joins them.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ PAUSE_S = 1.0
 TIMEOUT_S = 5.0
 PATH = "/v1/traces"
 INTERNAL, SERVER = 1, 2
-"""Kinds of spans."""
+"""OTLP span kinds."""
 FAILED = 2
 NAMES = {
     "keyspace": "db.namespace",
     "client": "client.address",
     "commands": "db.operation.batch.size",
 }
-"""What OpenTelemetry calls some fields."""
+"""OpenTelemetry's standard attribute names for some span fields."""
 
 
 class Exporter:
-    """That of one node, while `comity-traces-to` says where."""
+    """Periodically exports a node's spans to the collector in the setting `comity-traces-to`, if any."""
 
     def __init__(self, cluster: str, shell: HostLoop) -> None:
         self.cluster = cluster
@@ -41,10 +41,10 @@ class Exporter:
         self._address = ""
         self._worker: Worker | None = None
         self._fails = False
-        """Whether the last attempt has failed: that is noted once."""
+        """Whether the last export failed. Only the first of consecutive failures is logged."""
 
     def start(self) -> None:
-        """Look for something to be sent, now and then."""
+        """Start the periodic export."""
         self.shell.host.context.settings.watch(self._configure)
         self.shell.loop.call_later(PAUSE_S, self._send)
 
@@ -78,7 +78,7 @@ class Exporter:
 
 
 def post(address: str, data: bytes) -> None:
-    """Send it. Raises `OSError`."""
+    """Send an encoded request to a collector. Raises `OSError`."""
     url = address if address.endswith(PATH) else address + PATH
     try:
         post_json(url, data, TIMEOUT_S)
@@ -87,7 +87,7 @@ def post(address: str, data: bytes) -> None:
 
 
 def encode(spans: Sequence[Span], cluster: str, node: str) -> bytes:
-    """An `ExportTraceServiceRequest`."""
+    """Encode spans as an `ExportTraceServiceRequest`."""
     resource = {"service.name": "comity", "service.namespace": cluster, "service.instance.id": node}
     scope = {"scope": {"name": "comity", "version": __version__}, "spans": [_span(span) for span in spans]}
     return json.dumps(

@@ -1,9 +1,9 @@
-"""The journal's segment files: append, make durable, take back what did not fit, remove.
+"""The segment files of the write-ahead log (WAL): durable appends, rollback on a full disk, and removal.
 
-Everything here blocks; who calls it chooses the thread. A failed fdatasync is never retried: after
-one, the kernel may have dropped the dirty pages and a second call would report a lie (Rebello et
-al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020). Where it failed for want of room, what
-was written is taken back and written again as a whole.
+All calls block, and the caller chooses the thread. A failed fdatasync is never simply retried: the kernel may
+have dropped the dirty pages, and a second call would falsely succeed (Rebello et al., "Can Applications
+Recover from fsync Failures?", USENIX ATC 2020). If it failed for lack of space, the write is rolled back and
+repeated in full.
 """
 
 from __future__ import annotations
@@ -20,34 +20,37 @@ from comity.server.ballast import BallastFile
 
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 _SHORT = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
-"""The system's limits: they say nothing of the disk."""
+"""Errors from process or system limits, which do not imply a disk fault."""
 
 
 class DiskFullError(Exception):
-    """There was no room for the write and nothing of it remains; it may be tried again later."""
+    """A write failed for lack of space or resources and was rolled back. It may be retried later."""
 
 
 class DiskFailedError(Exception):
-    """The disk failed in a way after which nothing it says can be trusted."""
+    """The disk failed, and the state of the WAL on it is unknown."""
 
 
 ROOM_BYTES = 4 << 20
-"""Zeros written ahead of the log's end, so that appending to it changes data and nothing else: an
-fdatasync then waits for the disk and not for the file system's journal."""
+"""The zeros written ahead of the WAL's end. An append then changes no file metadata, so fdatasync need not
+wait for the file system's journal.
+"""
 MARK = b"%020d\n"
-"""The sequence of the last durable frame, in a file beside the log: what tells a torn end from a log that
-was cut. It is not synced: after a power failure it may be an older one."""
+"""The format of the file that records the last durable frame's sequence number, which distinguishes a torn
+tail from a truncated WAL. It is not synced, so it may be older after a power failure.
+"""
 LARGE_FRAME_BYTES = 64 << 10
-"""Where frames are this large on average, writing everything twice costs more than that wait: the room
-is only reserved then."""
+"""Above this average frame size, writing zeros first costs more than it saves, and fallocate is
+used instead.
+"""
 
 
 class WalFiles:
-    """The segment files of one directory, of which the last one is open for appending.
+    """The WAL segment files in one directory, of which the last is open for appending.
 
-    The open one is longer than what was appended, by zeros that make room; it is cut to its length
-    before the next one is begun. Room is made by `extend`, in any thread. What finds none on the disk
-    takes it from the reserve.
+    The open segment ends in preallocated zeros, and is truncated to its real length before the next one
+    starts. `extend` preallocates from any thread. When the disk is full, space is released from the ballast
+    file.
     """
 
     def __init__(self, directory: str, reserve: BallastFile | None = None, mark: str = "") -> None:
@@ -55,7 +58,7 @@ class WalFiles:
         self._mark_fd = os.open(mark, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640) if mark else -1
         self._reserve = reserve
         self.short = ""
-        """Why the reserve is in use, "" where it is not."""
+        """Why the ballast file is not at its full size; "" if it is."""
         self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         self._segment = ""
         self._fd = -1
@@ -64,14 +67,14 @@ class WalFiles:
         self._frames = 0
         self._frame_bytes = 0
         self._resizing = threading.Lock()
-        """Held by whoever moves the end of the file, or changes which file it is."""
+        """Held while changing the file's size or switching segments."""
         self.sync_ns = 0
-        """How long the last `append` took to write and make durable, nanoseconds."""
+        """The duration of the last `append`, including its fdatasync."""
 
     def append(self, order: JournalWrite) -> None:
-        """Append `order.data` to its segment and make it durable.
+        """Append `write.data` to its segment and make it durable.
 
-        Raises `DiskFullError` with the segment as long as before, or `DiskFailedError`.
+        Raises `DiskFullError` after rolling the segment back, or `DiskFailedError`.
         """
         began_ns = time.perf_counter_ns()
         try:
@@ -95,7 +98,7 @@ class WalFiles:
             self._refused(order, "fdatasync", error, _FULL)
             return
         if self._mark_fd >= 0:
-            with contextlib.suppress(OSError):  # An older number is true as well.
+            with contextlib.suppress(OSError):  # If this fails, the older sequence number is still valid.
                 os.pwrite(self._mark_fd, MARK % order.sequence, 0)
         self._length += len(order.data)
         self._frames += 1
@@ -103,7 +106,7 @@ class WalFiles:
         self.sync_ns = time.perf_counter_ns() - began_ns
 
     def _refused(self, order: JournalWrite, action: str, error: OSError, passing: frozenset[int]) -> None:
-        """Take back what was written; do it again with room from the reserve, if that is what was wanting."""
+        """Roll back a failed write, and repeat it if the disk was full and ballast could be released."""
         text = self._describe(action, order.segment, error)
         if error.errno not in passing:
             raise DiskFailedError(text) from error
@@ -113,24 +116,24 @@ class WalFiles:
         self.append(order)
 
     def spare(self, wanted: int, reason: str) -> bool:
-        """Give up some of the reserve for so many bytes; whether there was any."""
+        """Release ballast for a write of `wanted` bytes. Return False if there is none."""
         if self._reserve is None or not self._reserve.give(wanted):
             return False
         self.short = reason
         return True
 
     def restore(self) -> None:
-        """Make the reserve whole, if the disk has room; `short` says why not."""
+        """Regrow the ballast file if the disk has space, and update `low_space_reason`."""
         if self._reserve is None or self._reserve.fill():
             self.short = ""
         elif not self.short:
             self.short = f"low disk space in {self._directory}"
 
     def remove(self, segments: Sequence[str]) -> None:
-        """Remove segments that nobody needs any more, oldest first. Raises `DiskFailedError`.
+        """Delete obsolete segments, oldest first. Raises `DiskFailedError`.
 
-        Slow (a file system frees every block), and free to happen late: what is left behind by a crash
-        is read again, found to be compacted, and removed with the next ones.
+        This is slow, but may safely happen late: segments that a crash leaves behind are recognized as
+        compacted during recovery, and deleted later.
         """
         for segment in segments:
             try:
@@ -141,13 +144,13 @@ class WalFiles:
                 raise DiskFailedError(self._describe("remove", segment, error)) from error
 
     def close(self) -> None:
-        """Close the files; nothing is written, the room that was left is given back."""
+        """Close the files, and release the unused preallocated space."""
         with self._resizing:
             self._close()
 
     def _close(self) -> None:
         with contextlib.suppress(OSError):
-            self._finish()  # Else the next start cuts it.
+            self._finish()  # If this fails, the next start truncates the segment.
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -163,15 +166,16 @@ class WalFiles:
         return self._fd >= 0 and self._size - self._length < ROOM_BYTES // 2 and not self.short
 
     def extend(self) -> None:
-        """Make room behind what was appended, where there is little. Failing is no harm: appending then
-        makes its own."""
+        """Preallocate more space if little is left. Failure is harmless, since appends extend the
+        file too.
+        """
         with self._resizing:
             if self.wants_room:
                 self._make_room()
 
     def _make_room(self) -> None:
-        # The kernel reports a failed write-back once to each opening of a file. The log's own must not
-        # miss that of a frame because it was reported, and ignored, here.
+        # The kernel reports a write-back error once per open file. Use a separate one, so that an error
+        # ignored here still reaches the WAL's own descriptor.
         with contextlib.suppress(OSError):
             fd = os.open(os.path.join(self._directory, self._segment), os.O_WRONLY | os.O_CLOEXEC)
             large = self._frame_bytes > self._frames * LARGE_FRAME_BYTES
@@ -189,7 +193,7 @@ class WalFiles:
         try:
             os.posix_fallocate(fd, self._size, ROOM_BYTES)
         finally:
-            # What does not fit may leave the file longer all the same.
+            # A failed fallocate may still have extended the file.
             self._size = max(self._size, os.fstat(fd).st_size)
 
     def _open(self, segment: str) -> None:
@@ -204,7 +208,7 @@ class WalFiles:
             self._make_room()
 
     def _finish(self) -> None:
-        """Cut the open segment to what was appended, durably: only a last segment may end in zeros."""
+        """Durably truncate the open segment to its real length. Only the last segment may end in zeros."""
         if self._fd >= 0 and self._size > self._length:
             os.ftruncate(self._fd, self._length)
             os.fsync(self._fd)
@@ -233,27 +237,27 @@ class WalFiles:
 
 
 class NoFiles:
-    """The journal of a node that forgets: every append is done at once and nowhere."""
+    """A no-op replacement for `WalFiles`, for a node that stores nothing on disk."""
 
     sync_ns = 0
     wants_room = False
     short = ""
 
     def spare(self, wanted: int, reason: str) -> bool:
-        """There is none."""
+        """Return False, because there is no ballast file."""
         return False
 
     def restore(self) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def extend(self) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def append(self, order: JournalWrite) -> None:
-        """Nothing."""
+        """Discard the write."""
 
     def remove(self, segments: Sequence[str]) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def close(self) -> None:
-        """Nothing."""
+        """Do nothing."""

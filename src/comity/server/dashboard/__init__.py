@@ -1,5 +1,5 @@
-"""The page that shows how the cluster is: `pages` answers for it, `assets/` has what browsers load.
+"""The web dashboard. `pages` serves the static files in `assets/`.
 
-The page asks for `/cluster` again and again, and works out all rates and percentiles itself: so who looks
-costs a node next to nothing. uPlot, which draws the curves, is bundled as it is published (MIT).
+The page polls `/cluster` and computes all rates and percentiles in the browser, so viewers cost a node very
+little. The charting library uPlot is bundled unmodified (MIT licence).
 """

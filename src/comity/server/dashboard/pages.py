@@ -1,4 +1,4 @@
-"""What browsers load."""
+"""Serves the dashboard's static files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MEDIA_TYPES = {
     ".LICENSE": "text/plain; charset=utf-8",
 }
 HEADERS = (
-    # Uplot places what it draws by styles.
+    # uPlot positions its elements with inline styles.
     (
         "content-security-policy",
         "default-src 'self'; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'; base-uri 'none'",
@@ -30,7 +30,7 @@ HEADERS = (
 
 @cache
 def pages() -> dict[str, Response]:
-    """By path."""
+    """Return the response for each of the dashboard's URL paths."""
     found = {
         PREFIX + path.name: Response(200, path.read_bytes(), MEDIA_TYPES[path.suffix], HEADERS)
         for path in ASSETS.iterdir()

@@ -1,5 +1,9 @@
-"""Drivers of other engines. A file here is one: its name is the scheme of a URL, and its `connect(url)` gives
-a `comity.protocols.engine.contract.Engine`. A package can add others as entry points `comity.engines`."""
+"""Drivers for external backends.
+
+Each module is named after a URL scheme, and its `connect(url)` returns a
+`comity.protocols.engine.contract.Engine`. Other packages can add drivers in the entry point group
+`comity.engines`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ ALIASES = {"postgres": "postgresql", "etcds": "etcd"}
 
 
 def connect(url: str) -> Engine:
-    """The engine at a URL; nothing is sent yet. Raises `Rejected`."""
+    """Return the driver for a backend URL, without contacting the backend. Raises `Rejected`."""
     known = {point.name: point for point in entry_points(group=GROUP)}
     for module in pkgutil.iter_modules(__path__):
         known[module.name] = EntryPoint(module.name, f"{__name__}.{module.name}:connect", GROUP)

@@ -1,6 +1,7 @@
-"""etcd 3.4 and later, over its gRPC API: etcd://[user@]host:port[,host:port...][/prefix], etcds:// with TLS.
+"""The driver for etcd 3.4 and later, over gRPC.
 
-Secrets come from etcdctl's variables: ETCDCTL_PASSWORD, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY.
+The URL is etcd://[user@]host:port[,host:port...][/prefix], or etcds:// for TLS. Credentials come from
+etcdctl's variables: ETCDCTL_PASSWORD, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY.
 """
 
 from __future__ import annotations
@@ -47,17 +48,17 @@ OPTIONS = [
 NOT_BEGUN = ("failed to connect", "DNS resolution", "errors resolving", "no leader", "too many requests")
 STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
 REJECTED = ("permission denied", "user name is", "authentication", "request is too", "too many operations")
-"""How errors begin after which it is certain that nothing was done."""
+"""These three lists have the prefixes of errors that guarantee that the request was not executed."""
 FEW, MANY, REMEMBERED = 3, 256, 10_000
 MOST_CHANGES = 10_000
 
 
 class TooMuch(EngineError):
-    """The answer is longer than is taken."""
+    """The response exceeds the gRPC message size limit."""
 
 
 class Member:
-    """The way to one."""
+    """A gRPC channel to one etcd member."""
 
     def __init__(self, address: str, secure: bool) -> None:
         self.address = address if re.search(r":\d+$", address) else f"{address}:2379"
@@ -73,7 +74,7 @@ class Member:
 
 
 class Watch:
-    """Gathers the places that change under a prefix, until it fails or too many have."""
+    """Collects the changed keys under a prefix, until the stream fails or too many accumulate."""
 
     def __init__(self, stream: Any, skipped: int) -> None:
         self.stream, self.skipped = stream, skipped
@@ -94,7 +95,9 @@ class Watch:
 
 
 class Etcd:
-    """A space is the keys under `prefix/name/`, and its fence the key `prefix/name`."""
+    """The etcd backend. A namespace is the keys under `prefix/name/`, with its fencing epoch at
+    `prefix/name`.
+    """
 
     abilities = Abilities(
         linearizable_reads=True,
@@ -121,7 +124,7 @@ class Etcd:
         return [("hasleader", "true"), *([("token", self._token)] if self._token else [])]
 
     def _call(self, method: Callable[[Member], Any], request: Any, tries: int = 0) -> Any:
-        """Ask the member that has answered last; the others, where it is certain that nothing was done."""
+        """Call the last member that worked, and fail over to others only if nothing was executed."""
         member = self._member
         try:
             if self.user and not self._token:
@@ -151,7 +154,7 @@ class Etcd:
         return f"{self.prefix}/{name}".encode()
 
     def _fenced(self, space: Space, request: Any) -> Any:
-        """The answers to the operations of a transaction that takes place only below the fence."""
+        """Run a transaction guarded by the namespace's fencing epoch, and return its responses."""
         fence, above = self._fence(space.name), b"%020d" % (space.epoch + 1)
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.LESS, value=above)
         request.failure.add().request_range.key = fence
@@ -163,22 +166,27 @@ class Etcd:
         return answer.responses
 
     def fence(self, space: Space) -> None:
-        """Put it, unless it is higher. Nested, it is taken by an etcd that is full, which can so be left."""
+        """Raise the fencing epoch. The put is nested, so that a full etcd accepts it and can be migrated
+        from.
+        """
         fence, value, request = self._fence(space.name), b"%020d" % space.epoch, rpc.TxnRequest()
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.GREATER, value=value)
         request.failure.add().request_txn.success.add(request_put=rpc.PutRequest(key=fence, value=value))
         self._call(lambda member: member.keys.Txn, request)
 
     def _bounded(self, what: str, ask: Callable[[int], list[Row]]) -> list[Row]:
-        """Etcd bounds an answer by rows only, and makes all of one that is too long. So it is asked for few
-        at first, and for more while they are short."""
+        """Fetch rows with an adaptive batch size.
+
+        etcd limits a response only by row count, and builds all of an oversized one. So batches start small,
+        and grow while the rows are small.
+        """
         most = self._rows.get(what, FEW)
         try:
             rows = ask(most)
         except TooMuch:
             rows = ask(most := FEW)
         except EngineError:
-            self._rows.pop(what, None)  # It may have taken too long for its size.
+            self._rows.pop(what, None)  # The failure may have been a timeout caused by the batch size.
             raise
         size = sum([len(row.place) + len(row.value or b"") for row in rows])
         if len(self._rows) > REMEMBERED:
@@ -188,7 +196,7 @@ class Etcd:
         return rows
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
-        """One transaction of reads, which is not written to etcd's log."""
+        """Read rows in one read-only transaction, which bypasses etcd's log."""
         prefix = self._fence(space.name) + b"/"
 
         def ask(most: int) -> list[Row]:
@@ -204,7 +212,7 @@ class Etcd:
         return self._bounded(f"read {space.name}", ask)
 
     def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
-        """One range."""
+        """Read up to `most` rows with one range request."""
         prefix = self._fence(space.name) + b"/"
 
         def ask(fitting: int) -> list[Row]:
@@ -217,7 +225,7 @@ class Etcd:
         return self._bounded(f"scan {space.name} {end!r}", ask)
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
-        """One transaction, with one inside for each row that has a condition."""
+        """Write rows in one transaction, with a nested transaction for each conditional row."""
         prefix, request = self._fence(space.name) + b"/", rpc.TxnRequest()
         for row in rows:
             key, operation = prefix + row.place, request.success.add()
@@ -230,18 +238,19 @@ class Etcd:
                 put = operation.request_put
                 put.key, put.value = key, row.value
         if any(row.value and row.version != ANY for row in rows):
-            request.success.add().request_put.key = prefix + b"quota"  # That does not see what is nested.
+            # etcd's quota check ignores nested puts, so add a top-level one.
+            request.success.add().request_put.key = prefix + b"quota"
         answers = zip(rows, self._fenced(space, request), strict=False)
         return [row.version == ANY or answer.response_txn.succeeded for row, answer in answers]
 
     def changes(self, space: Space) -> list[bytes] | None:
-        """What a watch has gathered."""
+        """Return the keys changed since the last call, or None if changes may have been missed."""
         watch, now_s = self._watches.get(space.name), time.monotonic()
         if watch is None or not watch.thread.is_alive():
             for name, other in list(self._watches.items()):
                 if now_s - other.asked_s > 60:
                     self._watches.pop(name, other).stream.cancel()
-            self.read(space, [b""])  # It finds a member that works, and logs in.
+            self.read(space, [b""])  # Find a working member and authenticate.
             fence = self._fence(space.name)
             request = rpc.WatchRequest(
                 create_request=rpc.WatchCreateRequest(key=fence, range_end=fence + b"0")
@@ -251,14 +260,14 @@ class Etcd:
             return None
         places, watch.asked_s = watch.places[:], now_s
         del watch.places[: len(places)]
-        if b"" in places:  # The fence was raised: the keys may be elsewhere.
+        if b"" in places:  # The fencing epoch was raised, so the keys may have migrated.
             watch.stream.cancel()
             watch.thread.join()
             return None
         return places if watch.begun else None
 
     def erase(self, name: str) -> bool:
-        """As many rows as can be named in one answer."""
+        """Delete one batch of a namespace's rows. Return True if none remain."""
         start, end = self._fence(name) + b"/", self._fence(name) + b"0"
         request = rpc.RangeRequest(key=start, range_end=end, limit=ANSWER_BYTES // 4400, keys_only=True)
         found = self._call(lambda member: member.keys.Range, request)
@@ -267,7 +276,7 @@ class Etcd:
         return not found.more
 
     def inspect(self) -> Findings:
-        """Its members and alarms. Its flags it does not tell."""
+        """Report etcd's members and alarms. Its command-line flags are not available."""
         self._call(lambda member: member.keys.Range, rpc.RangeRequest(key=self._fence("")))
         status = self._call(lambda member: rpc.MaintenanceStub(member.channel).Status, rpc.StatusRequest())
         listed = self._call(
@@ -294,7 +303,7 @@ class Etcd:
         return Findings(f"etcd {status.version}", settings, False, loss, remarks)
 
     def close(self) -> None:
-        """Calls and watches end with their channels."""
+        """Close the gRPC channels, which ends all calls and watches."""
         for member in self.members:
             member.channel.close()
 

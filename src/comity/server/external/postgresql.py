@@ -1,6 +1,6 @@
-"""PostgreSQL 12 and later, through psycopg: a URL of libpq. The password comes from ~/.pgpass.
+"""The driver for PostgreSQL 12 and later, using psycopg and a libpq URL. The password comes from ~/.pgpass.
 
-Every call is one statement outside a transaction, so that a node that is paused holds no lock.
+Every call is a single autocommit statement, so that a paused node never holds a lock.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ SCAN = """SELECT fence, place, value, version FROM comity_spaces LEFT JOIN (
         FROM comity_rows WHERE space = %(name)s AND place >= %(start)s AND place < %(end)s
         ORDER BY place LIMIT %(most)s
     ) AS found ON before < %(bytes)s WHERE space = %(name)s ORDER BY place"""
-# The lock on the fence holds until the commit; with it, writes of one space cannot deadlock.
+# The lock on the fence row is held until commit, so writes to one namespace cannot deadlock.
 WRITE = """WITH gate AS MATERIALIZED (SELECT fence FROM comity_spaces WHERE space = %(name)s FOR UPDATE),
     asked AS MATERIALIZED (
         SELECT * FROM unnest(%(places)b::bytea[], %(values)b::bytea[], %(versions)s::bigint[])
@@ -82,15 +82,19 @@ INSPECT = """SELECT name, setting FROM pg_settings WHERE name IN
     UNION ALL SELECT 'unlogged', relname FROM pg_class
         WHERE oid IN (to_regclass('comity_rows'), to_regclass('comity_spaces')) AND relpersistence <> 'p'"""
 IN_DOUBT = ("08", "40003")
-"""SQLSTATEs that leave the outcome open: the connection has failed, or a proxy says that it does not know."""
+"""SQLSTATEs with an unknown outcome: the connection failed, or a proxy reports that it does not know."""
 PASSING = ("25", "40", "55", "57")
-"""Classes of SQLSTATE: it is read-only now, a conflict, a lock, a time limit."""
+"""SQLSTATE classes of transient errors: read-only mode, a conflict, a lock or a timeout."""
 PARAMETERS = {"host", "port", "user", "dbname", "options", "sslmode", "channel_binding", "application_name"}
-"""None names a file of the node: for those there are libpq's variables, such as PGSSLROOTCERT."""
+"""The allowed URL parameters. None names a local file; use libpq's variables for those, such as
+PGSSLROOTCERT.
+"""
 
 
 class PostgreSQL:
-    """All spaces are in two tables. The version of a row is the transaction that wrote it."""
+    """The PostgreSQL backend. All namespaces share two tables, and a row's version is its writer's
+    transaction ID.
+    """
 
     abilities = Abilities(
         linearizable_reads=True,
@@ -98,7 +102,7 @@ class PostgreSQL:
         keys_at_once=512,
         watch=False,
         expiry=False,
-        key_bytes=2000,  # An entry of an index has a third of a page.
+        key_bytes=2000,  # An index entry is limited to a third of a page.
         value_bytes=8 << 20,
     )
 
@@ -116,7 +120,7 @@ class PostgreSQL:
         self._idle: list[psycopg.Connection[Any]] = []
 
     def _connection(self) -> tuple[psycopg.Connection[Any], bool]:
-        """One that nobody uses, and whether it is new."""
+        """Return an idle or new connection, and whether it is new."""
         with suppress(IndexError):
             return self._idle.pop(), False
         try:
@@ -132,7 +136,7 @@ class PostgreSQL:
             if (notice.sqlstate or "").startswith(("57", "01000")):
                 warnings.append(notice.message_primary or "")
 
-        # A commit that is cancelled while it waits for a standby becomes visible. So none is: we hang up.
+        # Cancelling a commit that waits for a standby makes it visible, so a timeout disconnects instead.
         line = socket.socket(fileno=os.dup(connection.fileno()))
         timer = threading.Timer(PATIENCE_S, _hang_up, [line])
         timer.start()
@@ -144,7 +148,7 @@ class PostgreSQL:
             rows = cursor.fetchall() if cursor.description else []
         except psycopg.Error as error:
             connection.close()
-            self.close()  # The others lead to the same server.
+            self.close()  # The idle connections go to the same server.
             if error.diag.severity_nonlocalized != "ERROR" or (error.sqlstate or "").startswith(IN_DOUBT):
                 raise EngineError(_said(error)) from None
             raise (Unavailable if (error.sqlstate or "").startswith(PASSING) else Rejected)(
@@ -156,7 +160,7 @@ class PostgreSQL:
             line.close()
         connection.remove_notice_handler(warned)
         self._idle.append(connection)
-        if warnings and statement in (WRITE, FENCE):  # Somebody else has cancelled that wait.
+        if warnings and statement in (WRITE, FENCE):  # Another session cancelled the wait for the standby.
             raise EngineError(warnings[0])
         return rows
 
@@ -168,20 +172,20 @@ class PostgreSQL:
         ]
 
     def fence(self, space: Space) -> None:
-        """It waits for writes that are under way."""
+        """Raise the namespace's fencing epoch, after writes in progress have finished."""
         self._run(TABLES)
         self._run(FENCE, **space._asdict())
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
-        """Rows and fence are of one snapshot."""
+        """Read rows and the fencing epoch from one snapshot."""
         return self._rows(READ, space, places=list(places))
 
     def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
-        """Along the primary key."""
+        """Read up to `most` rows in primary key order."""
         return self._rows(SCAN, space, start=start, end=end, most=most)
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
-        """One statement."""
+        """Write rows in one statement, and return whether each row's condition held."""
         places, values, versions, _ = map(list, zip(*rows, strict=True))
         ((fence, written),) = self._run(
             WRITE, **space._asdict(), places=places, values=values, versions=versions
@@ -190,25 +194,25 @@ class PostgreSQL:
         return list(map(set(written).__contains__, places))
 
     def changes(self, space: Space) -> None:
-        """NOTIFY would have all commits of the server wait for one another."""
+        """Report no changes, because NOTIFY would serialize all commits on the server."""
 
     def erase(self, name: str) -> bool:
-        """A thousand rows."""
+        """Delete up to 1,000 rows of a namespace. Return True if none were left."""
         return not self._run(ERASE, name=name)
 
     def inspect(self) -> Findings:
-        """Its settings, as they hold for this user, and its standbys."""
+        """Report the durability implied by this user's effective settings and by the standbys."""
         return findings(dict(self._run(INSPECT)))
 
     def close(self) -> None:
-        """End the connections that nobody uses."""
+        """Close the idle connections."""
         with suppress(IndexError):
             while True:
                 self._idle.pop().close()
 
 
 def findings(settings: dict[str, str]) -> Findings:
-    """What these settings mean, by the chapters "Reliability" and "High Availability" of the manual."""
+    """Interpret server settings, following the manual's chapters "Reliability" and "High Availability"."""
     version, commit = settings.pop("server_version"), settings["synchronous_commit"]
     standbys = settings["standbys"].split()
     waits = bool(settings["synchronous_standby_names"]) and commit not in ("off", "local")

@@ -1,4 +1,4 @@
-// The curves of the last minutes, with a mark where something has happened.
+// Time-series charts of the last few minutes, with markers for events.
 
 import { count, element, milliseconds } from "./page.js";
 
@@ -31,7 +31,7 @@ class Chart {
     else if (!document.hidden) this.plot.setData(this.data);
   }
 
-  /** Anew: the colours may be others. */
+  /** Rebuilds the charts, since the theme's colours may have changed. */
   draw() {
     this.plot?.destroy();
     const [text, line] = [colour("--faint"), colour("--line")];

@@ -1,9 +1,9 @@
-// What nodes count, as rates and percentiles: the difference between what they said now and before.
+// Computes rates and percentiles from the differences between successive counter samples.
 
 import { commandName } from "./page.js";
 
-/** Milliseconds that so large a part took no longer than; null where there was nothing. buckets: how many took up
- * to each edge, and longer. */
+/** Returns the latency in milliseconds at quantile `share`, or null without samples. `buckets` has a count
+ * for each of `edges`, and one for larger values. */
 export function percentile(buckets, edges, share) {
   const all = buckets.reduce((sum, each) => sum + each, 0);
   let left = share * all;
@@ -22,7 +22,7 @@ export const sum = (lists) => lists.reduce((total, list) => list.map((each, at) 
 
 const size = (buckets) => buckets.reduce((total, each) => total + each, 0);
 
-/** Of one node, between two answers of it. */
+/** Computes one node's rates between two of its samples. */
 function between(before, now, seconds) {
   const change = (list, old = []) => list.map((each, at) => Math.max(0, each - (old[at] ?? 0)));
   const commands = {};
@@ -49,7 +49,7 @@ function between(before, now, seconds) {
 }
 
 export class Figures {
-  /** By node, what has changed a second. */
+  /** The per-second rates of each node. */
   nodes = new Map();
   #before = new Map();
 
@@ -65,14 +65,14 @@ export class Figures {
     }
   }
 
-  /** All nodes together. */
+  /** Returns the totals over all nodes. */
   all() {
     const nodes = [...this.nodes.values()];
     const add = (what) => nodes.reduce((total, each) => total + each[what], 0);
     return { rate: add("rate"), errors: add("errors"), buckets: sum(nodes.map((each) => each.buckets).filter(size)), sync: sum(nodes.map((each) => each.sync)) };
   }
 
-  /** By command, all nodes together: [name, {rate, buckets}]. */
+  /** Returns [name, {rate, buckets}] for each command, summed over all nodes. */
   commands() {
     const found = {};
     for (const node of this.nodes.values()) {
@@ -85,7 +85,7 @@ export class Figures {
     return Object.entries(found).sort(([, one], [, other]) => other.rate - one.rate);
   }
 
-  /** Commands a second of a group, wherever clients gave them. */
+  /** Returns a group's commands per second, summed over all nodes. */
   of(group) {
     return [...this.nodes.values()].reduce((total, node) => total + (node.groups.get(group) ?? 0), 0);
   }

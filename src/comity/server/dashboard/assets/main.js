@@ -1,4 +1,4 @@
-// Asks a node how the cluster is, again and again, and shows it.
+// Polls a node for the cluster's status and renders it.
 
 import { Charts } from "./charts.js";
 import { Figures, percentile } from "./figures.js";
@@ -14,7 +14,7 @@ const $ = (id) => document.getElementById(id);
 const charts = new Charts($("charts"));
 let heard = 0;
 
-// -- what is seen
+// -- rendering
 
 function render() {
   const [wanted, trace] = location.hash.slice(1).split("/");
@@ -54,7 +54,7 @@ function tools() {
   return element("div", { class: "tools" }, text, level);
 }
 
-/** Ask for the steps of the trace that somebody wants to see. */
+/** Fetches the spans of the selected trace. */
 async function fetchTrace() {
   const [view, name] = location.hash.slice(1).split("/");
   if (view !== "traces" || !name) return;
@@ -62,7 +62,7 @@ async function fetchTrace() {
   if (answer.ok) known.trace = { name, steps: await answer.json() };
 }
 
-// -- what is done
+// -- user actions
 
 async function ask(text, label, words, check = () => "") {
   const dialog = $("question");
@@ -112,15 +112,15 @@ const act = {
     ),
 };
 
-// -- what is known
+// -- polling
 
 function take(cluster) {
   known.cluster = cluster;
   known.figures.take(cluster);
-  if (cluster.heard < heard) known.events = []; // The node was started anew, and tells all again.
+  if (cluster.heard < heard) known.events = []; // The node restarted and resends all events.
   heard = cluster.heard;
   if (cluster.events.length) {
-    // Times are texts of the same length.
+    // Timestamps are strings of equal length, so they sort as text.
     known.events = [...known.events, ...cluster.events]
       .sort((one, other) => (one.at < other.at ? -1 : 1))
       .slice(-KEPT_EVENTS);
@@ -151,11 +151,11 @@ async function follow() {
   }
   render();
   const took = performance.now() - began;
-  // A large cluster is asked less often; and the first answer has not everybody's in it.
+  // Poll a large cluster less often, but repeat the first poll soon because it lacks some nodes.
   setTimeout(follow, known.figures.nodes.size ? Math.max(PAUSE_MS - took, 10 * took) : 300);
 }
 
-// -- light and dark
+// -- theme
 
 function choose(theme) {
   document.documentElement.dataset.theme = theme;
@@ -172,7 +172,7 @@ $("theme").onclick = () => {
 
 window.onhashchange = () => {
   render();
-  fetchTrace().then(render, () => {}); // Whether the node answers is seen a moment later.
+  fetchTrace().then(render, () => {}); // The next poll reports an unreachable node.
 };
 render();
 follow();

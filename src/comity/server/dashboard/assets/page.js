@@ -1,8 +1,8 @@
-// Elements, and how what is on the page becomes what is to be there.
+// DOM helpers: creating elements, updating the page in place, and formatting.
 
 const DRAWN = new Set(["svg", "defs", "marker", "path", "line", "text"]);
 
-/** An element. Text is only ever text: what clients have sent is shown here, too. */
+/** Creates an element. Strings are never parsed as HTML, because they may come from clients. */
 export function element(tag, given = {}, ...children) {
   const kind = DRAWN.has(tag) ? "http://www.w3.org/2000/svg" : "http://www.w3.org/1999/xhtml";
   const made = document.createElementNS(kind, tag);
@@ -15,11 +15,11 @@ export function element(tag, given = {}, ...children) {
   return made;
 }
 
-/** Without the parts that are not there, as in `condition && element(...)`. */
+/** Flattens children and drops the empty ones, as left by `condition && element(...)`. */
 const kept = (parts) => parts.flat(Infinity).filter((part) => part !== null && part !== undefined && part !== false && part !== "");
 
-/** Have a parent hold these, and touch what is the same already as little as possible: it may be selected,
- * focused or unfolded. */
+/** Updates a parent's children to match `wanted`, reusing unchanged nodes so that selection, focus and
+ * expanded state survive. */
 export function show(parent, ...wanted) {
   const nodes = kept(wanted).map((each) => (each instanceof Node ? each : document.createTextNode(each)));
   nodes.forEach((node, at) => {
@@ -47,7 +47,7 @@ function become(there, wanted) {
   return true;
 }
 
-/** A table. columns: [heading, cell of a row, whether it is a number]. */
+/** Creates a table. Each column is [heading, function from row to cell, whether it is numeric]. */
 export function table(columns, rows) {
   const cell = (row, [heading, tell, number], first) =>
     element(first ? "th" : "td", { "data-label": heading, class: number && "number" }, element("span", {}, tell(row)));
@@ -97,7 +97,7 @@ export function duration(seconds) {
 /** Writes the internal name of a shard, `orders:2`, as `orders (shard 2)`. */
 export const shardName = (text) => `${text}`.replace(/^((?:keyspace )?[^\s:]+):(\d+)(?=:|$)/, "$1 (shard $2)");
 
-/** The name of a command, unless only comity's own tools send it. */
+/** Returns the command's name, or "(internal)" if only comity's own tools send it. */
 export const commandName = (name) => (/^comity\.(?!at\b|siblings\b|token\b|quorum\b|session\b|consistency\b)/i.test(name) ? "(internal)" : name);
 
 /** The fields of an event or a span as [name, value] pairs. */

@@ -1,11 +1,11 @@
-// What has become of a request: its steps in time, and how they went from node to node.
+// Renders a trace: a timeline of its spans, and a diagram of the calls between nodes.
 
 import { clock, commandName, element, milliseconds, shownFields, table } from "./page.js";
 
 const MOST = 60;
 const DISK = "WAL write";
 
-/** Steps in the order of a tree, each with its depth. */
+/** Returns the spans in tree order, each with its depth. */
 function tree(steps) {
   const known = new Set(steps.map(({ span }) => span));
   const parts = Map.groupBy(steps, ({ parent }) => (known.has(parent) ? parent : ""));
@@ -14,7 +14,7 @@ function tree(steps) {
   return below("", 0);
 }
 
-/** How far from the first to the last thing that has happened. */
+/** Returns the time range that the spans cover. */
 function extent(steps) {
   const from = Math.min(...steps.map((step) => step.began_us));
   const until = Math.max(...steps.map((step) => step.began_us + step.took_us));
@@ -43,7 +43,7 @@ function waterfall(steps) {
   );
 }
 
-/** Each node is a line, time goes to the right, and an arrow is where one node has another do something. */
+/** Draws a space-time diagram: one line per node, and an arrow for each call between nodes. */
 function diagram(steps) {
   const nodes = [...new Set(steps.map(({ node }) => node))].sort((one, other) => one - other);
   const { from, length } = extent(steps);
@@ -67,7 +67,7 @@ function diagram(steps) {
   const arrows = steps.flatMap((step) => {
     const cause = of.get(step.parent);
     if (!cause || cause.node === step.node) return [];
-    // What is applied was told to be decided; all else was asked for when its cause began.
+    // An apply span is caused by the end of its parent; any other span by the start.
     const left = cause.began_us + (step.name === "apply" ? cause.took_us : 0);
     return element("line", { class: "message", x1: x(Math.min(left, step.began_us)), x2: x(step.began_us), y1: y(cause.node), y2: y(step.node), "marker-end": "url(#arrow)" });
   });

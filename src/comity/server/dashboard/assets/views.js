@@ -1,4 +1,4 @@
-// The views, each a function from what is known to what is to be seen.
+// The dashboard's views, each a function from the cluster's state to DOM elements.
 
 import { percentile } from "./figures.js";
 import { bytes, clock, commandName, count, duration, element, milliseconds, shardName, shownFields, table } from "./page.js";
@@ -10,17 +10,17 @@ const SOON_S = 14 * 86400;
 const MOST_SHARDS = 200;
 const OLD_S = 3600;
 
-/** Whether a node is away, as the one says that was asked. */
+/** Returns true if the node that serves the dashboard considers this node down. */
 function away(cluster, { node, sight, age_ms: age }) {
   const asked = cluster.nodes.find((each) => each.node === cluster.node);
-  if (asked?.sight?.uptime_s < 5) return false; // It has not met the others yet.
+  if (asked?.sight?.uptime_s < 5) return false; // A node that has just started is not connected to its peers yet.
   return !sight || age > 5000 || (node !== cluster.node && !asked?.sight?.linked.includes(node));
 }
 
-/** Alerts that the page finds by itself, and sooner. */
+/** Alerts that the dashboard detects itself, sooner than the server does. */
 const OWN = new Set(["node-away", "node-not-ready", "disk-full-soon", "certificate-ends", "promise-broken"]);
 
-/** What somebody should see to: {kind, text, remedy}. */
+/** Returns the problems that need an operator's attention, as {kind, text, remedy}. */
 export function troubles({ cluster, error }) {
   if (error) return [{ kind: "bad", text: error }];
   const found = [];
@@ -50,7 +50,7 @@ export function troubles({ cluster, error }) {
   return found;
 }
 
-/** By keyspace, the newest that `comity watch` has told any node. */
+/** Returns each keyspace's newest verdict from `comity watch`, across all nodes. */
 function verdicts(cluster) {
   const found = new Map();
   for (const { sight } of cluster.nodes) {
@@ -107,7 +107,7 @@ export function overview({ cluster, figures }) {
   ];
 }
 
-/** Who leads a group, and the replicas that are known of it. */
+/** Returns a group's leader and its known replicas. */
 function placed(cluster, number) {
   const replicas = cluster.nodes.flatMap(({ node, sight }) =>
     (sight?.groups ?? []).filter((group) => group.number === number).map((group) => ({ node, ...group })),
@@ -186,7 +186,7 @@ function replicaOf({ node, behind, trouble, role }) {
   return element("div", {}, `node ${node} `, word("faint", `${role}${behind ? `, ${count(behind)} ${behind === 1 ? "entry" : "entries"} behind` : ""}`));
 }
 
-/** Where in the slots there is much to do. */
+/** Draws a heat map of the load across hash slots. */
 function heat({ shards }, figures) {
   const rates = shards.map(({ number }) => figures.of(number));
   const most = Math.max(1, ...rates);
@@ -253,7 +253,7 @@ export function commands({ cluster, figures }) {
   ];
 }
 
-/** An event as it can be searched: as it is seen. */
+/** Returns an event's displayed text, for searching. */
 const words = ({ at, node, name, message, fields }) =>
   [clock(at / 1e6), `node ${node}`, message, name, ...shownFields(fields).flat()].join(" ").toLowerCase();
 
