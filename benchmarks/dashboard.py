@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from tests.integration.browsers import running
+from tests.support.browsers import running
 
 from comity.chaos.cluster import Cluster
 

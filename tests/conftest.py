@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, settings
 
 ROOT = str(Path(__file__).parent.parent)
 if ROOT not in sys.path:
-    sys.path.insert(0, ROOT)  # so that test modules can share code as `tests.<room>.<module>`
+    sys.path.insert(0, ROOT)  # so that test modules can share code as `tests.support.<module>`
 
 pytest_plugins = ["pytester", "tests.skip_policy"]
 

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.integration.nodes import Nodes, Talk, served, until
+from tests.support.real_nodes import Nodes, RespConnection, running_cluster
+from tests.support.waiting import until
 
 from comity.store.limits import MAX_STRING_BYTES
 
@@ -20,7 +21,7 @@ MOST_MB = 700
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         assert nodes.leader().call("SET", "k", b"x" * MEBIBYTE) == b"OK"
         yield nodes
         sizes = [node.most_mb() for node in nodes.all]
@@ -38,7 +39,7 @@ def restarted(nodes: Nodes) -> None:
         node.ready()
 
 
-def together(talk: Talk, *commands: tuple[str | bytes, ...]) -> None:
+def together(talk: RespConnection, *commands: tuple[str | bytes, ...]) -> None:
     """Commands in one piece."""
     parts = []
     for words in commands:

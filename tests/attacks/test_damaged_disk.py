@@ -9,13 +9,14 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.integration.nodes import Nodes, ServedNode, free_ports, one, served, until
+from tests.support.real_nodes import NodeProcess, Nodes, free_ports, running_cluster, running_node
+from tests.support.waiting import until
 
 OK = frozenset({b"OK", "OK"})
 Damage = Callable[[Path], object]
 
 
-def refused(node: ServedNode, *texts: str) -> str:
+def refused(node: NodeProcess, *texts: str) -> str:
     """The node must end with one line that holds these texts."""
     code, said = node.start().ended()
     errors = [line for line in said.splitlines() if line.startswith("comity: ")]
@@ -26,7 +27,7 @@ def refused(node: ServedNode, *texts: str) -> str:
     return errors[0]
 
 
-def write_some(node: ServedNode, size: int = 5) -> None:
+def write_some(node: NodeProcess, size: int = 5) -> None:
     talk = node.talk()
     for number in range(20):
         assert talk("SET", f"key{number}", "v" * size) in OK
@@ -58,7 +59,7 @@ def remove_the_last_segment(data: Path) -> None:
 def test_a_log_that_lacks_a_durable_end_is_refused_and_goes_on_without_it_when_told_to(
     tmp_path: Path,
 ) -> None:
-    with one(tmp_path) as node:
+    with running_node(tmp_path) as node:
         node.start().ready()
         write_some(node)
         node.kill()
@@ -87,7 +88,7 @@ def test_a_log_that_lacks_a_durable_end_is_refused_and_goes_on_without_it_when_t
     ids=["junk in a table", "no table", "junk in CURRENT", "no state", "log cut"],
 )
 def test_a_member_with_a_damaged_disk_is_replaced_as_its_refusal_says(tmp_path: Path, damage: Damage) -> None:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         lost = nodes.follower()
         write_some(lost, 500_000)  # So much that the log does not begin at its beginning any more.
         assert lost.stop() == 0
@@ -97,12 +98,12 @@ def test_a_member_with_a_damaged_disk_is_replaced_as_its_refusal_says(tmp_path: 
         replace(nodes, lost, tmp_path)
 
 
-def replace(nodes: Nodes, lost: ServedNode, directory: Path) -> None:
+def replace(nodes: Nodes, lost: NodeProcess, directory: Path) -> None:
     """As docs/operating/replacing-a-node.md tells."""
     leader = nodes.leader()
     assert member(leader, "remove", str(lost.number)) == f"node {lost.number} was removed\n"
     redis, peer, admin = free_ports(3)
-    successor = ServedNode(directory, 4, (redis, peer, admin), members=nodes.members, joining=True)
+    successor = NodeProcess(directory, 4, (redis, peer, admin), members=nodes.members, joining=True)
     try:
         successor.start()
         until("it waits", successor.status)
@@ -117,7 +118,7 @@ def replace(nodes: Nodes, lost: ServedNode, directory: Path) -> None:
         successor.kill()
 
 
-def member(leader: ServedNode, *words: str) -> str:
+def member(leader: NodeProcess, *words: str) -> str:
     """What `comity member` prints."""
     done = subprocess.run(
         [

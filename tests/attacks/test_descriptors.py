@@ -6,11 +6,12 @@ import socket
 from pathlib import Path
 
 from tests.attacks.watch import computed_s
-from tests.integration.nodes import one, until
+from tests.support.real_nodes import running_node
+from tests.support.waiting import until
 
 
 def test_idle_clients_never_take_the_files_that_the_node_itself_needs(tmp_path: Path) -> None:
-    with one(tmp_path) as node:
+    with running_node(tmp_path) as node:
         node.open_files = 256
         # The state engine writes its tables all the time.
         node.environment = {

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.integration.nodes import Nodes, ServedNode, one, until
+from tests.support.real_nodes import NodeProcess, Nodes, running_node
+from tests.support.waiting import until
 
 OK = frozenset({b"OK", "OK"})
 VALUE = os.urandom(50_000).hex()
@@ -61,7 +62,7 @@ def running(nodes: Nodes) -> None:
         assert node.process.poll() is None, node.err.read_text()[-3000:]
 
 
-def write_until_refused(node: ServedNode, start: int) -> list[int]:
+def write_until_refused(node: NodeProcess, start: int) -> list[int]:
     """The numbers of the keys whose writes were acknowledged."""
     talk = node.talk()
     acknowledged = []
@@ -79,7 +80,7 @@ def write_until_refused(node: ServedNode, start: int) -> list[int]:
     return acknowledged
 
 
-def holds(node: ServedNode, numbers: list[int]) -> None:
+def holds(node: NodeProcess, numbers: list[int]) -> None:
     talk = node.talk()
     for number in numbers:
         assert until(f"key{number}", lambda: talk("STRLEN", f"key{number}")) == len(VALUE)  # noqa: B023
@@ -91,7 +92,7 @@ def test_a_node_on_a_full_disk_starts_serves_reads_and_takes_writes_again_once_t
     tmp_path: Path, mount: Mount
 ) -> None:
     disk = mount("disk", 64)
-    with one(tmp_path, data=disk / "node") as node:
+    with running_node(tmp_path, data=disk / "node") as node:
         node.environment = SMALL_BOUNDS
         node.start().ready()
         acknowledged = fill_under(node, disk, range(50))
@@ -105,7 +106,7 @@ def test_a_node_on_a_full_disk_starts_serves_reads_and_takes_writes_again_once_t
         holds(node, acknowledged)
 
 
-def fill_under(node: ServedNode, disk: Path, first: range) -> list[int]:
+def fill_under(node: NodeProcess, disk: Path, first: range) -> list[int]:
     """Write some keys, fill the disk, and write until that is refused; what was acknowledged."""
     until("the reserve", (node.data / "reserve").exists)
     for number in first:
@@ -163,7 +164,7 @@ def test_three_nodes_on_full_disks_serve_reads_and_take_writes_again_once_there_
 
 
 def test_a_small_disk_is_not_filled_by_the_log_of_a_small_state(tmp_path: Path, mount: Mount) -> None:
-    with one(tmp_path, data=mount("disk", 40) / "node") as node:
+    with running_node(tmp_path, data=mount("disk", 40) / "node") as node:
         node.start().ready()
         talk = node.talk()
         for number in range(900):  # Ninety megabytes of log for one value.
@@ -176,7 +177,7 @@ def test_deleting_keys_on_a_disk_that_data_has_filled_lets_writes_resume(
     tmp_path: Path, mount: Mount
 ) -> None:
     disk = mount("disk", 100)
-    with one(tmp_path, data=disk / "node") as node:
+    with running_node(tmp_path, data=disk / "node") as node:
         node.start().ready()
         talk = node.talk()
         count = 0

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 from tests.attacks.watch import unharmed
-from tests.integration.nodes import Nodes, served, until
+from tests.support.real_nodes import Nodes, running_cluster
+from tests.support.waiting import until
 
 MEGABYTE = b"x" * (1 << 20)
 MOST_MB = 700
@@ -18,7 +19,7 @@ MOST_MB = 700
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    with served(tmp_path, 1) as nodes:
+    with running_cluster(tmp_path, 1) as nodes:
         assert nodes.all[0].call("SET", "k", MEGABYTE) == b"OK"
         yield nodes
 

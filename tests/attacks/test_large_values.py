@@ -8,7 +8,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.integration.nodes import ServedNode, served, until
+from tests.support.real_nodes import NodeProcess, running_cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.soak
 
@@ -19,7 +20,7 @@ MOST_MB = 700
 PATIENCE_S = 120
 
 
-def has(node: ServedNode, key: str, end: bytes = END, length: int = LENGTH) -> bool:
+def has(node: NodeProcess, key: str, end: bytes = END, length: int = LENGTH) -> bool:
     """Whether a linearizable read at this node finds the whole value."""
     found = (node.call("STRLEN", key), node.call("GETRANGE", key, str(-len(end)), "-1"))
     return found == (length, end)
@@ -30,7 +31,7 @@ def test_who_was_away_gets_a_value_that_fits_into_no_frame(
 ) -> None:
     for bound in ("LOG", "SEGMENT"):
         monkeypatch.setenv(f"COMITY_BOUNDS_{bound}_BYTES", "1mb")
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         late = nodes.follower()
         late.kill()
         leader = nodes.leader()
@@ -51,7 +52,7 @@ def test_who_was_away_gets_a_value_that_fits_into_no_frame(
 
 
 def test_the_longest_request_is_carried_by_every_node(tmp_path: Path) -> None:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         for node in nodes.all:
             key = f"from:{node.number}"
             value = b"x" * (LONGEST_REQUEST - len(END)) + END

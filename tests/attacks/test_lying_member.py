@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.integration.nodes import ServedNode, served, until
+from tests.support.real_nodes import NodeProcess, running_cluster
+from tests.support.waiting import until
 
 from comity.formats.frames import FrameParser, encode_frame
 from comity.formats.handshake import (
@@ -38,7 +39,7 @@ FAR = (1 << 63) - 1
 class Liar:
     """Speaks for a node that was killed."""
 
-    def __init__(self, node: ServedNode, receiver: ServedNode) -> None:
+    def __init__(self, node: NodeProcess, receiver: NodeProcess) -> None:
         identity = json.loads((node.data / "identity.json").read_text())
         hello = Hello(
             cluster="comity",
@@ -67,7 +68,7 @@ class Liar:
 
 def test_no_number_of_a_member_stops_a_keyspace_or_silences_another_node(tmp_path: Path) -> None:
     (tmp_path / "key").write_text(KEY)
-    with served(tmp_path, 3, key_file=tmp_path / "key") as nodes:
+    with running_cluster(tmp_path, 3, key_file=tmp_path / "key") as nodes:
         assert nodes.all[0].call("KEYSPACE", "CREATE", "p", "REPLICATION", "primary-backup") == b"OK"
         for node in nodes.all:
             until("a keyspace", lambda node=node: node.call("SET", "p:k", "v") == b"OK")  # type: ignore[misc]

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.integration.nodes import Nodes, ServedNode, served, until
+from tests.support.real_nodes import NodeProcess, Nodes, running_cluster
+from tests.support.waiting import until
 
 LONG = 15_000_000
 MOST_MB = 1500
@@ -32,7 +33,7 @@ def most_mb(nodes: Nodes) -> list[int]:
     return found
 
 
-def expect(node: ServedNode, wanted: Any, *words: str | bytes) -> None:
+def expect(node: NodeProcess, wanted: Any, *words: str | bytes) -> None:
     """Sooner or later it answers so."""
     until(f"{words[:2]!r} is answered by {wanted!r}", lambda: node.call(*words) == wanted, 120)
 
@@ -71,7 +72,7 @@ def check(nodes: Nodes) -> None:
 
 
 def test_a_hundred_short_commands_that_make_long_values(tmp_path: Path) -> None:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         create(nodes, "paxos")
         found = answers(nodes, *(("SETRANGE", f"k:{i}", str(LONG - 1), "x") for i in range(100)))
         counts = Counter(found)
@@ -83,7 +84,7 @@ def test_a_hundred_short_commands_that_make_long_values(tmp_path: Path) -> None:
 
 
 def test_long_values_of_several_clients_at_once(tmp_path: Path) -> None:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         create(nodes, "quorum")
         found: list[str] = []
 
@@ -103,7 +104,7 @@ def test_long_values_of_several_clients_at_once(tmp_path: Path) -> None:
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_a_long_value_asked_for_two_hundred_times(kind: str, tmp_path: Path) -> None:
     length = LONG if kind != "gossip" else 4_000_000
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         create(nodes, kind)
         expect(nodes.all[0], b"OK", "SET", "k:long", b"x" * length)
         found = answers(nodes, *[("GET", "k:long")] * 200)
@@ -112,7 +113,7 @@ def test_a_long_value_asked_for_two_hundred_times(kind: str, tmp_path: Path) -> 
 
 
 def test_small_changes_of_a_long_value(tmp_path: Path) -> None:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         create(nodes, "gossip")
         expect(nodes.all[0], b"OK", "SET", "k:long", b"x" * 4_000_000)
         found = answers(nodes, *(("EXPIRE", "k:long", str(1000 + i)) for i in range(300)))

@@ -9,7 +9,8 @@ from contextlib import suppress
 import msgspec
 import pytest
 from tests.attacks.watch import unharmed
-from tests.integration.nodes import Nodes, ServedNode, served, until
+from tests.support.real_nodes import NodeProcess, Nodes, running_cluster
+from tests.support.waiting import until
 
 from comity.formats.frames import encode_frame
 from comity.node.runtime.messages import KIND_CORE
@@ -23,7 +24,7 @@ VERSIONS = (1, 2)
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    with served(tmp_path_factory.mktemp("strangers"), 3) as nodes:
+    with running_cluster(tmp_path_factory.mktemp("strangers"), 3) as nodes:
         yield nodes
 
 
@@ -33,7 +34,7 @@ def claim(node: int, version: int) -> bytes:
     return encode_frame([(0, 255, hello)]) + (encode_frame([(0, 253, b"\xc4\x00")]) if version > 1 else b"")
 
 
-def send(node: ServedNode, *frames: bytes) -> None:
+def send(node: NodeProcess, *frames: bytes) -> None:
     """Say all this to a node's peer port, and wait until it has closed the connection, or has taken it."""
     with socket.create_connection(("127.0.0.1", node.peer), 10) as link, suppress(OSError):
         for frame in frames:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.attacks.watch import unharmed
-from tests.integration.nodes import Nodes, ServedNode, served
+from tests.support.real_nodes import NodeProcess, Nodes, running_cluster
 
 MOST_MB = 400
 ORDER = json.dumps({"action": "add", "node": 9, "peer": "127.0.0.1:1"}).encode()
@@ -18,7 +18,7 @@ ORDER = json.dumps({"action": "add", "node": 9, "peer": "127.0.0.1:1"}).encode()
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    with served(tmp_path_factory.mktemp("web"), 1, engine="memory") as nodes:
+    with running_cluster(tmp_path_factory.mktemp("web"), 1, engine="memory") as nodes:
         yield nodes
 
 
@@ -33,7 +33,7 @@ def answer(port: int, data: bytes) -> bytes:
         return said
 
 
-def post(node: ServedNode, body: bytes, *headers: str, host: str = "127.0.0.1") -> bytes:
+def post(node: NodeProcess, body: bytes, *headers: str, host: str = "127.0.0.1") -> bytes:
     """A POST as a browser sends it."""
     lines = ["POST /members HTTP/1.1", f"Host: {host}", f"Content-Length: {len(body)}", *headers]
     return "\r\n".join([*lines, "", ""]).encode() + body

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from tests.integration.nodes import Nodes, ServedNode
+from tests.support.real_nodes import NodeProcess, Nodes
 
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 PAUSE_S = 0.02
 
 
-def computed_s(node: ServedNode) -> float:
+def computed_s(node: NodeProcess) -> float:
     """The processor time a node has taken since it started."""
     assert node.process is not None
     fields = Path(f"/proc/{node.process.pid}/stat").read_text().rpartition(")")[2].split()
@@ -36,7 +36,7 @@ class Watch(threading.Thread):
     waiting for anything but a processor, such as the disk.
     """
 
-    def __init__(self, node: ServedNode) -> None:
+    def __init__(self, node: NodeProcess) -> None:
         super().__init__(daemon=True)
         self.node = node
         self.stalled_s = 0.0

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 import redis
-from tests.one_wrong import OneWrong
-from tests.posts import posts
+from tests.support.faulty_nodes import OneWrong
+from tests.support.webhook_server import posts
 
 from comity.chaos.cluster import Cluster
 from comity.server import pki_dir

@@ -20,8 +20,8 @@ from typing import Any
 
 import pytest
 import redis
-from tests.integration.nodes import until
-from tests.integration.test_backup import typed
+from tests.support.backup_commands import typed
+from tests.support.waiting import until
 
 import comity
 from comity.backup.archive import Archive

@@ -10,19 +10,19 @@ from pathlib import Path
 
 import pytest
 import redis
-from tests.integration.test_redis_differential import _redis_server, running
+from tests.support.reference_server import running, server_program
 
 from comity.chaos.cluster import Cluster
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(_redis_server() is None, reason="redis-server 7 is not installed"),
+    pytest.mark.skipif(server_program() is None, reason="redis-server 7 is not installed"),
 ]
 
 
 @pytest.fixture
 def source() -> Iterator[int]:
-    yield from running(str(_redis_server()))
+    yield from running(str(server_program()))
 
 
 def test_everything_is_there_and_the_same(source: int, tmp_path: Path) -> None:

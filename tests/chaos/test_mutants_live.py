@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 import redis
-from tests.one_wrong import OneWrong
+from tests.support.faulty_nodes import OneWrong
 
 from comity.chaos.cluster import Cluster
 from comity.simulator.mutants import mutant_named

@@ -6,13 +6,13 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
+from tests.support.chaos_command import comity
 
 from comity.checkers import check_history, read_history
 from comity.learn.demo import WIDTH
@@ -30,11 +30,6 @@ def _own_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     yield
     for kept in tmp_path.glob("comity-cluster-*"):
         shutil.rmtree(kept, ignore_errors=True)
-
-
-def comity(*arguments: str, timeout_s: float = 120) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "comity", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=timeout_s)
 
 
 def test_the_demo_keeps_its_promise_in_under_a_minute(tmp_path: Path) -> None:

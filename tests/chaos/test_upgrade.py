@@ -7,8 +7,8 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.chaos.test_real_cluster import comity as run
-from tests.unit.console.test_options import said
+from tests.support.chaos_command import comity as run
+from tests.support.cli_output import run_cli
 
 import comity
 from comity.chaos.cluster import Cluster, Node
@@ -39,7 +39,7 @@ def test_an_operator_finalizes_and_then_has_a_history_of_settings(
     earlier: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def typed(line: str, code: int = 0) -> str:
-        ended, out, err = said(capsys, *line.split(), "--url", first.endpoint.redis_address)
+        ended, out, err = run_cli(capsys, *line.split(), "--url", first.endpoint.redis_address)
         assert ended == code, out + err
         return out + err
 

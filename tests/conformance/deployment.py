@@ -8,9 +8,9 @@ import shlex
 
 import hiredis
 from msgspec.structs import replace
-from tests.unit.backup.backed_up import parsed
-from tests.unit.node.chartered_cluster import Chartered
-from tests.unit.node.small_cluster import Cluster
+from tests.support.backup_cluster import parsed
+from tests.support.byzantine_cluster import Chartered
+from tests.support.memory_cluster import Cluster
 
 from comity.node.groups.local import LocalReplica
 from comity.replica import Done, Member

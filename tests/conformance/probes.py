@@ -8,7 +8,7 @@ It raises `UnsupportedError` or `IneffectiveError` if the server reports that it
 from __future__ import annotations
 
 from tests.conformance.deployment import NAME
-from tests.unit.backup.backed_up import BackedUp, parsed
+from tests.support.backup_cluster import BackedUp, parsed
 
 from comity.backup.restore_online import renamed
 

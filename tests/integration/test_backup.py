@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.integration.nodes import Talk, until
+from tests.support.backup_commands import typed
+from tests.support.real_nodes import RespConnection
+from tests.support.waiting import until
 
 import comity
 from comity.backup.errors import when
@@ -37,13 +37,6 @@ KEYSPACES = {
 """Each with how many of the values it takes."""
 
 
-def typed(*words: object, code: int = 0) -> str:
-    command = [sys.executable, "-m", "comity", *map(str, words)]
-    done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout if "--json" in words else done.stdout + done.stderr
-
-
 def each_of(call: Any, commands: Any, name: str, count: int) -> list[Any]:
     found = [call(*(str(word).format(f"{name}:") for word in words)) for words in list(commands)[:count]]
     assert not any(isinstance(reply, str) for reply in found), found
@@ -63,7 +56,7 @@ def test_every_kind_of_keyspace_and_value_comes_back_from_a_backup_and_from_a_su
     with Cluster(3) as cluster:
         cluster.start()
         survivor = cluster.node(1)
-        url, talk = ("--url", survivor.endpoint.redis_address), Talk(survivor.endpoint.redis_port)
+        url, talk = ("--url", survivor.endpoint.redis_address), RespConnection(survivor.endpoint.redis_port)
         for name, (words, count) in KEYSPACES.items():
             assert talk("KEYSPACE", "CREATE", name, *words.split()) == b"OK"
             until("it is there", lambda: all(row[3] == b"active" for row in talk("KEYSPACE", "LIST")))
@@ -99,7 +92,7 @@ def test_every_kind_of_keyspace_and_value_comes_back_from_a_backup_and_from_a_su
             node.start()
         cluster.wait_ready(nodes=[survivor])
         until("they are refused", lambda: "has a different cluster key" in survivor.tail(100))
-        talk = Talk(survivor.endpoint.redis_port)
+        talk = RespConnection(survivor.endpoint.redis_port)
         assert looked_at(talk) == wanted
         assert talk("INCR", "later") == 2
         talk.close()

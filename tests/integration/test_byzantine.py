@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import redis
-from tests.one_wrong import OneWrong
+from tests.support.faulty_nodes import OneWrong
 
 import comity
 from comity.chaos.cluster import Cluster

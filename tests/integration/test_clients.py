@@ -15,25 +15,26 @@ from typing import Any
 import pytest
 import redis
 import redis.asyncio
-from tests.integration.nodes import Nodes, ServedNode, free_ports, served, until
+from tests.support.real_nodes import NodeProcess, Nodes, free_ports, running_cluster
+from tests.support.waiting import until
 
 OK = {b"OK", "OK"}
 
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    with served(tmp_path_factory.mktemp("clients"), 3) as cluster:
+    with running_cluster(tmp_path_factory.mktemp("clients"), 3) as cluster:
         yield cluster
 
 
 @pytest.fixture(params=["leader", "follower"])
-def node(request: pytest.FixtureRequest, nodes: Nodes) -> ServedNode:
-    chosen: Callable[[], ServedNode] = getattr(nodes, request.param)
+def node(request: pytest.FixtureRequest, nodes: Nodes) -> NodeProcess:
+    chosen: Callable[[], NodeProcess] = getattr(nodes, request.param)
     return chosen()
 
 
 @pytest.fixture
-def other(nodes: Nodes, node: ServedNode) -> ServedNode:
+def other(nodes: Nodes, node: NodeProcess) -> NodeProcess:
     """A node that is not the one under test."""
     return next(each for each in nodes.all if each is not node)
 
@@ -46,7 +47,7 @@ def run(*words: str) -> str:
     return done.stdout
 
 
-def test_redis_cli(node: ServedNode) -> None:
+def test_redis_cli(node: NodeProcess) -> None:
     def cli(*words: str) -> str:
         return run("redis-cli", "-p", str(node.port), *words).strip()
 
@@ -59,7 +60,7 @@ def test_redis_cli(node: ServedNode) -> None:
     assert cli("--scan", "--pattern", "cli*") == "cli"
 
 
-def test_redis_benchmark(node: ServedNode) -> None:
+def test_redis_benchmark(node: NodeProcess) -> None:
     said = run(
         *("redis-benchmark", "-p", str(node.port), "-t", "set,get,incr,mset", "-n", "2000"),
         *("-c", "20", "-P", "4", "-r", "100", "-q"),
@@ -70,7 +71,7 @@ def test_redis_benchmark(node: ServedNode) -> None:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_redis_py(node: ServedNode, other: ServedNode, protocol: int) -> None:
+def test_redis_py(node: NodeProcess, other: NodeProcess, protocol: int) -> None:
     with redis.Redis(port=node.port, protocol=protocol) as client:
         assert client.ping()
         assert client.set("py", "1", ex=100)
@@ -91,7 +92,7 @@ def test_redis_py(node: ServedNode, other: ServedNode, protocol: int) -> None:
             assert elsewhere.get("py") == b"5"
 
 
-def test_redis_py_asyncio(node: ServedNode) -> None:
+def test_redis_py_asyncio(node: NodeProcess) -> None:
     async def work() -> list[int]:
         async with redis.asyncio.Redis(port=node.port) as client:
             await client.delete("async")
@@ -105,7 +106,7 @@ def test_redis_py_asyncio(node: ServedNode) -> None:
     assert asyncio.run(work()) == list(range(1, 51))
 
 
-def test_pipelines_are_answered_in_order(node: ServedNode) -> None:
+def test_pipelines_are_answered_in_order(node: NodeProcess) -> None:
     with redis.Redis(port=node.port) as client:
         for transaction in (False, True):
             client.delete("pipe")
@@ -122,7 +123,7 @@ def test_pipelines_are_answered_in_order(node: ServedNode) -> None:
 
 
 def test_a_watched_key_changed_through_another_node_aborts_the_transaction(
-    node: ServedNode, other: ServedNode
+    node: NodeProcess, other: NodeProcess
 ) -> None:
     with redis.Redis(port=node.port) as client, redis.Redis(port=other.port) as elsewhere:
         client.set("watched", 1)
@@ -159,7 +160,7 @@ def test_counters_of_many_clients_through_all_nodes_add_up(nodes: Nodes) -> None
     assert nodes.all[2].call("GET", "sum") == b"240"
 
 
-def test_resp3_gives_its_own_types(node: ServedNode) -> None:
+def test_resp3_gives_its_own_types(node: NodeProcess) -> None:
     talk = node.talk()
     hello = talk("HELLO", "3", "SETNAME", "three")
     assert hello[b"proto"] == 3 if b"proto" in hello else hello["proto"] == 3
@@ -169,7 +170,7 @@ def test_resp3_gives_its_own_types(node: ServedNode) -> None:
 
 
 @pytest.mark.parametrize("level", ["linearizable", "sequential", "session", "eventual"])
-def test_every_level_reads_what_its_own_connection_wrote(node: ServedNode, level: str) -> None:
+def test_every_level_reads_what_its_own_connection_wrote(node: NodeProcess, level: str) -> None:
     talk = node.talk()
     assert talk("COMITY.CONSISTENCY", level) in OK
     assert talk("COMITY.CONSISTENCY") == level.encode()
@@ -178,7 +179,9 @@ def test_every_level_reads_what_its_own_connection_wrote(node: ServedNode, level
         assert talk("GET", f"level-{level}") == b"%d" % number
 
 
-def test_a_linearizable_read_sees_what_another_node_acknowledged(node: ServedNode, other: ServedNode) -> None:
+def test_a_linearizable_read_sees_what_another_node_acknowledged(
+    node: NodeProcess, other: NodeProcess
+) -> None:
     here, there = node.talk(), other.talk()
     for number in range(50):
         assert there("SET", "seen", str(number)) in OK
@@ -186,7 +189,7 @@ def test_a_linearizable_read_sees_what_another_node_acknowledged(node: ServedNod
 
 
 def test_a_command_with_a_client_id_happens_once_through_whatever_node(
-    node: ServedNode, other: ServedNode
+    node: NodeProcess, other: NodeProcess
 ) -> None:
     client = f"once-{node.number}"
     node.call("DEL", client)
@@ -197,13 +200,13 @@ def test_a_command_with_a_client_id_happens_once_through_whatever_node(
     assert node.call("GET", client) == b"8"
 
 
-def test_inline_commands(node: ServedNode) -> None:
+def test_inline_commands(node: NodeProcess) -> None:
     talk = node.talk()
     assert talk.raw(b'\r\nSET inline "a b\\x41"\r\n') in OK
     assert talk.raw(b"get inline\r\n") == b"a bA"
 
 
-def test_a_scan_finds_every_key_that_stays(node: ServedNode) -> None:
+def test_a_scan_finds_every_key_that_stays(node: NodeProcess) -> None:
     with redis.Redis(port=node.port) as client:
         wanted = {b"scan:%d" % number for number in range(500)}
         client.mset(dict.fromkeys(wanted, b"x"))
@@ -211,7 +214,7 @@ def test_a_scan_finds_every_key_that_stays(node: ServedNode) -> None:
         client.delete(*wanted)
 
 
-def test_a_key_expires_on_every_node(nodes: Nodes, node: ServedNode) -> None:
+def test_a_key_expires_on_every_node(nodes: Nodes, node: NodeProcess) -> None:
     assert node.call("SET", "brief", "1", "PX", "150") in OK
     assert node.call("PTTL", "brief") <= 150
     for each in nodes.all:
@@ -220,7 +223,7 @@ def test_a_key_expires_on_every_node(nodes: Nodes, node: ServedNode) -> None:
 
 
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
-def test_a_client_that_does_not_read_holds_little_memory(node: ServedNode, level: str) -> None:
+def test_a_client_that_does_not_read_holds_little_memory(node: NodeProcess, level: str) -> None:
     assert node.process is not None
 
     def resident() -> int:
@@ -263,10 +266,10 @@ def member(nodes: Nodes, *words: str) -> str:
 
 
 def test_a_fourth_node_joins_is_promoted_leads_and_is_removed(tmp_path: Path) -> None:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         assert nodes.all[0].call("SET", "before", "1") in OK
         redis_port, peer_port, admin_port = free_ports(3)
-        fourth = ServedNode(
+        fourth = NodeProcess(
             tmp_path, 4, (redis_port, peer_port, admin_port), members=nodes.members, joining=True
         )
         try:
@@ -296,7 +299,7 @@ def test_a_fourth_node_joins_is_promoted_leads_and_is_removed(tmp_path: Path) ->
 
 
 def test_a_graceful_stop_of_the_leader_is_not_noticed_by_clients_of_other_nodes(tmp_path: Path) -> None:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         leader = nodes.leader()
         other = next(each for each in nodes.all if each is not leader)
         stop = threading.Event()

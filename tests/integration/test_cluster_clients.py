@@ -16,7 +16,8 @@ from typing import Any
 import pytest
 import redis
 from redis.cluster import RedisCluster
-from tests.integration.nodes import Nodes, ServedNode, Talk, free_ports, until
+from tests.support.real_nodes import NodeProcess, Nodes, RespConnection, free_ports
+from tests.support.waiting import until
 
 IOREDIS = """
 import { Cluster } from "ioredis";
@@ -143,7 +144,7 @@ def test_redis_benchmark_keeps_running_while_slots_move(nodes: Nodes, tmp_path: 
 
 
 @contextlib.contextmanager
-def slots_that_move(node: ServedNode) -> Iterator[threading.Event]:
+def slots_that_move(node: NodeProcess) -> Iterator[threading.Event]:
     """Keys go to other groups twice; the event is set when they have, and that is waited for."""
     moved = threading.Event()
 
@@ -161,15 +162,15 @@ def slots_that_move(node: ServedNode) -> Iterator[threading.Event]:
         moving.result()
 
 
-def _has_shards(node: ServedNode, count: int) -> bool:
+def _has_shards(node: NodeProcess, count: int) -> bool:
     """Whether the default keyspace has so many, and nothing of it is moving."""
     told = json.loads(node.call("KEYSPACE", "INFO", "default"))
     return "move" not in told and len(told.get("shards", [])) == count
 
 
-def _owners(node: ServedNode) -> int:
+def _owners(node: NodeProcess) -> int:
     """How many nodes own slots, as one of them says."""
-    talk = Talk(node.flags["cluster_port"])
+    talk = RespConnection(node.flags["cluster_port"])
     try:
         return len({row[2][1] for row in talk("CLUSTER", "SLOTS")})
     finally:

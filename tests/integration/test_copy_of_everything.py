@@ -6,14 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.integration.nodes import PATIENCE_S, ServedNode, served
+from tests.support.real_nodes import TIMEOUT_S, NodeProcess, running_cluster
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "copy_data.py"
 
 
-def run(word: str, node: ServedNode, given: bytes = b"") -> bytes:
+def run(word: str, node: NodeProcess, given: bytes = b"") -> bytes:
     command = [sys.executable, str(SCRIPT), word, f"127.0.0.1:{node.port}"]
-    return subprocess.run(command, input=given, capture_output=True, timeout=PATIENCE_S, check=True).stdout
+    return subprocess.run(command, input=given, capture_output=True, timeout=TIMEOUT_S, check=True).stdout
 
 
 def test_a_copy_has_every_keyspace_and_key_with_its_time_to_live(tmp_path: Path) -> None:
@@ -21,7 +21,7 @@ def test_a_copy_has_every_keyspace_and_key_with_its_time_to_live(tmp_path: Path)
     value = bytes(range(256))
     for folder in ("from", "to"):
         (tmp_path / folder).mkdir()
-    with served(tmp_path / "from") as old, served(tmp_path / "to") as new:
+    with running_cluster(tmp_path / "from") as old, running_cluster(tmp_path / "to") as new:
         (source,), (target,) = old.all, new.all
         talk = source.talk()
         assert talk("SET", b"k\xff:\n", value) == b"OK"

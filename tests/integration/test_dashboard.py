@@ -12,7 +12,7 @@ import pytest
 from selenium import webdriver
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import WebDriverWait
-from tests.integration.browsers import NEEDED, running
+from tests.support.browsers import NEEDED, running
 
 from comity.chaos.cluster import Cluster
 

@@ -6,7 +6,8 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from tests.integration.nodes import one, until
+from tests.support.real_nodes import running_node
+from tests.support.waiting import until
 
 from comity.formats.versions import FIRST, READ
 
@@ -16,7 +17,7 @@ KEPT = Path(__file__).parent / "data"
 @pytest.mark.slow
 def test_what_a_killed_node_left_in_format_1_is_all_there(tmp_path: Path) -> None:
     """A part of the data was in its state, another in its log only."""
-    with one(tmp_path) as node:
+    with running_node(tmp_path) as node:
         with tarfile.open(KEPT / "format-1.tar.xz") as kept:
             kept.extractall(node.data, filter="data")
         for written in (FIRST, READ.newest):

@@ -9,8 +9,8 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
-from tests.integration import browsers
-from tests.integration.nodes import until
+from tests.support import browsers
+from tests.support.waiting import until
 
 pytestmark = list(browsers.NEEDED)
 

@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 
 import pytest
-from tests.integration.nodes import one
+from tests.support.real_nodes import running_node
 
 import comity
 from comity.server.embedded import ClosedError, CommandError
@@ -116,7 +116,7 @@ def test_an_unknown_setting_is_refused_with_a_suggestion(tmp_path: Path) -> None
 
 
 def test_a_directory_is_served_after_it_was_embedded_and_embedded_after_it_was_served(tmp_path: Path) -> None:
-    with one(tmp_path) as node:
+    with running_node(tmp_path) as node:
         with comity.open(str(node.data)) as store:
             store.set("a", "embedded")
         node.start().ready()

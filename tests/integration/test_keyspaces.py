@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 import redis
-from tests.integration.nodes import Nodes, served, until
+from tests.support.real_nodes import Nodes, running_cluster
+from tests.support.waiting import until
 
 from comity.keyspaces import explain
 from comity.keyspaces import options as choices
@@ -29,7 +30,7 @@ KINDS: dict[str, tuple[str, dict[str, str]]] = {
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    with served(tmp_path_factory.mktemp("keyspaces"), 3) as cluster:
+    with running_cluster(tmp_path_factory.mktemp("keyspaces"), 3) as cluster:
         cluster.leader()
         client = connect(cluster, 0)
         for name, (replication, options) in KINDS.items():

@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.integration.nodes import until
-from tests.integration.test_server_up import free_base
+from tests.support.local_cluster import free_base
+from tests.support.waiting import until
 
 from comity.server.datadir import user_of
 

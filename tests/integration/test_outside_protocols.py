@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 import redis
-from tests.integration.nodes import ServedNode, served, until
+from tests.support.real_nodes import NodeProcess, running_cluster
+from tests.support.waiting import until
 
 from comity.cli.main import main
 
@@ -24,18 +25,18 @@ def _settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COMITY_BOUNDS_SEGMENT_BYTES", "64kb")
 
 
-def write(node: ServedNode, value: str) -> None:
+def write(node: NodeProcess, value: str) -> None:
     until("written", lambda: all(node.call("SET", f"{name}:key", value) == b"OK" for name in NAMES))
 
 
-def values(node: ServedNode) -> set[object]:
+def values(node: NodeProcess) -> set[object]:
     with redis.Redis(port=node.port) as client:
         return {client.get(f"{name}:key") for name in NAMES}
 
 
 @pytest.mark.slow
 def test_they_serve_redis_py_and_go_on_when_the_primary_comes_back_without_them(tmp_path: Path) -> None:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         write(nodes.all[0], "one")
         assert [values(node) for node in nodes.all] == [{b"one"}] * 3
         leader = json.loads(nodes.all[0].call("KEYSPACE", "INFO", "viewstamped"))["here"]["leader"]
@@ -56,7 +57,7 @@ def test_they_serve_redis_py_and_go_on_when_the_primary_comes_back_without_them(
 
 @pytest.mark.slow
 def test_a_node_whose_files_are_broken_says_so_serves_the_rest_and_keeps_their_data(tmp_path: Path) -> None:
-    with served(tmp_path) as nodes:
+    with running_cluster(tmp_path) as nodes:
         (node,) = nodes.all
         write(node, "kept")
         assert node.call("KEYSPACE", "CREATE", "spare", "REPLICATION", "abd") == b"OK"
@@ -79,7 +80,7 @@ def test_a_node_whose_files_are_broken_says_so_serves_the_rest_and_keeps_their_d
 
 @pytest.mark.soak
 def test_a_survivor_is_recovered_only_with_their_files(tmp_path: Path) -> None:
-    with served(tmp_path, 2) as nodes:
+    with running_cluster(tmp_path, 2) as nodes:
         node = nodes.all[0]
         write(node, "kept")
         for each in nodes.all:

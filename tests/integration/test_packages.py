@@ -11,7 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.integration.nodes import PATIENCE_S, until
+from tests.support.real_nodes import TIMEOUT_S
+from tests.support.waiting import until
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 MANIFESTS = DEPLOY / "kubernetes/comity.yaml"
@@ -51,7 +52,7 @@ class Containers:
         self.processes[host] = subprocess.Popen([*self._inside(host), *words])
 
     def succeeds(self, host: int, command: str) -> bool:
-        return not subprocess.call([*self._inside(host), *command.split()], timeout=PATIENCE_S)
+        return not subprocess.call([*self._inside(host), *command.split()], timeout=TIMEOUT_S)
 
     def answers(self, host: int, path: str) -> bool:
         """To a probe, which comes from elsewhere."""
@@ -95,13 +96,13 @@ def test_pods_found_a_cluster_that_grows_is_rebuilt_and_shrinks(containers: Cont
     assert containers.succeeds(1, "comity member promote 4")
 
     containers.processes[3].terminate()
-    assert containers.processes[3].wait(PATIENCE_S) == 0
+    assert containers.processes[3].wait(TIMEOUT_S) == 0
     shutil.rmtree(containers.directory / "3")
     containers.start(3, "POD=comity-2", *variables, *pod["command"])
     until("the third alive with a new volume", lambda: containers.answers(3, alive))
     rebuild = f"comity rebuild 3 --data {containers.directory}/3"
     assert not containers.succeeds(3, f"{rebuild} --seconds 0")
-    containers.processes[3].wait(PATIENCE_S)
+    containers.processes[3].wait(TIMEOUT_S)
     containers.start(3, "POD=comity-2", *variables, *pod["command"])
     until("the third ready", lambda: containers.answers(3, ready))
     assert containers.succeeds(3, rebuild)

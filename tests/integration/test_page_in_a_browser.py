@@ -13,7 +13,7 @@ from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.ui import WebDriverWait
-from tests.integration.browsers import NEEDED, running
+from tests.support.browsers import NEEDED, running
 
 from comity.checkers import Event, EventType, History, analyse, freeze
 from comity.checkers.report.html import page

@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 import redis
-from tests.integration.nodes import served, until
-from tests.integration.test_server_up import COMITY, free_base
+from tests.support.local_cluster import COMITY, free_base
+from tests.support.real_nodes import running_cluster
+from tests.support.waiting import until
 
 from comity.ops.local.data_dir import places_in, runner_of
 from comity.server.datadir import user_of
@@ -96,7 +97,7 @@ def test_one_command_brings_every_kind_of_keyspace_back_to_a_damaged_node(tmp_pa
 
 @pytest.mark.soak
 def test_a_served_node_keeps_its_settings_and_an_interrupted_rebuild_goes_on(tmp_path: Path) -> None:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         first, _, third = nodes.all
         ask(first.port, "SET", "kept", "yes")
         third.stop()
@@ -123,7 +124,7 @@ def test_a_served_node_keeps_its_settings_and_an_interrupted_rebuild_goes_on(tmp
 
 @pytest.mark.soak
 def test_nothing_is_changed_where_the_others_cannot_do_without_the_node(tmp_path: Path) -> None:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         first, second, third = nodes.all
         ask(first.port, "KEYSPACE", "CREATE", "alone", "REPLICAS", "1", "NODES", "3")
         until("its creation", lambda: "move" not in json.loads(ask(first.port, "KEYSPACE", "INFO", "alone")))

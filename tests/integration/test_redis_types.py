@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from tests.integration.test_redis_differential import Ours, Redis, parsed, running
-from tests.unit.store.type_commands import GRAMMAR, OTHERS, made, templates
+from tests.support.reference_server import Ours, Redis, parsed, running
+from tests.support.type_commands import GRAMMAR, OTHERS, made, templates
 
 
 @pytest.fixture(scope="module")

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 from google.protobuf.json_format import ParseDict  # type: ignore[import-untyped]
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
-from tests.integration.nodes import until
-from tests.one_wrong import OneWrong
-from tests.posts import posts
+from tests.support.faulty_nodes import OneWrong
+from tests.support.waiting import until
+from tests.support.webhook_server import posts
 
 from comity.chaos.cluster import Cluster
 from comity.checkers import Status, analyse, open_history

@@ -10,7 +10,7 @@ import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 from redis.sentinel import Sentinel
-from tests.integration.nodes import until
+from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster
 

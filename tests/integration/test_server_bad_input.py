@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.integration.nodes import Nodes, ServedNode, Talk, one, served, until
+from tests.support.real_nodes import NodeProcess, Nodes, RespConnection, running_cluster, running_node
+from tests.support.waiting import until
 
 from comity.cli.main import main
 
@@ -19,8 +20,8 @@ DEADLINE_ENVIRONMENT = {"COMITY_BOUNDS_REQUEST_DEADLINE_NS": "1500ms"}
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedNode]:
-    with one(tmp_path_factory.mktemp("bad"), engine="memory") as single:
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
+    with running_node(tmp_path_factory.mktemp("bad"), engine="memory") as single:
         single.environment = {
             "COMITY_BOUNDS_REQUEST_BYTES": "1mb",
             "COMITY_BOUNDS_REQUEST_ARGUMENTS": "1000",
@@ -45,7 +46,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedNode]:
     ],
 )
 def test_a_malformed_or_too_large_request_is_named_and_the_connection_closed(
-    node: ServedNode, data: bytes, error: str
+    node: NodeProcess, data: bytes, error: str
 ) -> None:
     talk = node.talk()
     assert talk("PING") == b"PONG" or talk("PING") == "PONG"
@@ -54,7 +55,7 @@ def test_a_malformed_or_too_large_request_is_named_and_the_connection_closed(
     assert node.call("PING") in {b"PONG", "PONG"}
 
 
-def test_requests_before_a_malformed_one_are_carried_out(node: ServedNode) -> None:
+def test_requests_before_a_malformed_one_are_carried_out(node: NodeProcess) -> None:
     talk = node.talk()
     assert talk.raw(b"SET before 1\r\n*1\r\n+X\r\n") in {b"OK", "OK"}
     assert "Protocol error" in talk.reply()
@@ -81,7 +82,7 @@ def test_requests_before_a_malformed_one_are_carried_out(node: ServedNode) -> No
     ],
 )
 def test_a_command_that_cannot_be_is_refused_in_words_and_the_connection_lives(
-    node: ServedNode, words: tuple[str, ...], error: str
+    node: NodeProcess, words: tuple[str, ...], error: str
 ) -> None:
     talk = node.talk()
     answer = talk(*words)
@@ -90,13 +91,13 @@ def test_a_command_that_cannot_be_is_refused_in_words_and_the_connection_lives(
     assert talk("PING") in {b"PONG", "PONG"}
 
 
-def test_a_value_of_the_wrong_type_is_refused_and_kept(node: ServedNode) -> None:
+def test_a_value_of_the_wrong_type_is_refused_and_kept(node: NodeProcess) -> None:
     node.call("SET", "text", "x")
     assert node.call("INCR", "text") == "ERR value is not an integer or out of range"
     assert node.call("GET", "text") == b"x"
 
 
-def test_a_transaction_with_a_bad_command_does_nothing(node: ServedNode) -> None:
+def test_a_transaction_with_a_bad_command_does_nothing(node: NodeProcess) -> None:
     talk = node.talk()
     talk("MULTI")
     talk("SET", "none", "1")
@@ -108,7 +109,7 @@ def test_a_transaction_with_a_bad_command_does_nothing(node: ServedNode) -> None
 # -- how a node is started
 
 
-def refused(node: ServedNode, code: int, *texts: str) -> str:
+def refused(node: NodeProcess, code: int, *texts: str) -> str:
     """The node must end with one line that holds these texts."""
     found, said = node.start().ended()
     assert found == code, said
@@ -133,7 +134,7 @@ def refused_at_once(capsys: pytest.CaptureFixture[str], words: list[str], texts:
 
 
 def test_two_processes_on_one_directory(tmp_path: Path) -> None:
-    with one(tmp_path) as first, one(tmp_path) as second:
+    with running_node(tmp_path) as first, running_node(tmp_path) as second:
         first.start().ready()
         assert first.process is not None
         second.err = tmp_path / "second.err"
@@ -143,11 +144,11 @@ def test_two_processes_on_one_directory(tmp_path: Path) -> None:
 
 
 def test_another_nodes_directory_and_another_clusters(tmp_path: Path) -> None:
-    with one(tmp_path) as node:
+    with running_node(tmp_path) as node:
         node.start().ready()
         assert node.stop() == 0
         members = f"1=127.0.0.1:{node.peer},2=127.0.0.1:{node.peer + 1}"
-        with one(tmp_path, node=2, data=node.data, members=members) as other:
+        with running_node(tmp_path, node=2, data=node.data, members=members) as other:
             refused(other, 1, str(node.data), "belongs to node 1 of cluster 'comity'", "not to node 2")
         node.flags["cluster"] = "elsewhere"
         refused(node, 1, "not to node 1 of cluster 'elsewhere'", "correct --node and --cluster")
@@ -157,12 +158,12 @@ def test_a_directory_that_is_not_ours(tmp_path: Path) -> None:
     (tmp_path / "home").mkdir()
     (tmp_path / "home" / "thesis.tex").write_text("x")
     (tmp_path / "file").write_text("x")
-    with one(tmp_path, data=tmp_path / "home") as node:
+    with running_node(tmp_path, data=tmp_path / "home") as node:
         refused(node, 1, "is not a comity data directory", "thesis.tex")
         assert os.listdir(tmp_path / "home") == ["thesis.tex"]
-    with one(tmp_path, data=tmp_path / "file") as node:
+    with running_node(tmp_path, data=tmp_path / "file") as node:
         refused(node, 1, "is not a directory", "--data")
-    with one(tmp_path, data="/proc/nowhere") as node:
+    with running_node(tmp_path, data="/proc/nowhere") as node:
         refused(node, 1, "/proc/nowhere cannot be created", "--data")
 
 
@@ -183,7 +184,7 @@ def test_a_directory_this_user_may_not_write(
 
 
 def test_an_unreadable_identity(tmp_path: Path) -> None:
-    with one(tmp_path) as node:
+    with running_node(tmp_path) as node:
         node.start().ready()
         node.stop()
         (node.data / "identity.json").write_text("{")
@@ -192,7 +193,7 @@ def test_an_unreadable_identity(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["redis", "peer", "admin"])
 def test_a_port_that_is_taken(tmp_path: Path, name: str) -> None:
-    with socket.socket() as holder, one(tmp_path, engine="memory") as node:
+    with socket.socket() as holder, running_node(tmp_path, engine="memory") as node:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
         port = holder.getsockname()[1]
@@ -201,11 +202,11 @@ def test_a_port_that_is_taken(tmp_path: Path, name: str) -> None:
 
 
 def test_an_unreadable_configuration(tmp_path: Path) -> None:
-    with one(tmp_path, config=tmp_path / "none.toml") as node:
+    with running_node(tmp_path, config=tmp_path / "none.toml") as node:
         refused(node, 2, "none.toml cannot be read: No such file")
     broken = tmp_path / "broken.toml"
     broken.write_text("redis = \n")
-    with one(tmp_path, config=broken) as node:
+    with running_node(tmp_path, config=broken) as node:
         refused(node, 2, "broken.toml is not valid TOML", "line 1")
 
 
@@ -268,7 +269,7 @@ def digest_of(directory: Path) -> dict[str, bytes]:
 
 
 def test_a_corrupt_log_is_refused_by_file_and_offset_and_left_alone(tmp_path: Path) -> None:
-    with one(tmp_path) as node:
+    with running_node(tmp_path) as node:
         node.start().ready()
         for number in range(20):
             assert node.call("SET", f"key{number}", "value" * 20) in {b"OK", "OK"}
@@ -289,7 +290,7 @@ def test_a_corrupt_log_is_refused_by_file_and_offset_and_left_alone(tmp_path: Pa
 
 @pytest.mark.parametrize("rest", ["missing", "zeros"])
 def test_a_torn_end_of_the_log_is_cut_and_the_node_serves(tmp_path: Path, rest: str) -> None:
-    with one(tmp_path) as node:
+    with running_node(tmp_path) as node:
         node.start().ready()
         for number in range(5):
             assert node.call("SET", f"key{number}", "v") in {b"OK", "OK"}
@@ -356,7 +357,10 @@ def test_without_a_quorum_commands_are_refused_within_their_deadline_and_nothing
 
 
 def test_a_peer_of_another_cluster_is_refused_and_the_cluster_serves(tmp_path: Path) -> None:
-    with served(tmp_path, 1, engine="memory") as nodes, one(tmp_path, node=2, engine="memory") as stranger:
+    with (
+        running_cluster(tmp_path, 1, engine="memory") as nodes,
+        running_node(tmp_path, node=2, engine="memory") as stranger,
+    ):
         home = nodes.all[0]
         stranger.flags["cluster"] = "elsewhere"
         stranger.flags["members"] = f"1=127.0.0.1:{home.peer},2=127.0.0.1:{stranger.peer}"
@@ -369,7 +373,7 @@ def test_a_peer_of_another_cluster_is_refused_and_the_cluster_serves(tmp_path: P
 
 
 def test_a_member_that_comes_back_with_an_empty_directory_is_refused_and_says_why(tmp_path: Path) -> None:
-    with served(tmp_path, 3) as nodes:
+    with running_cluster(tmp_path, 3) as nodes:
         wiped = nodes.follower()
         others = [node for node in nodes.all if node is not wiped]
         assert others[0].call("SET", "a", "1") in {b"OK", "OK"}
@@ -392,7 +396,7 @@ def test_a_member_that_comes_back_with_an_empty_directory_is_refused_and_says_wh
         assert str(others[1].call("SET", "a", "2")).startswith(("CLUSTERDOWN", "INDETERMINATE"))
 
 
-def test_rubbish_on_the_peer_port_is_refused(node: ServedNode) -> None:
+def test_rubbish_on_the_peer_port_is_refused(node: NodeProcess) -> None:
     with socket.create_connection(("127.0.0.1", node.peer), 10) as link:
         link.sendall(b"GET / HTTP/1.1\r\n\r\n" + b"\xff" * 100)
         until("the link is closed", lambda: _closed(link))
@@ -407,10 +411,10 @@ def _closed(link: socket.socket) -> bool:
 
 
 def test_too_many_clients(tmp_path: Path) -> None:
-    with one(tmp_path, engine="memory") as node:
+    with running_node(tmp_path, engine="memory") as node:
         node.environment = {"COMITY_BOUNDS_CONNECTIONS": "2"}
         node.start().ready()
-        kept = [Talk(node.port), Talk(node.port)]
+        kept = [RespConnection(node.port), RespConnection(node.port)]
         for talk in kept:
             assert talk("PING") in {b"PONG", "PONG"}
         assert node.talk().reply() == "ERR max number of clients reached"

@@ -9,7 +9,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 import urllib.request
@@ -19,27 +18,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.integration.nodes import PATIENCE_S, Talk, until
-
-COMITY = [sys.executable, "-m", "comity"]
-
-
-def free_base() -> int:
-    """A base port whose Redis, peer and admin ports of three nodes are all free now."""
-    base = 31_000 + (os.getpid() * 37) % 1_000
-    while True:
-        base = 31_000 + (base + 7 - 31_000) % 1_500
-        sockets = [socket.socket() for _ in range(9)]
-        try:
-            for number, each in enumerate(sockets):
-                each.bind(("127.0.0.1", base + 100 * (number // 3) + number % 3))
-        except OSError:
-            continue
-        else:
-            return base
-        finally:
-            for each in sockets:
-                each.close()
+from tests.support.local_cluster import COMITY, free_base
+from tests.support.real_nodes import TIMEOUT_S, RespConnection
+from tests.support.waiting import until
 
 
 class Up:
@@ -89,7 +70,7 @@ class Up:
     def heard(self, text: str) -> str:
         """Its next line on stderr that has this text; those before it are dropped."""
         assert self.process.stderr is not None
-        patience = threading.Timer(PATIENCE_S, self.process.kill)
+        patience = threading.Timer(TIMEOUT_S, self.process.kill)
         patience.start()
         line = next((line for line in self.process.stderr if text in line), "")
         patience.cancel()
@@ -98,7 +79,7 @@ class Up:
 
     def end(self, number: int) -> tuple[int, str, str]:
         self.process.send_signal(number)
-        out, err = self.process.communicate(timeout=PATIENCE_S)
+        out, err = self.process.communicate(timeout=TIMEOUT_S)
         return self.process.returncode, out, err
 
 
@@ -114,7 +95,7 @@ def cluster(tmp_path: Path) -> Iterator[Up]:
 
 
 def http(address: str, path: str) -> tuple[int, str]:
-    with urllib.request.urlopen(f"http://{address}{path}", timeout=PATIENCE_S) as answer:
+    with urllib.request.urlopen(f"http://{address}{path}", timeout=TIMEOUT_S) as answer:
         return answer.status, answer.read().decode()
 
 
@@ -123,7 +104,7 @@ def status(cluster: Up, *flags: str) -> tuple[int, str]:
         [*COMITY, "status", "--url", f"redis://127.0.0.1:{cluster.base + 1}", *flags],
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
         check=False,
         env={**os.environ, "COLUMNS": "80"},
     )
@@ -136,7 +117,7 @@ def test_up_says_ready_serves_shows_itself_and_stops_cleanly(cluster: Up) -> Non
     base = cluster.base
     redis = ",".join(f"127.0.0.1:{base + each}" for each in range(3))
     assert line.startswith(f"ready redis={redis} ")
-    client = Talk(base + 1)
+    client = RespConnection(base + 1)
     assert client("APPEND", "k", "v") == 1  # `comity watch`, which runs beside it, sends other commands.
     client.close()
 
@@ -171,12 +152,12 @@ def test_a_node_that_dies_is_reported_and_started_again_while_the_others_go_on(c
     )
     assert told.stdout == f"killed: node 3, process {killed}\n"
     cluster.heard("node 3 exited with code -9")
-    client = Talk(cluster.base)
+    client = RespConnection(cluster.base)
     assert client("INCR", "n") == 1
     client.close()
     cluster.heard("node 3 is healthy again")
     assert cluster.node_process(3) != killed
-    client = Talk(cluster.base + 2)
+    client = RespConnection(cluster.base + 2)
     assert client("GET", "n") == b"1"
     client.close()
     assert cluster.end(signal.SIGINT)[0] == 0
@@ -188,7 +169,7 @@ def test_a_dead_node_stays_dead_where_that_is_asked_for(tmp_path: Path) -> None:
     try:
         assert up.ready_line().startswith("ready ")
         os.kill(up.node_process(1), signal.SIGKILL)
-        _, err = up.process.communicate(timeout=PATIENCE_S)
+        _, err = up.process.communicate(timeout=TIMEOUT_S)
         assert (up.process.returncode, err) == (
             1,
             up.greeting + "comity up: node 1 exited with code -9 (SIGKILL)\n",
@@ -218,7 +199,7 @@ def test_a_member_that_was_removed_is_not_waited_for_and_one_that_was_added_need
             until("it has caught up", lambda: member(first, "promote", "4", check=False))
         finally:
             fourth.terminate()
-            fourth.wait(PATIENCE_S)
+            fourth.wait(TIMEOUT_S)
         first.end(signal.SIGTERM)
         # All of them, and without a word of who joined or left; node 4 is among those that have data.
         # Their log has addresses at which they are no more, and others of them are.
@@ -232,7 +213,7 @@ def test_a_member_that_was_removed_is_not_waited_for_and_one_that_was_added_need
             assert code == 0
             assert re.findall(r"127\S+", table) == nodes
             third = Up(data, base=second.base)
-            _, err = third.process.communicate(timeout=PATIENCE_S)
+            _, err = third.process.communicate(timeout=TIMEOUT_S)
             assert "are running; starting only the other nodes" in err
             assert "node 3 was removed from the cluster" in err
         finally:
@@ -245,7 +226,7 @@ def test_a_member_that_was_removed_is_not_waited_for_and_one_that_was_added_need
 
 def member(up: Up, *words: str, check: bool = True) -> bool:
     command = [*COMITY, "member", *words, "--url", up.url]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert done.returncode == 0 or not check, done.stderr
     return done.returncode == 0
 
@@ -270,7 +251,7 @@ def test_nobody_is_killed_for_a_number_that_a_dead_node_left_behind(tmp_path: Pa
     (tmp_path / "node-1").mkdir()
     (tmp_path / "node-1" / "lock").write_text(f"{os.getpid()}\n")
     command = [*COMITY, "kill", "1", "--data", str(tmp_path)]
-    told = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    told = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert (told.returncode, told.stdout) == (1, "")
     assert f"no node is running in {tmp_path}/node-1;" in told.stderr
 
@@ -278,7 +259,7 @@ def test_nobody_is_killed_for_a_number_that_a_dead_node_left_behind(tmp_path: Pa
 def test_another_cluster_at_these_ports_is_not_taken_for_this_one(cluster: Up, tmp_path: Path) -> None:
     assert cluster.ready_line().startswith("ready ")
     other = Up(tmp_path / "other", base=cluster.base)
-    out, err = other.process.communicate(timeout=PATIENCE_S)
+    out, err = other.process.communicate(timeout=TIMEOUT_S)
     assert (other.process.returncode, out) == (1, "")
     assert f"cannot listen on the Redis port 127.0.0.1:{cluster.base}: Address already in use" in err
     assert "--base-port" in err
@@ -313,7 +294,7 @@ def test_an_interrupt_ends_it_also_in_the_background_and_a_closed_terminal_not_u
         time.sleep(0.3)
         assert up.poll() is None
         up.send_signal(signal.SIGINT)
-        assert up.wait(PATIENCE_S) == 0
+        assert up.wait(TIMEOUT_S) == 0
 
 
 def test_a_closed_terminal_ends_it(cluster: Up) -> None:
@@ -338,13 +319,13 @@ def test_a_port_that_is_taken_ends_up_with_the_reason(tmp_path: Path) -> None:
             [*COMITY, "up", "--base-port", str(base), "--data", str(tmp_path / "data")],
             capture_output=True,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=TIMEOUT_S,
             check=False,
         )
     assert done.returncode == 1
     assert done.stdout == ""
     assert f"cannot listen on the Redis port 127.0.0.1:{base + 2}: Address already in use" in done.stderr
-    assert time.monotonic() - began < PATIENCE_S / 2
+    assert time.monotonic() - began < TIMEOUT_S / 2
 
 
 def test_the_memory_engine_says_that_it_forgets(tmp_path: Path) -> None:
@@ -368,7 +349,7 @@ def test_keyspaces_are_created_at_the_start_and_said_with_ready(tmp_path: Path) 
         line = first.ready_line()
         assert " keyspaces=bulk=quorum:eventual,carts=gossip:session,chat=chain:linearizable data=" in line
         for node in range(3):
-            client = Talk(first.base + node)
+            client = RespConnection(first.base + node)
             for name in ("bulk", "carts", "chat"):
                 assert client("SET", f"{name}:{node}", "x") == b"OK"
             client.close()
@@ -381,7 +362,7 @@ def test_keyspaces_are_created_at_the_start_and_said_with_ready(tmp_path: Path) 
     second = Up(tmp_path / "data", *flags)
     try:
         assert " keyspaces=carts=gossip:session,chat=chain:linearizable data=" in second.ready_line()
-        client = Talk(second.base)
+        client = RespConnection(second.base)
         assert client("SET", "carts:1", "x") == b"OK"
         client.close()
         code, table = status(second)
@@ -413,7 +394,7 @@ def test_a_keyspace_that_cannot_be_ends_up_before_any_node_starts(
         [*COMITY, "up", "--data", str(tmp_path / "data"), *flags],
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
         check=False,
     )
     assert (done.returncode, done.stdout) == (2, "")

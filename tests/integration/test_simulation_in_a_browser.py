@@ -12,8 +12,8 @@ from selenium import webdriver
 from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
-from tests.integration.browsers import NEEDED, running
-from tests.simulation.slides import ABD, BUGS, kept
+from tests.support.browsers import NEEDED, running
+from tests.support.diagrams import ABD, BUGS, kept
 
 from comity.cli.simulate_files import write_diagram
 from comity.simulator.diagrams.recording import record

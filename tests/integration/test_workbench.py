@@ -8,12 +8,11 @@ import os
 import shutil
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.waiting import until
 
 from comity.cli.main import main
 from comity.workbench import Bounds, Fault, Settings, Unusable, run
@@ -152,13 +151,6 @@ def test_a_file_is_started_by_its_language(tmp_path: Path, name: str, tool: str,
             run(tmp_path / name, "echo")
 
 
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-
-
 def test_no_child_of_a_node_outlives_a_workbench_that_is_killed(tmp_path: Path) -> None:
     def locked() -> bool:
         with (tmp_path / "lock").open("w") as file:
@@ -173,9 +165,9 @@ def test_no_child_of_a_node_outlives_a_workbench_that_is_killed(tmp_path: Path) 
     with subprocess.Popen(
         [sys.executable, "-c", code], env={**os.environ, "TMPDIR": str(tmp_path)}
     ) as workbench:
-        wait_until(locked)
+        until("the expected state", locked)
         workbench.kill()
-    wait_until(lambda: not locked())
+    until("the expected state", lambda: not locked())
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ writes and pipelining (10.2.1)."""
 from __future__ import annotations
 
 import pytest
-from tests.unit.protocols.raft_cluster import MS, Cluster, members_of, sent, with_logs
+from tests.support.protocols.raft_cluster import MS, Cluster, members_of, sent, with_logs
 
 from comity.protocols.raft import RaftOptions
 from comity.protocols.raft.configurations import after, joint, left

@@ -7,7 +7,7 @@ import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from tests.integration.nodes import free_ports
+from tests.support.real_nodes import free_ports
 from tools.fixtures import contents
 from tools.fixtures.archive import FIXTURES, manifest_of
 from tools.fixtures.cluster import Cluster

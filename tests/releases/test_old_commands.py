@@ -5,7 +5,8 @@ import subprocess
 import sys
 
 import pytest
-from tests.integration.nodes import ServedNode, free_ports, served, until
+from tests.support.real_nodes import NodeProcess, free_ports, running_cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -16,10 +17,10 @@ def member(*words):
 
 
 def test_member_added_without_a_redis_address_can_lead_and_be_administered(tmp_path):
-    with served(tmp_path, engine="memory") as nodes:
+    with running_cluster(tmp_path, engine="memory") as nodes:
         first = nodes.all[0]
         ports = tuple(free_ports(3))
-        second = ServedNode(tmp_path, 2, ports, engine="memory", joining=True, members=nodes.members)
+        second = NodeProcess(tmp_path, 2, ports, engine="memory", joining=True, members=nodes.members)
         admins = ("--admin", f"127.0.0.1:{first.admin},127.0.0.1:{second.admin}")
         try:
             assert first.call("SET", "key", "value") == b"OK"
@@ -41,7 +42,7 @@ def test_member_added_without_a_redis_address_can_lead_and_be_administered(tmp_p
 
 
 def test_health_metrics_and_allowed_hosts_are_served_behind_a_proxy(tmp_path):
-    with served(tmp_path, engine="memory", admin_hosts="Comity.Example") as nodes:
+    with running_cluster(tmp_path, engine="memory", admin_hosts="Comity.Example") as nodes:
         node = nodes.leader()
 
         def status_of(path, host):

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 import redis
-from tests.integration.nodes import free_ports, served
 from tests.releases.old_sources import FIRST, SECOND, blocks_of, files_of, write_examples
+from tests.support.real_nodes import free_ports, running_cluster
 
 import comity
 from comity.checkers import Recording, check_history
@@ -57,7 +57,7 @@ def _in_empty_directory(tmp_path, monkeypatch):
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
     directory = tmp_path_factory.mktemp("node")
-    with served(directory, engine="memory", cluster_port=free_ports(4)[3]) as nodes:
+    with running_cluster(directory, engine="memory", cluster_port=free_ports(4)[3]) as nodes:
         yield nodes.all[0]
 
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
-from tests.integration.nodes import served
 from tests.releases.old_sources import FIRST, ROOT, blocks_of
+from tests.support.real_nodes import running_cluster
 
 from comity import replica
 from comity.cli.simulate_options import ScenarioOptions
@@ -118,7 +118,7 @@ def test_log_protocol_that_uses_removed_names_passes_without_faults(tmp_path):
 
 @pytest.mark.slow
 def test_abd_serves_on_real_nodes_and_takes_over_existing_keys(tmp_path):
-    with served(tmp_path, 3, engine="memory", protocol=written(tmp_path, ABD)) as nodes:
+    with running_cluster(tmp_path, 3, engine="memory", protocol=written(tmp_path, ABD)) as nodes:
         first, second, third = nodes.all
         nodes.leader()
         assert first.call("SET", "mine:before", "old") == b"OK"
@@ -135,7 +135,7 @@ def test_abd_serves_on_real_nodes_and_takes_over_existing_keys(tmp_path):
 
 @pytest.mark.slow
 def test_log_protocol_that_uses_removed_names_serves_and_is_backed_up(tmp_path):
-    with served(tmp_path, protocol=written(tmp_path, older_log())) as nodes:
+    with running_cluster(tmp_path, protocol=written(tmp_path, older_log())) as nodes:
         node = nodes.all[0]
         assert node.call("KEYSPACE", "CREATE", "mine", "REPLICATION", "write-to-all") == b"OK"
         assert (node.call("INCR", "mine:n"), node.call("GET", "mine:n")) == (1, b"1")

@@ -6,7 +6,7 @@ from xml.etree import ElementTree
 
 import pytest
 from msgspec.structs import replace
-from tests.simulation.slides import ABD, BUGS, ROOT, VIEWSTAMPED, kept
+from tests.support.diagrams import ABD, BUGS, ROOT, VIEWSTAMPED, kept
 
 from comity.simulator.campaign import Plan, hunt
 from comity.simulator.diagrams.recording import record

@@ -3,7 +3,7 @@
 from contextlib import closing
 from pathlib import Path
 
-from tests.unit.course.mistakes import MISTAKES
+from tests.unit.learn.course.mistakes import MISTAKES
 
 from comity.learn.course.exercises import SHEETS
 from comity.learn.course.grading import grade

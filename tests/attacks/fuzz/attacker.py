@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from tests.attacks.fuzz import admin_port, peer_port, redis_port
-from tests.integration.nodes import ServedNode
+from tests.support.real_nodes import NodeProcess
 
 from comity.formats.errors import FrameError
 from comity.formats.handshake import Hello
@@ -30,9 +30,9 @@ class Attacker(threading.Thread):
 
     def __init__(
         self,
-        port: Callable[[ServedNode], int],
+        port: Callable[[NodeProcess], int],
         conversations: Iterator[list[bytes]],
-        nodes: Sequence[ServedNode],
+        nodes: Sequence[NodeProcess],
     ) -> None:
         super().__init__(daemon=True)
         self.nodes = tuple(nodes)
@@ -46,7 +46,7 @@ class Attacker(threading.Thread):
             self.attack(self.nodes[self.count % len(self.nodes)])
             self.count += 1
 
-    def attack(self, node: ServedNode) -> None:
+    def attack(self, node: NodeProcess) -> None:
         """Say what comes next, hear a little, go."""
         pieces = next(self.conversations)
         with suppress(OSError), socket.create_connection(("127.0.0.1", self.port(node)), 5) as link:
@@ -63,7 +63,7 @@ class Member(Attacker):
     """Has the key, and speaks in the name of the last node, which runs, to the others."""
 
     def __init__(
-        self, seed: int, nodes: Sequence[ServedNode], keyspaces: Sequence[tuple[str, int, str]]
+        self, seed: int, nodes: Sequence[NodeProcess], keyspaces: Sequence[tuple[str, int, str]]
     ) -> None:
         super().__init__(lambda node: node.peer, iter(()), nodes[:-1])
         self.sender = nodes[-1]
@@ -72,7 +72,7 @@ class Member(Attacker):
         self.numbers: peer_port.Numbers = {}
         self.numbers_due_s = 0.0
 
-    def attack(self, node: ServedNode) -> None:
+    def attack(self, node: NodeProcess) -> None:
         """Some frames on one link, which is made again where it was refused."""
         if time.monotonic() >= self.numbers_due_s:
             if status := node.status():
@@ -91,7 +91,7 @@ class Member(Attacker):
         time.sleep(PAUSE_S)
 
 
-def hello_of(node: ServedNode) -> Hello:
+def hello_of(node: NodeProcess) -> Hello:
     """What a node that runs says of itself."""
     status = node.status() or {"incarnation": 0}
     return Hello(
@@ -106,13 +106,13 @@ def hello_of(node: ServedNode) -> Hello:
     )
 
 
-def key_of(node: ServedNode) -> bytes:
+def key_of(node: NodeProcess) -> bytes:
     """The cluster's, as that node keeps it."""
     return (node.data / "cluster.key").read_bytes().strip()
 
 
 def attackers(
-    kinds: Sequence[str], seed: int, nodes: Sequence[ServedNode], keyspaces: Sequence[tuple[str, int, str]]
+    kinds: Sequence[str], seed: int, nodes: Sequence[NodeProcess], keyspaces: Sequence[tuple[str, int, str]]
 ) -> Mapping[str, Attacker]:
     """Those asked for, not started."""
     found = {

@@ -7,7 +7,8 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from tests.integration.nodes import ServedNode, Talk, until
+from tests.support.real_nodes import NodeProcess, RespConnection
+from tests.support.waiting import until
 
 KEYSPACES = {
     f"kept-{protocol}": protocol for protocol in ("paxos", "primary-backup", "chain", "quorum", "gossip")
@@ -24,7 +25,7 @@ class Writer(threading.Thread):
     slowest_s: the longest that a write took. acknowledged: how many were.
     """
 
-    def __init__(self, node: ServedNode, keyspace: str) -> None:
+    def __init__(self, node: NodeProcess, keyspace: str) -> None:
         super().__init__(daemon=True)
         self.node = node
         prefix = "" if keyspace == "default" else f"{keyspace}:"
@@ -39,7 +40,7 @@ class Writer(threading.Thread):
     def run(self) -> None:
         """Until `over`."""
         number = 0
-        talk: Talk | None = None
+        talk: RespConnection | None = None
         while not self.over.wait(PAUSE_S):
             number += 1
             began_s = time.monotonic()
@@ -53,13 +54,13 @@ class Writer(threading.Thread):
                 talk = None
             self.slowest_s = max(self.slowest_s, time.monotonic() - began_s)
 
-    def _set(self, talk: Talk, key: str, number: int) -> None:
+    def _set(self, talk: RespConnection, key: str, number: int) -> None:
         self.possible.setdefault(key, {0}).add(number)
         if talk("SET", key, str(number)) == b"OK":
             self.acknowledged += 1
             self.possible[key] = {number}
 
-    def _count(self, talk: Talk) -> None:
+    def _count(self, talk: RespConnection) -> None:
         key = f"{self.name}.count"
         possible = self.possible.setdefault(key, {0})
         possible |= {count + 1 for count in possible}
@@ -68,14 +69,14 @@ class Writer(threading.Thread):
             self.acknowledged += 1
             self.possible[key] = {count} & possible
 
-    def lost(self, nodes: list[ServedNode]) -> Iterator[str]:
+    def lost(self, nodes: list[NodeProcess]) -> Iterator[str]:
         """Of each node, the first that it does not have though it was acknowledged, in words."""
         for node in nodes:
             talk = node.talk()
             for key, possible in self.possible.items():
                 found: Any = None
 
-                def kept(key: str = key, possible: set[int] = possible, talk: Talk = talk) -> bool:
+                def kept(key: str = key, possible: set[int] = possible, talk: RespConnection = talk) -> bool:
                     nonlocal found
                     found = talk("GET", key)
                     return (

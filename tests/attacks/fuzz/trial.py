@@ -10,7 +10,8 @@ from pathlib import Path
 from tests.attacks.fuzz.attacker import Attacker, attackers
 from tests.attacks.fuzz.load import KEYSPACES, Writer
 from tests.attacks.watch import Watch
-from tests.integration.nodes import Nodes, ServedNode, served, until
+from tests.support.real_nodes import NodeProcess, Nodes, running_cluster
+from tests.support.waiting import until
 
 from comity.keyspaces.catalogue import FIRST_NUMBER
 
@@ -35,7 +36,7 @@ class Trial:
             self.keyspaces.append((name, FIRST_NUMBER + number, protocol))
         self.serves(nodes.all)
 
-    def serves(self, nodes: Sequence[ServedNode]) -> None:
+    def serves(self, nodes: Sequence[NodeProcess]) -> None:
         """Each of them takes a write for every keyspace."""
         for name, _, _ in self.keyspaces:
             key = "k" if name == "default" else f"{name}:k"
@@ -118,11 +119,11 @@ class Trial:
             yield f"the replicas of {name} differ"
 
 
-def _runs(node: ServedNode) -> bool:
+def _runs(node: NodeProcess) -> bool:
     return node.process is not None and node.process.poll() is None
 
 
-def _stopped_by_contradiction(node: ServedNode) -> bool:
+def _stopped_by_contradiction(node: NodeProcess) -> bool:
     return not _runs(node) and "contradicts entries that this node has committed" in node.err.read_text()
 
 
@@ -139,5 +140,5 @@ def describe(writers: Sequence[Writer], watches: Sequence[Watch]) -> str:
 @contextmanager
 def trial(directory: Path, keyspaces: Mapping[str, str] = KEYSPACES) -> Iterator[Trial]:
     """One on free ports."""
-    with served(directory, 3) as nodes:
+    with running_cluster(directory, 3) as nodes:
         yield Trial(nodes, keyspaces)

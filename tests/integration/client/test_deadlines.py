@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import redis
 from tests.integration.client.between import Connect, Relay
-from tests.integration.nodes import until
+from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster

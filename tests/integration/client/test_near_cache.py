@@ -12,7 +12,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 from tests.integration.client.between import Connect, Relay
-from tests.integration.nodes import until
+from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster

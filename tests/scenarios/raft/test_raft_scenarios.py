@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.protocols.raft_cluster import MS, Cluster, Packet, members_of, records_of
+from tests.support.protocols.raft_cluster import MS, Cluster, Packet, members_of, records_of
 
 from comity.protocols.raft import RaftOptions
 from comity.protocols.raft.messages import Append, Entry, Heartbeat, HeartbeatReply

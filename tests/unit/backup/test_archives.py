@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.unit.backup.backed_up import BackedUp, Shelf, held
-from tests.unit.node.small_cluster import Cluster
+from tests.support.backup_cluster import BackedUp, Shelf, held
+from tests.support.memory_cluster import Cluster
 
 from comity.backup.archive import Archive, expired
 from comity.backup.errors import BackupError, DamageError

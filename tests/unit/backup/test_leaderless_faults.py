@@ -3,8 +3,8 @@
 import random
 
 import pytest
-from tests.unit.backup.backed_up import held
-from tests.unit.backup.test_moments import started
+from tests.support.backup_cluster import held
+from tests.support.backup_setup import started
 
 from comity.backup.format import WHOLE
 from comity.backup.replay import moment_in

@@ -8,9 +8,10 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.unit.backup.backed_up import BackedUp, held, parsed
-from tests.unit.node.chartered_cluster import Chartered
-from tests.unit.node.small_cluster import Cluster
+from tests.support.backup_cluster import BackedUp, held, parsed
+from tests.support.backup_setup import started
+from tests.support.byzantine_cluster import Chartered
+from tests.support.memory_cluster import Cluster
 
 from comity.backup import capture
 from comity.backup.archive import expired, spans
@@ -23,12 +24,6 @@ from comity.node.runtime.backup_messages import Fetch, PauseWrites, ReadSnapshot
 from comity.replica import TransferLeadership
 
 KINDS = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
-
-
-def started(**more: Any) -> BackedUp:
-    cluster = Cluster(**more)
-    cluster.elect()
-    return BackedUp(cluster)
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 import typer
-from tests.unit.backup.backed_up import BackedUp
-from tests.unit.backup.test_moments import started
-from tests.unit.node.small_cluster import Cluster
+from tests.support.backup_cluster import BackedUp
+from tests.support.backup_setup import started
+from tests.support.memory_cluster import Cluster
 
 from comity.backup.restore_online import renamed
 from comity.cli import recover

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
-from tests.unit.backup.backed_up import BackedUp, held
-from tests.unit.backup.test_moments import started
-from tests.unit.node.chartered_cluster import Chartered
+from tests.support.backup_cluster import BackedUp, held
+from tests.support.backup_setup import started
+from tests.support.byzantine_cluster import Chartered
 
 from comity.node import HostConfig, NodeLimits
 

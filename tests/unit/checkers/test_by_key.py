@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 from benchmarks import histories
+from tests.support.checkers.operation_generators import draw_cas_register, draw_kv, draw_register
 from tests.unit.checkers.brute_force import key_value, register
 from tests.unit.checkers.collection_histories import OBJECTS, concurrent_history
 from tests.unit.checkers.random_histories import random_history
-from tests.unit.checkers.test_linearizable_differential import draw_cas_register, draw_kv, draw_register
 
 from comity.checkers import Analysis, Limits, Status, analyse, by_key, inputs, open_history, write_history
 from comity.checkers.by_key import ByKey, parts, spill

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.checkers.test_linearizable_differential import CASES, histories
+from tests.support.checkers.operation_generators import CASES, histories
 
 from comity.checkers import Event, EventType, HistoryError, freeze, read_events, read_history, write_history
 from comity.checkers.inputs import LINE_LIMIT_BYTES

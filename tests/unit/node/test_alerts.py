@@ -8,7 +8,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
+from tests.support.waiting import run_until
 
 from comity.node.runtime.alert_rules import RULES, AlertInput
 from comity.node.runtime.messages import GroupStatus, HotKey, NodeStatus, Verdict
@@ -123,25 +124,17 @@ def watched(request: pytest.FixtureRequest) -> tuple[Cluster, list[dict[str, Any
     return cluster, told
 
 
-def until(cluster: Cluster, holds: Callable[[], bool], seconds: int = 120) -> None:
-    for _ in range(10 * seconds):
-        if holds():
-            return
-        cluster.run(100)
-    pytest.fail("it never came to that")
-
-
 @pytest.mark.parametrize("watched", [0, 3], indirect=True)
 def test_a_node_that_is_away_is_told_once_and_that_it_is_back(watched: tuple[Cluster, list[Any]]) -> None:
     cluster, told = watched
     away = next(node for node in (1, 2, 3) if node != cluster.elect())
     cluster.kill(away)
-    until(cluster, lambda: bool(told), seconds=60)
+    run_until(cluster.run, lambda: bool(told), within_ms=60_000)
     assert (told[0]["alert"], told[0]["subject"], told[0]["firing"]) == ("node-away", f"node {away}", True)
     cluster.run(20_000)
     assert len(told) == 1
     cluster.start(away)
-    until(cluster, lambda: len(told) > 1)
+    run_until(cluster.run, lambda: len(told) > 1)
     assert (told[1]["alert"], told[1]["firing"]) == ("node-away", False)
     cluster.run(40_000)
     assert len(told) == 2
@@ -155,7 +148,7 @@ def test_the_next_leader_does_not_tell_again(watched: tuple[Cluster, list[Any]])
     verdict = {"keyspace": "default", "level": "linearizable", "holds": False, "operations": 1, "since_s": 0}
     other = next(node for node in (1, 2, 3) if node != leader)
     cluster.call(other, ("COMITY.VERDICT", json.dumps({**verdict, "at_s": now_s, "history": "x.jsonl"})))
-    until(cluster, lambda: bool(told), seconds=40)
+    run_until(cluster.run, lambda: bool(told), within_ms=40_000)
     cluster.run(1000)
     cluster.kill(leader)
     cluster.run(60_000)
@@ -166,7 +159,7 @@ def test_each_node_tells_by_itself_that_nobody_leads(watched: tuple[Cluster, lis
     cluster, told = watched
     for node in [node for node in (1, 2, 3) if node != cluster.elect()]:
         cluster.kill(node)
-    until(cluster, lambda: bool(told), seconds=60)
+    run_until(cluster.run, lambda: bool(told), within_ms=60_000)
     cluster.run(60_000)
     assert [each["alert"] for each in told] == ["no-control-group"]
 
@@ -192,7 +185,7 @@ def test_a_silence_ends_by_itself(watched: tuple[Cluster, list[Any]]) -> None:
     cluster.kill(next(node for node in (1, 2, 3) if node != cluster.elect()))
     cluster.run(50_000)
     assert told == []
-    until(cluster, lambda: bool(told), seconds=60)
+    run_until(cluster.run, lambda: bool(told), within_ms=60_000)
     assert told[0]["alert"] == "node-away"
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import hiredis
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 COLUMNS_LEFT = 76
 """Of 80, beside the numbers that redis-cli puts before the lines of an answer."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import cast
 
 import msgspec
-from tests.unit.node.small_cluster import Cluster, encode
+from tests.support.memory_cluster import Cluster, encode
 
 from comity.node import NodeLimits
 from comity.node.groups.log.linger import MOST_NS

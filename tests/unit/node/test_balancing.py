@@ -8,7 +8,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.catalogue import Catalogue
 from comity.node.control.rebalancer import REST_NS

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.node.small_cluster import Cluster, encode
-from tests.unit.node.test_waiting import agreed
+from tests.support.memory_cluster import Cluster, encode
+from tests.support.settled_cluster import settled_cluster
 
 OK = b"+OK\r\n"
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Cluster:
-    return agreed(Cluster(3))
+    return settled_cluster(Cluster(3))
 
 
 @pytest.fixture(autouse=True)
@@ -162,7 +162,7 @@ def test_more_keys_than_are_remembered_are_void(cluster: Cluster) -> None:
 
 
 def test_all_is_void_when_a_keyspace_gets_another_level() -> None:
-    cluster = agreed(Cluster(3))
+    cluster = settled_cluster(Cluster(3))
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "CONSISTENCY", "session"), within_ms=3000) == OK
     cluster.run(500)
     client = tracking(cluster, 2)

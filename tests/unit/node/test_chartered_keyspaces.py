@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from msgspec.structs import replace
-from tests.unit.node.chartered_cluster import OPERATOR, Chartered, replicas
+from tests.support.byzantine_cluster import OPERATOR, Chartered, replicas
 
 from comity.protocols.byzantine.charter import CharterError, read_charters, write_charters
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, Request, Status

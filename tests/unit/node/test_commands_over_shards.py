@@ -6,7 +6,7 @@ from typing import Any
 
 import hiredis
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.node import NodeLimits, Turn
 from comity.node.clients.manager import ClientManager

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.node.small_cluster import MILLISECOND_NS, Cluster
+from tests.support.memory_cluster import MILLISECOND_NS, Cluster
 
 from comity.node import NodeLimits
 from comity.replica import TransferLeadership

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 
 def fails(*_: Any) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.node.dispatch.removals import REMOVALS
 from comity.store.command_table import TABLE

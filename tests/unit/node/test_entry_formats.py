@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import READ, WITH_ENGINES, Formats
 from comity.store.batches import encode_proposal

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.node.clients.wording import REWORDED, reworded, reworded_within
 from comity.node.dispatch import proxy_server

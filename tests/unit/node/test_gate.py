@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.node.clients.command_info import CommandInfo
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import cast
 
 import msgspec
-from tests.unit.node.small_cluster import Cluster as SmallCluster
+from tests.support.memory_cluster import Cluster as SmallCluster
 
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node.runtime.messages import NodeReport, Position

@@ -6,9 +6,9 @@ import json
 from typing import Any
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
-from tests.unit.node.test_waiting import agreed
-from tests.unit.security.users import Guarded
+from tests.support.acl_cluster import Guarded
+from tests.support.memory_cluster import Cluster
+from tests.support.settled_cluster import settled_cluster
 
 from comity.keyspaces.catalogue import encode
 from comity.keyspaces.config_history import MOST_REVISIONS, REVISION_BYTES
@@ -19,7 +19,7 @@ OK = b"+OK\r\n"
 
 @pytest.fixture
 def cluster() -> Cluster:
-    return agreed(Cluster(3))
+    return settled_cluster(Cluster(3))
 
 
 def config(cluster: Cluster, words: str) -> bytes:
@@ -102,7 +102,7 @@ def test_what_cannot_be_changes_nothing(cluster: Cluster, words: str, why: bytes
 
 
 def test_the_history_is_bounded_in_changes_and_in_bytes() -> None:
-    cluster = agreed(Cluster(1))
+    cluster = settled_cluster(Cluster(1))
     for seconds in range(1, MOST_REVISIONS + 3):
         config(cluster, f"SET timeout {seconds}")
     assert b"the history has changes 3 to 102" in config(cluster, "UNDO 2")

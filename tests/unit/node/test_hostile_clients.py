@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.unit.node.small_cluster import Cluster, encode
+from tests.support.memory_cluster import Cluster, encode
 
 from comity.node import Host, NodeLimits
 from comity.node.clients.manager import READ_BYTES_PER_TURN

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import msgspec
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.formats.errors import FrameError
 from comity.formats.handshake import HELLO_KIND, Hello, decode_hello

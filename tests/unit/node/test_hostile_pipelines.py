@@ -7,7 +7,7 @@ import json
 
 import msgspec
 import pytest
-from tests.unit.node.small_cluster import Cluster, encode
+from tests.support.memory_cluster import Cluster, encode
 
 from comity.replica import Committed, EntryKind
 from comity.store import encode_batch, encode_proposal, execution, state_machine

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import READ
 from comity.keyspaces.catalogue import GroupSpec

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.node.small_cluster import Cluster, encode
+from tests.support.memory_cluster import Cluster, encode
 
 from comity.node import NodeLimits
 from comity.node.groups.keyed.replica import KeyedReplica

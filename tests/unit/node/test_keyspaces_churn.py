@@ -7,8 +7,8 @@ from __future__ import annotations
 import random
 
 import pytest
-from tests.unit.node import small_cluster
-from tests.unit.node.small_cluster import Cluster
+from tests.support import memory_cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.node import KeyspaceConfig, NodeLimits
 
@@ -131,7 +131,7 @@ def test_whatever_happens_all_agree_and_everybody_is_answered(
     def configured(name: str) -> KeyspaceConfig:
         return KeyspaceConfig(name=name, options={"keep_log_bytes": 2000})
 
-    monkeypatch.setattr(small_cluster, "KeyspaceConfig", configured)
+    monkeypatch.setattr(memory_cluster, "KeyspaceConfig", configured)
     churn = Churn(seed)
     for _ in range(100):
         kind = churn.draw.random()

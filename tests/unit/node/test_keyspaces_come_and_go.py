@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.catalogue import FIRST_NUMBER
 from comity.node import NodeLimits

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.catalogue import GroupSpec, KeyspaceError
 from comity.keyspaces.creation import KeyspaceSpec, check, contradiction

@@ -6,7 +6,7 @@ import base64
 
 import msgspec
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces import catalogue
 from comity.keyspaces.catalogue import GroupSpec

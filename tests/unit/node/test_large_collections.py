@@ -7,7 +7,7 @@ from collections import Counter
 
 import hiredis
 import pytest
-from tests.unit.node.small_cluster import MILLISECOND_NS, Cluster
+from tests.support.memory_cluster import MILLISECOND_NS, Cluster
 
 from comity.formats.versions import FIRST, WITH_ENGINES, Formats
 from comity.node.control.migration.worker import MigrationWorker

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hiredis
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
+from tests.support.waiting import run_until
 
 from comity.formats.versions import READ, WITH_ENTRY_FORMATS, Formats
 from comity.node.control import clock
@@ -44,11 +45,7 @@ class Nodes(Cluster):
             self.run(1)
 
     def until(self, condition):
-        for _ in range(200):
-            if condition():
-                return
-            self.wait(100)
-        raise AssertionError("the condition did not hold within 20 s")
+        run_until(self.wait, condition, within_ms=20_000)
 
     def ask(self, node, *words, level=None):
         connection = self.connect(node)

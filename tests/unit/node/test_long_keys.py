@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.backup.backed_up import BackedUp, held, parsed
-from tests.unit.node.small_cluster import Cluster
+from tests.support.backup_cluster import BackedUp, held, parsed
+from tests.support.memory_cluster import Cluster
 
 from comity.store import semantics
 from comity.store.keyed_store import CLIENT

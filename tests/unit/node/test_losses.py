@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.observe.log import level_of
 

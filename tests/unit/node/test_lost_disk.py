@@ -2,8 +2,8 @@
 
 import msgspec
 import pytest
-from tests.unit.node.small_cluster import Cluster
-from tests.unit.security.users import Guarded
+from tests.support.acl_cluster import Guarded
+from tests.support.memory_cluster import Cluster
 
 from comity.formats import wal
 from comity.formats.versions import FIRST, READ, Formats

@@ -1,7 +1,7 @@
 """CLIENT ONCE executes every new request, and no retry, while keyspaces are created, altered and dropped."""
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import READ, Formats
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import hiredis
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 KINDS = ("raft", "paxos", "primary-backup", "chain", "quorum", "gossip")
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.node.small_cluster import Cluster, encode
-from tests.unit.node.test_waiting import agreed
+from tests.support.memory_cluster import Cluster, encode
+from tests.support.settled_cluster import settled_cluster
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Cluster:
-    return agreed(Cluster(3))
+    return settled_cluster(Cluster(3))
 
 
 def told(word: str, channel: str, count: int) -> bytes:

@@ -10,7 +10,7 @@ from typing import Any
 
 import hiredis
 import pytest
-from tests.unit.node.small_cluster import Cluster, encode
+from tests.support.memory_cluster import Cluster, encode
 
 from comity.node import NodeLimits
 from comity.node.groups.keyed.replica import KeyedReplica

@@ -6,7 +6,7 @@ import gc
 
 import msgspec
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.node.clients.wording import reworded
 from comity.node.dispatch.proxy_server import TOO_MUCH

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.node.small_cluster import Cluster, encode
-from tests.unit.node.test_waiting import agreed
+from tests.support.memory_cluster import Cluster, encode
+from tests.support.settled_cluster import settled_cluster
 
 TRANSFER = """
 local from = tonumber(redis.call('GET', KEYS[1]) or 0)
@@ -16,7 +16,7 @@ return redis.call('INCRBY', KEYS[2], ARGV[1])
 
 @pytest.fixture(scope="module")
 def cluster() -> Cluster:
-    return agreed(Cluster(3))
+    return settled_cluster(Cluster(3))
 
 
 @pytest.fixture(autouse=True)
@@ -207,7 +207,7 @@ def test_a_transaction_may_have_scripts_and_is_not_done_where_a_watched_key_has_
 def test_a_key_of_another_keyspace_is_refused_and_nodes_without_the_keyspace_have_it_run(
     cluster: Cluster,
 ) -> None:
-    four = agreed(Cluster(4))
+    four = settled_cluster(Cluster(4))
     asked = ("KEYSPACE", "CREATE", "q", "REPLICATION", "raft", "REPLICAS", 3)
     assert four.call(1, asked, within_ms=5000) == b"+OK\r\n"
     four.run(1000)
@@ -251,7 +251,7 @@ def test_numbers_stay_within_64_bits_and_errors_tell_their_line(cluster: Cluster
 
 
 def test_a_script_does_what_it_said_though_clocks_are_apart() -> None:
-    cluster = agreed(Cluster(3))
+    cluster = settled_cluster(Cluster(3))
     leader = cluster.elect()
     node = leader % 3 + 1
     cluster.call(node, ("HSET", "h", "f", "old"), ("HPEXPIRE", "h", 3000, "FIELDS", 1, "f"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hiredis
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 
 def answer(cluster: Cluster, node: int, *words: str) -> object:

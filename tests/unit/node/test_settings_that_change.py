@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.node.small_cluster import Cluster, encode
-from tests.unit.node.test_waiting import agreed
+from tests.support.memory_cluster import Cluster, encode
+from tests.support.settled_cluster import settled_cluster
 
 from comity.store.scripts.libraries import written
 
@@ -13,7 +13,7 @@ OK = b"+OK\r\n"
 
 @pytest.fixture
 def cluster() -> Cluster:
-    return agreed(Cluster(3))
+    return settled_cluster(Cluster(3))
 
 
 def test_a_setting_holds_on_every_node_and_after_a_restart(cluster: Cluster) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import hiredis
 import msgspec
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.node.runtime import messages
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.node.small_cluster import MILLISECOND_NS, Cluster, encode
+from tests.support.memory_cluster import MILLISECOND_NS, Cluster, encode
 
 from comity.node.clients.drain import PATIENCE_NS
 from comity.node.host import STOP_GRACE_NS

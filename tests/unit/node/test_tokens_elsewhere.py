@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
-from tests.unit.node.test_waiting import agreed
+from tests.support.memory_cluster import Cluster
+from tests.support.settled_cluster import settled_cluster
 
 
 @pytest.mark.parametrize("protocol", ["gossip", "quorum", "paxos"])
 def test_a_node_joins_tokens_of_a_keyspace_that_it_does_not_hold(protocol: str) -> None:
-    cluster = agreed(Cluster(3))
+    cluster = settled_cluster(Cluster(3))
     words = ("KEYSPACE", "CREATE", "k", "REPLICATION", protocol, "REPLICAS", 2, "NODES", "1,2")
     assert cluster.call(1, words, within_ms=3000) == b"+OK\r\n"
     cluster.run(500)

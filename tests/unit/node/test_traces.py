@@ -7,7 +7,7 @@ from typing import Any
 
 import hiredis
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 PARENT = f"00-{TRACE}-b7ad6b7169203331-01"

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import FIRST
 from comity.node.txn.wait_queue import REST_NS, QueuedTxn, TxnWaitQueue

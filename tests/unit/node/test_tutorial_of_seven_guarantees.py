@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import hiredis
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 PAGE = Path(__file__).parents[3] / "docs" / "learning" / "replication-modes-tutorial.md"
 CLIENT = "redis-cli -p 700"

@@ -3,25 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.node.small_cluster import Cluster, encode
-
-from comity.formats.versions import READ
+from tests.support.memory_cluster import Cluster, encode
+from tests.support.settled_cluster import settled_cluster
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Cluster:
-    return agreed(Cluster(3))
-
-
-def agreed(cluster: Cluster) -> Cluster:
-    """Once all nodes may write what is new."""
-    for one, host in cluster.hosts.items():
-        for other in cluster.hosts.keys() - {one}:
-            assert host.peers.introduced(other, "", 1, "", READ) == ""
-    cluster.elect()
-    cluster.run(1000)
-    assert cluster.hosts[1].context.format == READ.newest
-    return cluster
+    return settled_cluster(Cluster(3))
 
 
 @pytest.fixture(autouse=True)
@@ -200,7 +188,7 @@ def test_a_client_can_be_told_to_wait_no_longer(cluster: Cluster) -> None:
 
 
 def test_waiting_outlasts_a_change_of_leader() -> None:
-    cluster = agreed(Cluster(3))
+    cluster = settled_cluster(Cluster(3))
     leader = cluster.elect()
     node = leader % 3 + 1
     client = waiting(cluster, node, "BLPOP", "l", 0)
@@ -220,7 +208,7 @@ def test_a_snapshot_may_bring_what_is_waited_for() -> None:
 
 @pytest.mark.parametrize("replication", ["paxos", "chain"])
 def test_other_kinds_of_keyspaces_wait_as_well(replication: str) -> None:
-    cluster = agreed(Cluster(4))
+    cluster = settled_cluster(Cluster(4))
     asked = ("KEYSPACE", "CREATE", "q", "REPLICATION", replication, "REPLICAS", 3)
     assert cluster.call(1, asked, within_ms=5000) == b"+OK\r\n"
     clients = {node: waiting(cluster, node, "BLPOP", "q:l", 0) for node in (1, 2, 3, 4)}
@@ -251,7 +239,7 @@ def test_an_element_that_cannot_be_moved_is_told_of_and_stays(cluster: Cluster) 
 
 
 def test_who_waits_in_a_keyspace_that_is_dropped_is_told_and_the_node_goes_on() -> None:
-    cluster = agreed(Cluster(1))
+    cluster = settled_cluster(Cluster(1))
     assert cluster.call(1, ("KEYSPACE", "CREATE", "q", "REPLICATION", "raft"), within_ms=3000) == b"+OK\r\n"
     client = waiting(cluster, 1, "BLPOP", "q:l", 0)
     assert cluster.call(1, ("KEYSPACE", "DROP", "q", "DELETE"), within_ms=3000) == b"+OK\r\n"

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.node.small_cluster import Cluster
-from tests.unit.node.test_waiting import agreed
+from tests.support.memory_cluster import Cluster
+from tests.support.settled_cluster import settled_cluster
 
 from comity.node import NodeLimits
 
@@ -87,7 +87,7 @@ def test_what_a_transaction_asks_of_the_node_is_bounded_by_the_answers() -> None
 
 
 def test_what_clients_ask_of_a_master() -> None:
-    cluster = agreed(Cluster(3))
+    cluster = settled_cluster(Cluster(3))
     assert cluster.call(2, ("WAIT", 1, 100)) == b":1\r\n"
     assert cluster.call(2, ("WAIT", 1, -1)) == b"-ERR timeout is negative\r\n"
     assert cluster.call(2, ("WAITAOF", 1, 1, 100)) == b"*2\r\n:1\r\n:1\r\n"
@@ -96,7 +96,7 @@ def test_what_clients_ask_of_a_master() -> None:
 
 
 def test_clients_can_be_closed_those_who_wait_too() -> None:
-    cluster = agreed(Cluster(1))
+    cluster = settled_cluster(Cluster(1))
     waits = cluster.connect(1)
     cluster.send(1, waits, ("BLPOP", "l", 0))
     assert b"blocked_clients:1\r\n" in cluster.call(1, ("INFO", "clients"))

@@ -4,7 +4,7 @@ import json
 
 import msgspec
 import pytest
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import READ, Formats
 from comity.node import Host

@@ -7,18 +7,18 @@ from functools import partial
 from typing import Any
 
 import pytest
+from tests.support.protocols.cluster import MS, Cluster
+from tests.support.protocols.paxos_sessions import run_sessions
+from tests.support.protocols.primary_backup_runs import run as run_group
+from tests.support.protocols.raft_faults import random_faults
 from tests.unit.protocols.chain import plans as plays
 from tests.unit.protocols.chain.storm import Storm as ChainStorm
-from tests.unit.protocols.cluster import MS, Cluster
 from tests.unit.protocols.gossip.storm import PLANS as GOSSIP
 from tests.unit.protocols.gossip.storm import Storm as GossipStorm
 from tests.unit.protocols.paxos.storm import run_storm
-from tests.unit.protocols.paxos.test_sessions import run_sessions
 from tests.unit.protocols.primary_backup.storm import heir, left_out
-from tests.unit.protocols.primary_backup.test_storm import run as run_group
 from tests.unit.protocols.quorum.plans import CLAIMS, FIVE, WIDE, Claim
 from tests.unit.protocols.quorum.random_runs import Plan, Run, fast
-from tests.unit.protocols.test_raft_random import weather
 
 from comity.checkers import UnsuitableHistory
 from comity.protocols.chain.leases import Leases
@@ -52,13 +52,13 @@ def quorum(claim: str = "majorities", **plan: Any) -> Storm:
 
 
 NOTICED: dict[str, tuple[Storm, int]] = {
-    "ack-before-fsync": (weather, 595),
-    "own-ack-before-fsync": (weather, 0),
-    "read-before-own-term": (weather, 1),
-    "one-step-membership": (weather, 595),
-    "truncates-matched": (weather, 2),
-    "commit-ahead-after-restart": (weather, 0),
-    "commit-beyond-match": (weather, 29),
+    "ack-before-fsync": (random_faults, 595),
+    "own-ack-before-fsync": (random_faults, 0),
+    "read-before-own-term": (random_faults, 1),
+    "one-step-membership": (random_faults, 595),
+    "truncates-matched": (random_faults, 2),
+    "commit-ahead-after-restart": (random_faults, 0),
+    "commit-beyond-match": (random_faults, 29),
     "chain-forwards-before-fsync": (chain, 0),
     "chain-acks-before-fsync": (chain, 0),
     "chain-joiner-not-counted": (chain, 22),

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.unit.protocols.raft_cluster import MS, Cluster, members_of, records_of
+from tests.support.protocols.raft_cluster import MS, Cluster, members_of, records_of
 
 from comity.protocols.raft.elections import LEADER
 from comity.protocols.raft.messages import (

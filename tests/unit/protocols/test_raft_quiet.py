@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.protocols.raft_cluster import MS, Cluster
+from tests.support.protocols.raft_cluster import MS, Cluster
 
 from comity.protocols.raft import RaftOptions
 from comity.protocols.raft.messages import Append

@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable
 from typing import Any, cast
 
-from tests.unit.node.small_cluster import Cluster, encode
+from tests.support.memory_cluster import Cluster, encode
 
 from comity.formats.errors import FrameError
 from comity.formats.frames import FrameParser, encode_frame

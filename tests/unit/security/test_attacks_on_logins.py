@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from tests.unit.security.users import APP, Guarded
+from tests.support.acl_cluster import APP, Guarded
 
 from comity.security.passwords import slow_hash
 from comity.security.tokens import Token, issue

@@ -6,7 +6,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.unit.security.users import Guarded
+from tests.support.acl_cluster import Guarded
 
 from comity.cli.main import main
 from comity.formats.versions import READ

@@ -4,7 +4,7 @@ attacks in docs/operating/threat-model.md."""
 from __future__ import annotations
 
 import pytest
-from tests.unit.security.users import Guarded
+from tests.support.acl_cluster import Guarded
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,7 @@
 """An ACL rule that denies CONFIG SET denies every other way to change a setting."""
 
 import pytest
-from tests.unit.security.users import Guarded
+from tests.support.acl_cluster import Guarded
 
 CHANGES = [("SET", "timeout", 300), ("SETON", 1, "timeout", 400), ("RESET", 1, "timeout"), ("UNDO", 1)]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from tests.unit.security.users import APP, Guarded
+from tests.support.acl_cluster import APP, Guarded
 
 NODES = (1, 2, 3)
 USERS = 6

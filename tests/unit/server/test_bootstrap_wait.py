@@ -3,7 +3,7 @@
 import asyncio
 
 import msgspec
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.server import bootstrap_wait
 

@@ -6,7 +6,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from socketserver import StreamRequestHandler, TCPServer
 
 import pytest
-from tests.unit.server.test_telling import served, told
+from tests.support.notifications import served, told
 
 from comity.ops import admin_http
 from comity.server import certificates, notifier, tracing

@@ -2,54 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-import json
 import socketserver
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
-from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
-from tests.posts import posts
+from tests.support.notifications import MESSAGE, served, told
+from tests.support.webhook_server import posts
 
 from comity.server import notifier
-from comity.server.host_loop import HostLoop
-
-MESSAGE = {"alert": "slow-disk", "subject": "node 2", "text": "slow", "firing": True, "node": 1}
-
-
-@contextmanager
-def served(server: socketserver.TCPServer) -> Iterator[int]:
-    """Until the test is over; its port."""
-    with server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        try:
-            yield int(server.server_address[1])
-        finally:
-            server.shutdown()
-            thread.join()
-
-
-def told(addresses: str) -> tuple[bool, list[dict[str, Any]]]:
-    """Whether anybody was told, and what is noted of those who were not."""
-    notes: list[dict[str, Any]] = []
-
-    async def main() -> bool:
-        loop = asyncio.get_running_loop()
-        done: asyncio.Future[bool] = loop.create_future()
-        shell = SimpleNamespace(
-            loop=loop,
-            note=lambda event, **fields: notes.append(fields),
-            tell=lambda stimulus, *given: stimulus(*given),
-        )
-        teller = notifier.AlertNotifier("shop", cast("HostLoop", shell))
-        teller.tell(addresses, json.dumps(MESSAGE).encode(), done.set_result)
-        return await asyncio.wait_for(done, 20)
-
-    return asyncio.run(main()), notes
 
 
 def test_a_web_address_gets_json_also_where_another_one_is_dead(monkeypatch: pytest.MonkeyPatch) -> None:

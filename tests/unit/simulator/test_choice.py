@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from tests.simulation.slides import ABD, CASES, ROOT, kept
+from tests.support.diagrams import ABD, CASES, ROOT, kept
 
 from comity.cli.main import main
 from comity.cli.simulate_options import ScenarioOptions

@@ -13,7 +13,7 @@ import sys
 
 sys.path.insert(0, os.getcwd())
 
-from tests.unit.store.driving import SMALL, Log, Replica
+from tests.support.state_machines import SMALL, Log, Replica
 
 from comity.store.engines.rocksdb import RocksEngine
 

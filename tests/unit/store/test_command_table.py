@@ -8,7 +8,7 @@ from typing import Any
 import hiredis
 import pytest
 import redis
-from tests.unit.store.driving import Log, Replica, words
+from tests.support.state_machines import Log, Replica, words
 
 from comity.store.command_table import (
     TABLE,

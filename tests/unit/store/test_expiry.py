@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.store.driving import START_MS, Log, Replica, words
+from tests.support.state_machines import START_MS, Log, Replica, words
 
 from comity.store import layout
 from comity.store.engines.memory import MemoryEngine

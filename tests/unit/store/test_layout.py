@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.store.driving import Log, Replica, words
+from tests.support.state_machines import Log, Replica, words
 
 from comity.store import layout
 from comity.store.engines.memory import MemoryEngine

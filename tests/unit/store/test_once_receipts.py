@@ -5,7 +5,7 @@ from collections import Counter
 
 import msgspec
 import pytest
-from tests.unit.store.driving import SMALL, Log, Replica, words
+from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.node.control.migration.client_export import ClientExport
 from comity.store.limits import ReplicatedLimits, StoreLimits

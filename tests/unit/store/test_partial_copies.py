@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from tests.unit.store.driving import SMALL, Log, Replica, words
-from tests.unit.store.type_commands import made, templates
+from tests.support.state_machines import SMALL, Log, Replica, words
+from tests.support.type_commands import made, templates
 
 from comity.node.control.migration.log_source import LogSource
 from comity.store.command_table import TABLE, keys_of

@@ -8,7 +8,7 @@ import hiredis
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.store.driving import SMALL, Log, Replica, words
+from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.store.commands import ranges
 from comity.store.engines import Engine

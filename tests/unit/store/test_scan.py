@@ -8,7 +8,7 @@ import hiredis
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.store.driving import Log, Replica, words
+from tests.support.state_machines import Log, Replica, words
 
 from comity.store.introspection import command
 from comity.store.limits import MAX_STRING_BYTES

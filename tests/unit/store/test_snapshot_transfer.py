@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.unit.store.driving import Log, Replica, words
+from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.snapshots import decode_chunk, encode_chunk, encode_part
 from comity.formats.versions import READ

@@ -13,7 +13,7 @@ from pathlib import Path
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
-from tests.unit.store.driving import SMALL, START_MS, Log, Replica
+from tests.support.state_machines import SMALL, START_MS, Log, Replica
 
 from comity.store.batches import Answer, encode_batch
 from comity.store.commands.transactions import encode_exec

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 
 import pytest
-from tests.unit.store.driving import SMALL
-from tests.unit.store.type_commands import GRAMMAR, OTHERS, made, templates
+from tests.support.state_machines import SMALL
+from tests.support.type_commands import GRAMMAR, OTHERS, made, templates
 
 from comity.store.batch_dedup import SESSIONS
 from comity.store.batches import Batch

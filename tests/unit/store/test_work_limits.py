@@ -1,7 +1,7 @@
 """From format 8 on, limits count the work that a command does. Older entries replay with the old limits."""
 
 import pytest
-from tests.unit.store.driving import Log, Replica, words
+from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.versions import READ, WITH_ENGINES
 from comity.store.types import elements, lists

@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 
 import pytest
-from tests.unit.store.driving import Log, Replica, words
+from tests.support.state_machines import Log, Replica, words
 
 from comity.store import layout
 from comity.store.engines.memory import MemoryEngine

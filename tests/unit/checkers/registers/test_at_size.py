@@ -4,8 +4,8 @@ passes it, and what is planted is named."""
 from __future__ import annotations
 
 import pytest
+from tests.support.checkers.register_anomalies import PLANTS
 from tests.unit.checkers.registers.stores import STORES
-from tests.unit.checkers.registers.test_models import PLANTS
 
 from comity.checkers import Limits, Semantics, Status, registers
 from comity.checkers.models import IMPLIES, weaker_than

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from tests.support.checkers.register_anomalies import PLANTS
 from tests.unit.checkers.registers.random_registers import handed_on_history, random_history
 from tests.unit.checkers.registers.real_time_twins import holds as holds_in_real_time
 from tests.unit.checkers.registers.twins import MODELS, holds
@@ -106,56 +107,6 @@ class Store:
     def add(self, process: int, f: str, key: str, value: int | None, result: int | None) -> None:
         self.events.append(Event(process, EventType.INVOKE, f, key, value))
         self.events.append(Event(process, EventType.OK, f, key, result))
-
-
-PLANTS: dict[str, list[tuple[int, str, str, int | None, int | None]]] = {
-    # process, f, key, value, result: at the end of a sound history, violating just this model first
-    "read-your-writes": [(1, "write", "a", -1, -1), (1, "read", "a", None, None)],
-    "monotonic-reads": [
-        (1, "write", "a", -1, -1),
-        (2, "read", "a", None, -1),
-        (2, "read", "a", None, None),
-    ],
-    "monotonic-writes": [
-        (1, "write", "a", -1, -1),
-        (1, "write", "b", -2, -2),
-        (2, "read", "b", None, -2),
-        (2, "read", "a", None, None),
-    ],
-    "writes-follow-reads": [
-        (1, "write", "a", -1, -1),
-        (2, "read", "a", None, -1),
-        (2, "write", "b", -2, -2),
-        (3, "read", "b", None, -2),
-        (3, "read", "a", None, None),
-    ],
-    "pram": [
-        (1, "write", "a", -1, -1),
-        (1, "write", "a", -2, -2),
-        (2, "read", "a", None, -2),
-        (2, "read", "a", None, -1),
-    ],
-    "causal": [
-        (1, "write", "a", -1, -1),
-        (2, "read", "a", None, -1),
-        (2, "write", "b", -2, -2),
-        (3, "read", "b", None, -2),
-        (3, "read", "a", None, None),
-    ],
-    "causal-convergence": [
-        (1, "write", "a", -1, -1),
-        (2, "write", "a", -2, -2),
-        (1, "read", "a", None, -2),
-        (2, "read", "a", None, -1),
-    ],
-    "sequential": [
-        (1, "write", "a", -1, -1),
-        (1, "read", "b", None, None),
-        (2, "write", "b", -2, -2),
-        (2, "read", "a", None, None),
-    ],
-    "eventual": [(1, "read", "a", None, -99)],
-}
 
 
 @pytest.mark.slow

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+from tests.support.protocols.cluster import MS, SECOND, Faults
 from tests.unit.protocols.chain.storm import Chain
-from tests.unit.protocols.cluster import MS, SECOND, Faults
 
 from comity.protocols.chain import ChainOptions
 from comity.protocols.chain.messages import Heartbeat

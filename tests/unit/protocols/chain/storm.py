@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from tests.unit.protocols import logs_cluster as logs
-from tests.unit.protocols.cluster import MS, SECOND, Faults
+from tests.support.protocols import log_cluster as logs
+from tests.support.protocols.cluster import MS, SECOND, Faults
 
 from comity.protocols.chain import ChainCore, ChainOptions
 from comity.protocols.chain.messages import CODEC

@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 import pytest
+from tests.support.protocols.cluster import MS, SECOND, Faults
 from tests.unit.protocols.chain.storm import Chain
-from tests.unit.protocols.cluster import MS, SECOND, Faults
 
 from comity.protocols.chain import ChainOptions
 from comity.protocols.chain.messages import (

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tests.unit.protocols import registers_cluster as registers
-from tests.unit.protocols.cluster import MS, Faults, Node
+from tests.support.protocols import register_cluster as registers
+from tests.support.protocols.cluster import MS, Faults, Node
 
 from comity.protocols.gossip import GossipCore, GossipOptions
 from comity.protocols.gossip.messages import CODEC

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tests.unit.protocols import registers_cluster as registers
-from tests.unit.protocols.cluster import MS, Faults
+from tests.support.protocols import register_cluster as registers
+from tests.support.protocols.cluster import MS, Faults
+from tests.support.protocols.register_cluster import MemoryCells
 from tests.unit.protocols.paxos.semantics import Commands
-from tests.unit.protocols.registers_cluster import MemoryCells
 
 from comity.protocols.paxos import PaxosCore, PaxosOptions
 from comity.protocols.paxos.messages import CODEC

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.unit.protocols import logs_cluster as logs
-from tests.unit.protocols.cluster import MS, Node
+from tests.support.protocols import log_cluster as logs
+from tests.support.protocols.cluster import MS, Node
 
 from comity.protocols.primary_backup import PrimaryBackupCore, PrimaryBackupOptions
 from comity.protocols.primary_backup.messages import CODEC

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from tests.unit.protocols.cluster import MS, Faults
+from tests.support.protocols.cluster import MS, Faults
 from tests.unit.protocols.primary_backup.cluster import Group
 
 from comity.protocols.primary_backup import PrimaryBackupOptions

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.unit.protocols.cluster import MS
+from tests.support.protocols.cluster import MS
 from tests.unit.protocols.primary_backup.cluster import Group
 
 from comity.protocols.primary_backup import PrimaryBackupCore, PrimaryBackupOptions

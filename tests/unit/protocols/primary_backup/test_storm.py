@@ -3,19 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.protocols.primary_backup.storm import Storm
+from tests.support.protocols.primary_backup_runs import run
 
 SEEDS = 10
 BATCH = 5
-
-
-def run(seed: int, mode: str, reads: str = "") -> Storm:
-    storm = Storm(seed, mode, reads)
-    storm.run()
-    if mode == "sync":
-        storm.world.judge()
-    storm.recover()
-    return storm
 
 
 @pytest.mark.slow

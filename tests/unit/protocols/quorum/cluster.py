@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.unit.protocols import registers_cluster as registers
-from tests.unit.protocols.cluster import EPOCH_MS, MS, SECOND, Faults
+from tests.support.protocols import register_cluster as registers
+from tests.support.protocols.cluster import EPOCH_MS, MS, SECOND, Faults
 from tests.unit.protocols.quorum.register import Register
 
 from comity.protocols.quorum import QuorumCore, QuorumOptions

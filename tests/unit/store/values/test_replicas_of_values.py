@@ -8,8 +8,8 @@ import random
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
-from tests.unit.store.driving import SMALL, Log, Replica
-from tests.unit.store.type_commands import GRAMMAR, OTHERS, made, templates
+from tests.support.state_machines import SMALL, Log, Replica
+from tests.support.type_commands import GRAMMAR, OTHERS, made, templates
 
 from comity.store import layout
 from comity.store.flush import FlushJob

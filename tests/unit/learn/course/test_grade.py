@@ -10,7 +10,7 @@ from typing import Any
 from xml.etree import ElementTree
 
 import pytest
-from tests.unit.course.mistakes import MISTAKES, solution
+from tests.unit.learn.course.mistakes import MISTAKES, solution
 
 from comity.cli.main import main
 from comity.learn.course import grading
@@ -18,7 +18,7 @@ from comity.learn.course.exercises import SHEETS
 from comity.learn.course.sandboxes import Sandboxes
 
 Grader = Callable[..., Any]
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 
 
 def comity(*words: str) -> object:

@@ -10,10 +10,11 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import pytest
+from tests.support.cli_output import run_cli
 from typer.main import get_command
 
 from comity.cli.deprecated_options import RENAMED, rewritten
-from comity.cli.main import COMMANDS, SECTIONS, application, main
+from comity.cli.main import COMMANDS, SECTIONS, application
 from comity.ops.redis_connection import DEFAULT_NODES, again, nodes_at
 
 GONE = ("--level", "--node", "--admin")
@@ -101,13 +102,6 @@ def test_a_url_names_one_node_or_several(url: str, addresses: list[str]) -> None
     assert nodes_at(url) == addresses
 
 
-def said(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[object, str, str]:
-    with pytest.raises(SystemExit) as ended:
-        main(words)
-    out, err = capsys.readouterr()
-    return ended.value.code, out, err
-
-
 @pytest.mark.parametrize(
     ("words", "says"),
     [
@@ -123,7 +117,7 @@ def said(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[object, str, 
 def test_a_wrong_word_is_one_line_that_says_where_to_look(
     capsys: pytest.CaptureFixture[str], words: tuple[str, ...], says: str
 ) -> None:
-    code, out, err = said(capsys, *words)
+    code, out, err = run_cli(capsys, *words)
     assert (code, out, err.count("\n")) == (2, "", 1)
     assert err.startswith(says)
     assert err.endswith("--help'.\n")
@@ -134,7 +128,7 @@ def test_alone_or_asked_for_help_a_command_shows_it_in_80_columns(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    code, out, err = said(capsys, *words)
+    code, out, err = run_cli(capsys, *words)
     assert (code, err) == (0, "")
     assert out.startswith("Usage: comity")
     assert max(map(len, out.splitlines())) <= 80
@@ -142,7 +136,7 @@ def test_alone_or_asked_for_help_a_command_shows_it_in_80_columns(
 
 
 def test_help_lists_every_command_once_under_six_headings(capsys: pytest.CaptureFixture[str]) -> None:
-    _, out, _ = said(capsys, "--help")
+    _, out, _ = run_cli(capsys, "--help")
     listed = out[out.index("\nRun:") :]
     assert re.findall(r"^(\w+):$", listed, re.MULTILINE) == [
         "Run",
@@ -159,7 +153,7 @@ def test_help_lists_every_command_once_under_six_headings(capsys: pytest.Capture
 
 @pytest.mark.parametrize("name", sorted({*COMMANDS, *dict(every_command())}))
 def test_every_command_has_an_example_in_its_help(capsys: pytest.CaptureFixture[str], name: str) -> None:
-    code, out, _ = said(capsys, *name.split(), "--help")
+    code, out, _ = run_cli(capsys, *name.split(), "--help")
     assert code == 0
     example = re.search(r"^ *Examples?:\n((?: +\S.*\n)+)", out, re.MULTILINE)
     assert example is not None
@@ -184,11 +178,11 @@ def test_help_imports_no_command() -> None:
     ],
 )
 def test_old_command_names_are_hidden_aliases(capsys: pytest.CaptureFixture[str], old: str, new: str) -> None:
-    code, out, _ = said(capsys, *old.split(), "--help")
+    code, out, _ = run_cli(capsys, *old.split(), "--help")
     assert code == 0
     assert out.startswith(f"Usage: comity {new} ")
     *group, name = old.split()
-    assert f"\n  {name}  " not in said(capsys, *group, "--help")[1]
+    assert f"\n  {name}  " not in run_cli(capsys, *group, "--help")[1]
 
 
 @pytest.mark.parametrize("flag", ["--join-token", "--invitation"])
@@ -197,7 +191,7 @@ def test_serve_takes_the_join_token_by_either_flag(
 ) -> None:
     given: dict[str, Any] = {}
     monkeypatch.setattr("comity.cli.serve._serve", lambda config, flags, *_: given.update(flags))
-    assert said(capsys, "serve", flag, "secret")[0] == 0
+    assert run_cli(capsys, "serve", flag, "secret")[0] == 0
     assert given["invitation"] == "secret"
 
 
@@ -205,10 +199,10 @@ def test_where_the_cluster_is_may_come_from_the_environment(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COMITY_URL", "redis://127.0.0.1:1")
-    code, _, err = said(capsys, "keyspace", "list")
+    code, _, err = run_cli(capsys, "keyspace", "list")
     assert code == 1
     assert "no node is reachable at 127.0.0.1:1; " in err
-    code, out, _ = said(capsys, "explain", "--replication", "raft", "--json")
+    code, out, _ = run_cli(capsys, "explain", "--replication", "raft", "--json")
     assert (code, json.loads(out)["replication"]) == (0, "raft")
 
 
@@ -238,5 +232,5 @@ def test_a_shell_completes_commands_options_and_values(
     monkeypatch.setenv("_COMITY_COMPLETE", "complete_bash")
     monkeypatch.setenv("COMP_WORDS", typed)
     monkeypatch.setenv("COMP_CWORD", str(len(typed.split()) - 1))
-    code, out, err = said(capsys)
+    code, out, err = run_cli(capsys)
     assert (code, out.split(), err) == (0, offered, "")

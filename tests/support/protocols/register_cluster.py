@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, TypeVar
 
 from sortedcontainers import SortedDict
-from tests.unit.protocols import cluster
-from tests.unit.protocols.cluster import SECOND, Node
+from tests.support.protocols import cluster
+from tests.support.protocols.cluster import SECOND, Node
 from xxhash import xxh3_64_intdigest
 
 from comity.replica import CoreContext, Effects, KeyedCore, KeyOperation, Outcome, Refused, Unknown

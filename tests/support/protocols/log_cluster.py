@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
-from tests.unit.protocols import cluster
-from tests.unit.protocols.cluster import MS, SECOND, Node
+from tests.support.protocols import cluster
+from tests.support.protocols.cluster import MS, SECOND, Node
 
 from comity.checkers import Recorder, check_history
 from comity.replica import (

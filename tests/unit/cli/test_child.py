@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.integration.nodes import until
+from tests.support.waiting import until
 
 from comity.ops.local import child as children
 from comity.ops.local.child import Child

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.unit.protocols.logs_cluster import State, Store
+from tests.support.protocols.log_cluster import State, Store
 
 from comity.protocols.raft import RaftCore, RaftOptions
 from comity.protocols.raft.elections import LEADER

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.unit.node.small_cluster import Cluster
-from tests.unit.node.test_waiting import agreed
+from tests.support.memory_cluster import Cluster
+from tests.support.settled_cluster import settled_cluster
 
 APP = ("on", ">apppw", "~app:*", "+@all", "-@dangerous", "-@admin")
 """A usual one: everything with its own keys, and nothing about the cluster."""
@@ -14,7 +14,7 @@ class Guarded(Cluster):
 
     def __init__(self) -> None:
         super().__init__(3)
-        agreed(self)
+        settled_cluster(self)
         self.order(1, "ACL", "SETUSER", "app", *APP)
 
     def order(self, node: int, *words: str | int) -> None:

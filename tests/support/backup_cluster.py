@@ -8,7 +8,7 @@ from typing import Any
 
 import hiredis
 import msgspec
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.backup.archive import Archive, newest
 from comity.backup.capture import BackupCapture

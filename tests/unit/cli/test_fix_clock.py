@@ -3,7 +3,7 @@
 from contextlib import nullcontext
 from types import SimpleNamespace
 
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 from typer.testing import CliRunner
 
 from comity.cli import fix_clock

@@ -8,18 +8,17 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import hiredis
+from tests.support.waiting import until
 
-PATIENCE_S = 30.0
-T = TypeVar("T")
+TIMEOUT_S = 30.0
 
 
 def free_ports(count: int) -> list[int]:
@@ -42,21 +41,10 @@ def free_ports(count: int) -> list[int]:
     return found
 
 
-def until(what: str, probe: Callable[[], T | None], patience_s: float = PATIENCE_S) -> T:
-    """Ask again and again until the answer is true; fails, with what was waited for, when it never is."""
-    deadline = time.monotonic() + patience_s
-    while True:
-        answer = probe()
-        if answer:
-            return answer
-        assert time.monotonic() < deadline, f"not within {patience_s:g} s: {what}"
-        time.sleep(0.01)
-
-
-class Talk:
+class RespConnection:
     """One plain connection to a node: sends commands or raw bytes, reads replies."""
 
-    def __init__(self, port: int, timeout_s: float = PATIENCE_S) -> None:
+    def __init__(self, port: int, timeout_s: float = TIMEOUT_S) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout_s)
         self.reader = hiredis.Reader()
 
@@ -89,7 +77,7 @@ class Talk:
         self.socket.close()
 
 
-class ServedNode:
+class NodeProcess:
     """One `comity serve`. Arguments override the flags; None leaves one out."""
 
     def __init__(self, directory: Path, number: int, ports: tuple[int, int, int], **flags: Any) -> None:
@@ -115,7 +103,7 @@ class ServedNode:
     def data(self) -> Path:
         return Path(self.flags["data"])
 
-    def start(self) -> ServedNode:
+    def start(self) -> NodeProcess:
         command = [sys.executable, "-m", "comity", "serve"]
         for name, value in self.flags.items():
             flag = "--" + name.replace("_", "-")
@@ -135,7 +123,7 @@ class ServedNode:
             )
         return self
 
-    def ready(self) -> ServedNode:
+    def ready(self) -> NodeProcess:
         def said() -> bool:
             assert self.process is not None
             assert self.process.poll() is None, f"node {self.number} ended: {self.err.read_text()[-2000:]}"
@@ -147,11 +135,11 @@ class ServedNode:
     def ended(self) -> tuple[int, str]:
         """Wait for the end of a node that cannot run: exit code and what it said on stderr."""
         assert self.process is not None
-        code = self.process.wait(PATIENCE_S)
+        code = self.process.wait(TIMEOUT_S)
         return code, self.err.read_text()
 
-    def talk(self) -> Talk:
-        return Talk(self.port)
+    def talk(self) -> RespConnection:
+        return RespConnection(self.port)
 
     def call(self, *words: str | bytes) -> Any:
         talk = self.talk()
@@ -180,13 +168,13 @@ class ServedNode:
         if self.process is not None:
             with suppress(ProcessLookupError):
                 self.process.kill()
-            self.process.wait(PATIENCE_S)
+            self.process.wait(TIMEOUT_S)
 
     def stop(self) -> int:
         """A graceful stop; the exit code."""
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
-        return self.process.wait(PATIENCE_S)
+        return self.process.wait(TIMEOUT_S)
 
 
 class Nodes:
@@ -199,14 +187,14 @@ class Nodes:
             f"{i + 1}=127.0.0.1:{peer}/127.0.0.1:{redis}" for i, (redis, peer, _) in enumerate(triples)
         )
         self.all = [
-            ServedNode(directory, i + 1, triple, members=self.members, **flags)
+            NodeProcess(directory, i + 1, triple, members=self.members, **flags)
             for i, triple in enumerate(triples)
         ]
 
-    def leader(self) -> ServedNode:
+    def leader(self) -> NodeProcess:
         """The node that all nodes which answer agree leads."""
 
-        def agreed() -> ServedNode | None:
+        def agreed() -> NodeProcess | None:
             found = {
                 status["groups"]["default"]["leader"]
                 for node in self.all
@@ -220,7 +208,7 @@ class Nodes:
 
         return until("one leader", agreed)
 
-    def follower(self) -> ServedNode:
+    def follower(self) -> NodeProcess:
         leader = self.leader()
         return next(
             node
@@ -230,7 +218,7 @@ class Nodes:
 
 
 @contextmanager
-def served(directory: Path, count: int = 1, **flags: Any) -> Iterator[Nodes]:
+def running_cluster(directory: Path, count: int = 1, **flags: Any) -> Iterator[Nodes]:
     """Nodes that are ready; killed at the end in any case."""
     nodes = Nodes(directory, count, **flags)
     try:
@@ -245,10 +233,10 @@ def served(directory: Path, count: int = 1, **flags: Any) -> Iterator[Nodes]:
 
 
 @contextmanager
-def one(directory: Path, **flags: Any) -> Iterator[ServedNode]:
+def running_node(directory: Path, **flags: Any) -> Iterator[NodeProcess]:
     """One node, not started."""
     ports = free_ports(3)
-    node = ServedNode(directory, int(flags.pop("node", 1)), (ports[0], ports[1], ports[2]), **flags)
+    node = NodeProcess(directory, int(flags.pop("node", 1)), (ports[0], ports[1], ports[2]), **flags)
     try:
         yield node
     finally:

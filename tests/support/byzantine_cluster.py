@@ -7,7 +7,7 @@ from typing import Any
 import hiredis
 import msgspec
 from msgspec.structs import replace
-from tests.unit.node.small_cluster import Cluster
+from tests.support.memory_cluster import Cluster
 
 from comity.node import HostConfig, NodeLimits
 from comity.node.groups.log.byzantine import ByzantineReplica

@@ -1,0 +1,13 @@
+"""Runs the backup commands of the CLI."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+
+def typed(*words: object, code: int = 0) -> str:
+    command = [sys.executable, "-m", "comity", *map(str, words)]
+    done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout if "--json" in words else done.stdout + done.stderr

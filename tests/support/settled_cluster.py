@@ -1,0 +1,18 @@
+"""An in-memory cluster that has elected a leader and chosen its format."""
+
+from __future__ import annotations
+
+from tests.support.memory_cluster import Cluster
+
+from comity.formats.versions import READ
+
+
+def settled_cluster(cluster: Cluster) -> Cluster:
+    """Once all nodes may write what is new."""
+    for one, host in cluster.hosts.items():
+        for other in cluster.hosts.keys() - {one}:
+            assert host.peers.introduced(other, "", 1, "", READ) == ""
+    cluster.elect()
+    cluster.run(1000)
+    assert cluster.hosts[1].context.format == READ.newest
+    return cluster
