@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from comity import workers
-from comity.workers import BACKENDS, TRIES, BackendMissing, Unfinished, spread
+from comity.workers import BACKENDS, MAX_ATTEMPTS, BackendMissing, Unfinished, spread
 from comity.workers.on_dask import Dask
 
 
@@ -65,7 +65,7 @@ def test_a_worker_killed_with_9_costs_no_result(backend: str, tmp_path: Path) ->
         pytest.importorskip(backend)
     said: list[str] = []
     function = partial(killed, tmp_path, 2, 1)
-    found = gathered(function=function, tasks=range(6), jobs=2, backend=backend, tell=said.append)
+    found = gathered(function=function, tasks=range(6), jobs=2, backend=backend, notify=said.append)
     assert found == ([0, 1, 4, 9, 16, 25], [])
     if backend == "loky":
         assert said == ["a worker died (SIGKILL); retrying its tasks"]
@@ -77,8 +77,8 @@ def test_a_task_that_always_kills_its_worker_is_named_and_the_others_have_their_
 ) -> None:
     found, lost = gathered(function=partial(killed, tmp_path, 2, 100), tasks=range(6), jobs=2)
     assert found == [0, 1, 9, 16, 25]
-    assert lost == [(2, f"its worker died {TRIES} times (SIGKILL)")]
-    assert len(list(tmp_path.iterdir())) == TRIES
+    assert lost == [(2, f"its worker died {MAX_ATTEMPTS} times (SIGKILL)")]
+    assert len(list(tmp_path.iterdir())) == MAX_ATTEMPTS
 
 
 @pytest.mark.slow
@@ -103,7 +103,7 @@ class Leaving:
         self.open: list[tuple[Future[Any], Callable[[], Any]]] = []
         self.closed = False
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         if self.done > 0:
             return 2
         self.away -= 1
@@ -139,7 +139,9 @@ def test_a_cluster_without_workers_is_said_and_given_up_with_what_is_known(
 ) -> None:
     cluster = leave(monkeypatch, done=3, away=1_000_000)
     said: list[str] = []
-    found, lost = gathered(function=square, tasks=range(10), jobs=1, tell=said.append, patience_s=0.05)
+    found, lost = gathered(
+        function=square, tasks=range(10), jobs=1, notify=said.append, worker_timeout_s=0.05
+    )
     assert found == [0, 1, 4]
     assert lost == [(task, "no worker was available for 0.05 s") for task in range(3, 10)]
     assert said == [
@@ -151,7 +153,7 @@ def test_a_cluster_without_workers_is_said_and_given_up_with_what_is_known(
 def test_workers_that_come_back_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
     leave(monkeypatch, done=3, away=4)
     said: list[str] = []
-    found, lost = gathered(function=square, tasks=range(10), jobs=1, tell=said.append)
+    found, lost = gathered(function=square, tasks=range(10), jobs=1, notify=said.append)
     assert (found, lost) == ([number * number for number in range(10)], [])
     assert said[-1] == "workers are available again"
 
@@ -187,7 +189,7 @@ class Timed:
         self.now_s += task[1]
         return task[0]
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         return 1
 
     def submit(self, function: Callable[[Any], Any], task: Any) -> Future[Any]:
@@ -214,4 +216,4 @@ def test_a_deadly_task_takes_no_other_of_its_batch_with_it(monkeypatch: pytest.M
     tasks = [(number, int(number != 30)) for number in range(100)]
     found, lost = gathered(function=Timed(monkeypatch).work, tasks=tasks, jobs=1)
     assert found == [*range(30), *range(31, 100)]
-    assert lost == [((30, 0), f"its worker died {TRIES} times")]
+    assert lost == [((30, 0), f"its worker died {MAX_ATTEMPTS} times")]

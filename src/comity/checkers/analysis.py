@@ -18,13 +18,13 @@ from comity.checkers.registers import Staleness
 from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Limits, Report, Status, Verdict
 
-MODEST_STATES = 1_000
+DEFAULT_SEQUENTIAL_STATES = 1_000
 """State limit of the sequential-consistency search when the caller named no models."""
-STALENESS_OPERATIONS = 300_000
+MAX_STALENESS_OPERATIONS = 300_000
 """Longest history for which staleness is measured; measuring costs as much as the check itself."""
-KNOWN = (*MODELS, *ON_REQUEST)
+KNOWN_MODELS = (*MODELS, *ON_REQUEST)
 NOTHING_TESTED = "nothing was tested: no operation in the history received a response"
-PARALLEL_FROM = 50_000
+MIN_PARALLEL_OPERATIONS = 50_000
 """Minimum history length, in operations, at which starting worker processes pays off."""
 
 
@@ -139,17 +139,17 @@ class _Analysis:
         self.began_ns = limits.clock_ns()
         self.deadline_ns = None if limits.time_ns is None else self.began_ns + limits.time_ns
         self.statistics: dict[str, int | str] = {}
-        self.asked = False
+        self.models_requested = False
         self.staleness: Staleness | None = None
 
     def run(self, models: Sequence[str] | None) -> Analysis:
         applying = models_for(self.history, self.data_type, self.semantics)
-        self.asked = models is not None
+        self.models_requested = models is not None
         wanted = applying if models is None else tuple(dict.fromkeys(models))
         registers_apply = set(registers.MODELS) <= set(applying)
         for model in wanted:
             if model not in MODELS and model not in ON_REQUEST:
-                raise UnsuitableHistory(f"unknown model {model!r}: {_meant(model)}")
+                raise UnsuitableHistory(f"unknown model {model!r}: {_model_name_hint(model)}")
             if model not in applying and not (model in ON_REQUEST and registers_apply):
                 raise UnsuitableHistory(
                     f"{model} does not apply to this history; choose from {', '.join(applying)} (the "
@@ -168,7 +168,7 @@ class _Analysis:
         verdicts = [
             verdict
             for verdict in found.anomalies
-            if any(model in weaker_than(asked) for asked in wanted for model in _broken_by(verdict))
+            if any(model in weaker_than(requested) for requested in wanted for model in _broken_by(verdict))
         ]
         return self._report(name, models, verdicts, 1)
 
@@ -201,33 +201,35 @@ class _Analysis:
                 models[model] = verdict.status
                 verdicts[model] = [verdict]
         if plain and {"linearizable", *ON_REQUEST} & set(wanted):
-            self._how_stale(models)
+            self._measure_staleness(models)
         if left and not plain:
             # This search is exponential, so keep it short unless the caller asked for the model.
             limits = self.limits
-            if not self.asked:
-                limits = msgspec.structs.replace(limits, states=min(limits.states, MODEST_STATES))
+            if not self.models_requested:
+                limits = msgspec.structs.replace(limits, states=min(limits.states, DEFAULT_SEQUENTIAL_STATES))
             verdict = sequential.check(self.history, data_type, limits, self.deadline_ns)
             models["sequential"] = verdict.status
             verdicts["sequential"] = [verdict]
-        asked = {model: models[model] for model in wanted}
+        requested = {model: models[model] for model in wanted}
         chosen = [
             verdict
             for model in wanted
             for verdict in verdicts.get(model, ())
             if verdict.status is not Status.VALID
         ]
-        return self._report(data_type.name, asked, chosen, keys)
+        return self._report(data_type.name, requested, chosen, keys)
 
-    def _how_stale(self, models: dict[str, Status]) -> None:
+    def _measure_staleness(self, models: dict[str, Status]) -> None:
         if models.get("linearizable") is Status.VALID:
             self.staleness = Staleness(1, 1)
-        elif len(self.history) <= STALENESS_OPERATIONS:
-            self.staleness = registers.how_stale(self.history, self.semantics, self.limits, self.deadline_ns)
+        elif len(self.history) <= MAX_STALENESS_OPERATIONS:
+            self.staleness = registers.measure_staleness(
+                self.history, self.semantics, self.limits, self.deadline_ns
+            )
 
     def _linearizable(self, data_type: DataType) -> Report:
         limits = self.limits
-        if self.backend == "loky" and (self.jobs == 1 or len(self.history) < PARALLEL_FROM):
+        if self.backend == "loky" and (self.jobs == 1 or len(self.history) < MIN_PARALLEL_OPERATIONS):
             return linearizability.check(self.history, data_type, limits)
         from comity.checkers.parallel import check_in_parallel
 
@@ -240,7 +242,7 @@ class _Analysis:
             name,
             models,
             verdicts,
-            tested=any(says_something(operation, self.semantics) for operation in self.history.operations),
+            tested=any(is_informative(operation, self.semantics) for operation in self.history.operations),
             operations=len(self.history),
             keys=keys,
             seconds=(self.limits.clock_ns() - self.began_ns) / 1e9,
@@ -264,20 +266,20 @@ def analysis_of(
         strongest=holds,
         anomalies=list(dict.fromkeys(anomalies)),
         verdicts=tuple(ordered),
-        established=_established(models, holds) if tested else NOTHING_TESTED,
+        established=_summary(models, holds) if tested else NOTHING_TESTED,
         tested=tested,
         **figures,
     )
 
 
-def says_something(operation: Operation, semantics: Semantics) -> bool:
+def is_informative(operation: Operation, semantics: Semantics) -> bool:
     """Return True if the operation succeeded, or is a cas whose failure means that the comparison failed."""
     if operation.outcome is Outcome.FAIL:
         return operation.f == "cas" and semantics.failed_cas == "compare-failed"
     return operation.outcome is Outcome.OK
 
 
-def _established(models: dict[str, Status], holds: list[str]) -> str:
+def _summary(models: dict[str, Status], holds: list[str]) -> str:
     open_ones = [name for name, status in models.items() if status is Status.UNKNOWN]
     broken = [name for name, status in models.items() if status is Status.VIOLATION]
     words = [f"the history is {' and '.join(holds)}" if holds else "no requested model holds"]
@@ -297,9 +299,9 @@ def _broken_by(verdict: Verdict) -> Sequence[str]:
     return transactions.breaks(verdict)
 
 
-def _meant(name: str) -> str:
+def _model_name_hint(name: str) -> str:
     """Return a hint for the error message about an unknown model name."""
     if name in DATA_TYPES or name in TRANSACTION_TYPES:
-        return f"it is a data type, so pass --type {name}; the models are {', '.join(KNOWN)}"
-    near = get_close_matches(name, KNOWN, 1)
-    return f"did you mean {near[0]!r}?" if near else f"choose from {', '.join(KNOWN)}"
+        return f"it is a data type, so pass --type {name}; the models are {', '.join(KNOWN_MODELS)}"
+    near = get_close_matches(name, KNOWN_MODELS, 1)
+    return f"did you mean {near[0]!r}?" if near else f"choose from {', '.join(KNOWN_MODELS)}"

@@ -256,13 +256,13 @@ class HistoryBuilder:
         begun = self._open.get(process)
         if begun is None:
             raise HistoryError(f"process {process} completes {event.f} without having invoked it")
-        asked = begun.event
-        if event.f != asked.f:
-            raise HistoryError(f"process {process} completes {event.f} but invoked {asked.f}")
-        if event.key != asked.key and event.key is not None:
+        invocation = begun.event
+        if event.f != invocation.f:
+            raise HistoryError(f"process {process} completes {event.f} but invoked {invocation.f}")
+        if event.key != invocation.key and event.key is not None:
             raise HistoryError(
                 f"process {process} completes {event.f} on key {event.key!r} but invoked it on key "
-                f"{asked.key!r}"
+                f"{invocation.key!r}"
             )
         del self._open[process]
         outcome = _OUTCOMES[event.type]
@@ -271,14 +271,14 @@ class HistoryBuilder:
         operation = Operation(
             begun.index,
             process,
-            asked.f,
-            asked.key,
-            asked.value,
+            invocation.f,
+            invocation.key,
+            invocation.value,
             event.value if outcome is Outcome.OK else None,
             outcome,
             begun.place,
             self._count,
-            asked.time,
+            invocation.time,
             event.time,
         )
         self._operations.append(operation)
@@ -292,18 +292,18 @@ class HistoryBuilder:
         """Return the history so far. Pending operations become indeterminate."""
         operations = list(self._operations)
         for process, begun in self._open.items():
-            asked = begun.event
+            invocation = begun.event
             operation = Operation(
                 begun.index,
                 process,
-                asked.f,
-                asked.key,
-                asked.value,
+                invocation.f,
+                invocation.key,
+                invocation.value,
                 None,
                 Outcome.INFO,
                 begun.place,
                 None,
-                asked.time,
+                invocation.time,
             )
             operations.append(operation)
         operations.sort(key=attrgetter("index"))

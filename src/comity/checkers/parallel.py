@@ -12,9 +12,9 @@ from comity.checkers import linearizability
 from comity.checkers.datatypes import DataType
 from comity.checkers.errors import CheckerError
 from comity.checkers.history import History, Operation
-from comity.checkers.linearizability.decision import Answer, Objects, decide_each
+from comity.checkers.linearizability.decision import KeyResult, Objects, decide_each
 from comity.checkers.verdict import Limits, Report
-from comity.workers import BackendMissing, Tell, Unfinished, Workers, silent, spread_over, workers_of
+from comity.workers import BackendMissing, Notify, Unfinished, Workers, silent, spread_over, workers_of
 
 CHUNKS_PER_JOB = 4
 
@@ -31,26 +31,26 @@ def check_in_parallel(
 
     def decide_side_by_side(
         data_type: DataType, objects: Objects, limits: Limits
-    ) -> Mapping[Hashable, Answer]:
+    ) -> Mapping[Hashable, KeyResult]:
         share = msgspec.structs.replace(limits, memory_bytes=max(limits.memory_bytes // jobs, 1 << 20))
         tasks = [
             (data_type, chunk, share)
-            for chunk in _chunks(objects, max(jobs, workers.room()) * CHUNKS_PER_JOB)
+            for chunk in _chunks(objects, max(jobs, workers.capacity()) * CHUNKS_PER_JOB)
         ]
-        answers: dict[Hashable, Answer] = {}
+        answers: dict[Hashable, KeyResult] = {}
         for decided in spread_over(workers, _decide_each, tasks, largest_batch=1):
             answers.update(decided)
         return answers
 
-    with checking_on(backend, jobs) as workers:
+    with open_workers(backend, jobs) as workers:
         return linearizability.check(history, data_type, limits, decide_side_by_side)
 
 
 @contextmanager
-def checking_on(backend: str, jobs: int, tell: Tell = silent) -> Iterator[Workers]:
+def open_workers(backend: str, jobs: int, notify: Notify = silent) -> Iterator[Workers]:
     """Start the workers for one check, converting their failures to `BackendError`."""
     try:
-        workers = workers_of(backend, jobs, tell)
+        workers = workers_of(backend, jobs, notify)
     except (BackendMissing, ValueError) as error:
         raise BackendError(str(error)) from None
     try:
@@ -61,7 +61,7 @@ def checking_on(backend: str, jobs: int, tell: Tell = silent) -> Iterator[Worker
         workers.close()
 
 
-def _decide_each(task: tuple[DataType, Objects, Limits]) -> dict[Hashable, Answer]:
+def _decide_each(task: tuple[DataType, Objects, Limits]) -> dict[Hashable, KeyResult]:
     """Run `decide_each` in a worker, dropping the `Problem` objects, which cannot be serialized."""
     answers = decide_each(*task)
     return {key: answer._replace(problem=None) for key, answer in answers.items()}

@@ -73,13 +73,13 @@ class Recorder:
 
     def _end(self, process: Process, kind: EventType, value: Any, time_ns: int | None) -> None:
         with self._lock:
-            asked = self._open.get(process)
-            if asked is None:
+            invocation = self._open.get(process)
+            if invocation is None:
                 self._add(Event(process, kind, "an operation", None, value, time_ns))
                 return
             if kind is not EventType.OK:
-                value = asked.value
-            self._add(Event(process, kind, asked.f, asked.key, value, time_ns))
+                value = invocation.value
+            self._add(Event(process, kind, invocation.f, invocation.key, value, time_ns))
             del self._open[process]
             if kind is EventType.INFO and process in self._client_of:
                 self._acting.pop(self._client_of.pop(process), None)

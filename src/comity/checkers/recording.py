@@ -101,7 +101,7 @@ class Recording:
         if self._count > self._limit:
             raise CheckerError(f"more than {self._limit} operations: record fewer, or raise the limit")
         recorder = self.recorder
-        process = recorder.process_of(_who())
+        process = recorder.process_of(_current_client())
         recorder.invoke(process, f, key, value, time_ns=self._now())
         pending = Pending(value)
         try:
@@ -205,7 +205,7 @@ class _Wrapped:
         return call
 
 
-def _who() -> Hashable:
+def _current_client() -> Hashable:
     try:
         task = asyncio.current_task()
     except RuntimeError:

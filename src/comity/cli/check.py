@@ -26,9 +26,9 @@ COMPRESSION = 10
 
 
 def _models() -> list[str]:
-    from comity.checkers.analysis import KNOWN
+    from comity.checkers.analysis import KNOWN_MODELS
 
-    return list(KNOWN)
+    return list(KNOWN_MODELS)
 
 
 def check(
@@ -181,14 +181,14 @@ def _whole(file: Path, asked: _Asked) -> tuple[Reading, Analysis, dict[str, int]
 
 def _by_key(file: Path, asked: _Asked) -> tuple[Reading, Analysis, dict[str, int] | None]:
     from comity.checkers import UnsuitableHistory
-    from comity.checkers.by_key import WHOLE, ByKey, unseen
+    from comity.checkers.by_key import WHOLE_HINT, ByKey, no_progress
     from comity.checkers.inputs import stream_history
 
     if asked.html or asked.svg:
         raise UnsuitableHistory(
-            f"--html and --svg are not available for a history that is split by key: {WHOLE}"
+            f"--html and --svg are not available for a history that is split by key: {WHOLE_HINT}"
         )
-    progress = partial(progress_of, console=Console(stderr=True)) if asked.progress else unseen
+    progress = partial(progress_of, console=Console(stderr=True)) if asked.progress else no_progress
     with ExitStack() as bar:
         tell = bar.enter_context(_reading(file, asked.progress))
         with stream_history(file, asked.format_name, tell) as (reading, batches):

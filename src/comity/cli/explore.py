@@ -21,7 +21,7 @@ from comity.cli.errors import fail
 from comity.cli.options import AsJson, ProtocolOption, among, ending_in
 from comity.cli.progress import many
 from comity.explorer import Model, Result, Unexplorable, counterexample, search
-from comity.explorer.cores import Cores
+from comity.explorer.cores import CoreModel
 from comity.explorer.models import MODELS
 from comity.keyspaces.catalogue import KeyspaceError
 from comity.keyspaces.options import AnyProtocol, checked_options, chosen_level, find_protocol
@@ -256,7 +256,9 @@ def _cores(source: str, name: str, words: Mapping[str, str], sizes: Mapping[str,
     else:
         protocol, bugs = find_protocol(load(), name), tuple(each for each in MUTANTS if each.protocol == name)
     options = checked_options(protocol, words)
-    model = Cores(protocol, msgspec.convert(options, protocol.options), slow_disks=bool(sizes.get("crashes")))
+    model = CoreModel(
+        protocol, msgspec.convert(options, protocol.options), slow_disks=bool(sizes.get("crashes"))
+    )
     chosen_level(protocol, options, sizes.get("nodes", model.bounds.nodes), LINEARIZABLE)
     return [Subject(protocol.name, model), *(Subject(protocol.name, model, bug.name, bug) for bug in bugs)]
 

@@ -10,7 +10,7 @@ from collections.abc import Hashable
 from typing import NamedTuple
 
 READ, WRITE = "read", "write"
-ASKED, ANSWERED, REFUSED, UNKNOWN = "asked", "answered", "refused", "unknown"
+INVOKED, ANSWERED, REFUSED, UNKNOWN = "asked", "answered", "refused", "unknown"
 
 
 class Violation(Exception):
@@ -57,53 +57,59 @@ def _kinds(value: Hashable) -> Hashable:
     return (type(value).__qualname__, *map(_kinds, value)) if isinstance(value, tuple) else None
 
 
-Way = tuple[int, frozenset[tuple[Operation, int]]]
+RegisterState = tuple[int, frozenset[tuple[Operation, int]]]
 """A possible register state: its value, and the pending operations already linearized, each with the
 resulting value.
 """
 
 
-class Judge(NamedTuple):
+class SafetyMonitor(NamedTuple):
     """The immutable state of the online linearizability and agreement monitor."""
 
     pending: frozenset[Operation] = frozenset()
-    ways: frozenset[Way] = frozenset({(0, frozenset[tuple[Operation, int]]())})
+    register_states: frozenset[RegisterState] = frozenset({(0, frozenset[tuple[Operation, int]]())})
     """Every register state that is consistent with the responses so far. The initial value is 0."""
     decisions: frozenset[tuple[Decision, Hashable]] = frozenset()
     """The decisions so far, each with the tuple types of its question."""
 
-    def after(self, fact: Call | Decision) -> Judge:
+    def after(self, fact: Call | Decision) -> SafetyMonitor:
         """Return the monitor's state after observing `fact`. Raises `Violation`."""
         if isinstance(fact, Decision):
-            asked = _kinds(fact.question)
+            question_types = _kinds(fact.question)
             for (question, value), kinds in self.decisions:
                 differs = value != fact.value or _kinds(value) != _kinds(fact.value)
-                if (question, kinds) == (fact.question, asked) and differs:
+                if (question, kinds) == (fact.question, question_types) and differs:
                     raise Violation(f"agreement violated: {question} was {value}, and now is {fact.value}")
-            return self._replace(decisions=self.decisions | {(fact, asked)})
+            return self._replace(decisions=self.decisions | {(fact, question_types)})
         if fact.operation.kind not in (READ, WRITE) or (fact.operation.kind, fact.stage) == (WRITE, UNKNOWN):
             return self
-        return self._begun(fact.operation) if fact.stage == ASKED else self._ended(fact)
+        return self._on_invoke(fact.operation) if fact.stage == INVOKED else self._on_complete(fact)
 
-    def _begun(self, operation: Operation) -> Judge:
-        pending, ways = self.pending | {operation}, set(self.ways)
+    def _on_invoke(self, operation: Operation) -> SafetyMonitor:
+        pending, ways = self.pending | {operation}, set(self.register_states)
         for _ in pending:
             for value, done in list(ways):
                 for each in pending.difference(dict(done)):
                     after = each.number if each.kind == WRITE else value
                     ways.add((after, done | {(each, after)}))
-        return self._replace(pending=pending, ways=frozenset(ways))
+        return self._replace(pending=pending, register_states=frozenset(ways))
 
-    def _ended(self, call: Call) -> Judge:
+    def _on_complete(self, call: Call) -> SafetyMonitor:
         operation = call.operation
         if call.stage == ANSWERED:
             effect = (operation, operation.number if operation.kind == WRITE else call.value)
-            ways = {(value, done.difference({effect})) for value, done in self.ways if effect in done}
-            possible = {value for _, done in self.ways for each, value in done if each == operation}
-            flaw = f"returned {call.value!r}, but could only return {' or '.join(map(str, sorted(possible)))}"
+            ways = {
+                (value, done.difference({effect})) for value, done in self.register_states if effect in done
+            }
+            possible = {
+                value for _, done in self.register_states for each, value in done if each == operation
+            }
+            problem = (
+                f"returned {call.value!r}, but could only return {' or '.join(map(str, sorted(possible)))}"
+            )
         else:
-            ways = {(value, done) for value, done in self.ways if operation not in dict(done)}
-            flaw = "failed, but its value was read"
+            ways = {(value, done) for value, done in self.register_states if operation not in dict(done)}
+            problem = "failed, but its value was read"
         if not ways:
-            raise Violation(f"not linearizable: {operation} {flaw}")
-        return self._replace(pending=self.pending - {operation}, ways=frozenset(ways))
+            raise Violation(f"not linearizable: {operation} {problem}")
+        return self._replace(pending=self.pending - {operation}, register_states=frozenset(ways))

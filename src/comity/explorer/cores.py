@@ -55,7 +55,7 @@ class Frame:
 
 
 @dataclass(frozen=True)
-class Past:
+class HostState:
     """The state of a host: its fingerprint, and the calls that recreate it."""
 
     fingerprint: bytes
@@ -66,7 +66,7 @@ class Past:
     writing: bool = field(compare=False)
 
 
-class Numbers:
+class NumberSemantics:
     """The `RegisterSemantics` for the model checker's reads and writes."""
 
     def change(self, payload: Any, value: bytes | None, now_ms: int) -> tuple[bytes | None, bytes]:
@@ -78,7 +78,7 @@ class Numbers:
         return bool(payload)
 
 
-class Memory:
+class MemoryCells:
     """An in-memory implementation of `Cells`."""
 
     full = False
@@ -112,15 +112,15 @@ class Host(abc.ABC):
     The clock advances only on a timeout, when it jumps to the core's deadline.
     """
 
-    def __init__(self, model: Cores, turn: Turn) -> None:
+    def __init__(self, model: CoreModel, turn: Turn) -> None:
         self.model, self.turn = model, turn
         self.node = turn.node.number
-        self.now_ns = self.life = 0
+        self.now_ns = self.incarnation = 0
         self.durable: Any = ()
 
     def start(self) -> None:
         """Start or restart the core from its durable state."""
-        self.life += 1
+        self.incarnation += 1
         self.writes: list[tuple[Any, int, list[tuple[Node, Frame]]]] = []
         """In-flight disk writes: (resulting durable state, argument for `persisted`, messages waiting for the
         write).
@@ -133,7 +133,7 @@ class Host(abc.ABC):
             group="explored",
             members=Members(nodes),
             view=View(1, nodes),
-            stream=partial(SeededRng, self.life << 8 | self.node),
+            stream=partial(SeededRng, self.incarnation << 8 | self.node),
             note=lambda *_event, **_fields: None,
             wall_ms=lambda: WALL_MS + self.now_ns // 1_000_000,
         )
@@ -143,7 +143,7 @@ class Host(abc.ABC):
     def __getstate__(self) -> object:
         return tuple(value for name, value in vars(self).items() if name not in ("model", "turn", "requests"))
 
-    def numbered(self, operation: Operation) -> int:
+    def assign_request_id(self, operation: Operation) -> int:
         """Assign a request ID. As in a real host, IDs restart at 1 after a crash, so a late reply may match a
         new request.
         """
@@ -156,7 +156,7 @@ class Host(abc.ABC):
         """Construct the core from the durable state."""
 
     @abc.abstractmethod
-    def keep(self, effects: Effects) -> None:
+    def handle_effects(self, effects: Effects) -> None:
         """Start the disk write for `effects`, and handle the effects specific to this kind of core."""
 
     def timers(self) -> tuple[str, ...]:
@@ -182,18 +182,18 @@ class Host(abc.ABC):
     def end_turn(self) -> None:
         """Drain the core's effects and execute them."""
         effects = self.core.take(self.now_ns)
-        self.keep(effects)
+        self.handle_effects(effects)
         for send in effects.send if self.writes else effects.send + effects.send_durable:
-            self.turn.send(*self.framed(send))
+            self.turn.send(*self.encode(send))
         if self.writes:
-            self.writes[-1][2].extend(map(self.framed, effects.send_durable))
+            self.writes[-1][2].extend(map(self.encode, effects.send_durable))
         for reply in effects.reply:
             self.reply(reply.request, reply.outcome)
         if self.writes and not self.model.slow_disks:
             self.sync()
             self.end_turn()
 
-    def framed(self, send: Send) -> tuple[Node, Frame]:
+    def encode(self, send: Send) -> tuple[Node, Frame]:
         """Encode an outgoing message, and return it with its destination."""
         data = self.model.protocol.codec.encode(send.message)
         return Node(send.peer), Frame(data, type(send.message).__name__, repr(send.message))
@@ -224,11 +224,11 @@ class LogHost(Host):
     def request(self, operation: Operation) -> None:
         """Submit a client's read or write to the core."""
         if operation.kind == WRITE:
-            self.core.propose(self.now_ns, self.numbered(operation), b"%d" % operation.number)
+            self.core.propose(self.now_ns, self.assign_request_id(operation), b"%d" % operation.number)
         else:
-            self.core.read(self.now_ns, self.numbered(operation))
+            self.core.read(self.now_ns, self.assign_request_id(operation))
 
-    def keep(self, effects: Effects) -> None:
+    def handle_effects(self, effects: Effects) -> None:
         """Start the log write, apply committed entries, and answer the reads whose read index has been
         applied.
         """
@@ -260,7 +260,7 @@ class LogHost(Host):
             self.value = entry.payload
             write = Operation(WRITE, int(self.value))
             self.turn.decide(f"entry {entry.index}", write)
-            for request in [request for request, asked in self.waiting.items() if asked == write]:
+            for request in [request for request, pending in self.waiting.items() if pending == write]:
                 self.reply(request, Answered(self.value))
         else:
             self.turn.decide(f"entry {entry.index}", "no command")
@@ -271,14 +271,14 @@ class RegisterHost(Host):
 
     def build(self, context: CoreContext) -> Any:
         """Construct the core on the durable key-value records."""
-        self.memory = Memory(dict(self.durable))
-        return self.model.build(context, self.model.options, self.memory, Numbers())
+        self.memory = MemoryCells(dict(self.durable))
+        return self.model.build(context, self.model.options, self.memory, NumberSemantics())
 
     def request(self, operation: Operation) -> None:
         """Submit a client's read or write to the core."""
         payload = b"%d" % operation.number if operation.kind == WRITE else b""
-        asked = KeyOperation(key=b"x", payload=payload, writes=bool(payload), level=LINEARIZABLE)
-        self.core.execute(self.now_ns, self.numbered(operation), asked)
+        key_operation = KeyOperation(key=b"x", payload=payload, writes=bool(payload), level=LINEARIZABLE)
+        self.core.execute(self.now_ns, self.assign_request_id(operation), key_operation)
 
     def timers(self) -> tuple[str, ...]:
         """Return the core's timer plus one client timeout per pending operation."""
@@ -291,7 +291,7 @@ class RegisterHost(Host):
                 return self.reply(request, self.core.abandon(self.now_ns, request))
         return super().timeout(timer)
 
-    def keep(self, effects: Effects) -> None:
+    def handle_effects(self, effects: Effects) -> None:
         """Start one disk write for all the changes made in this step."""
         if self.memory.changed:
             self.memory.changed = False
@@ -299,7 +299,7 @@ class RegisterHost(Host):
             self.writes.append((tuple(self.memory.cells.items()), self.written, []))
 
 
-class Cores(Model[Past]):
+class CoreModel(Model[HostState]):
     """A model whose nodes run the real cores of a protocol.
 
     With `slow_disks`, each disk write completes in a separate step, so that a crash can lose it.
@@ -316,7 +316,7 @@ class Cores(Model[Past]):
         self.bounds = Bounds(clients=1, timeouts=0 if is_viewed(protocol) else 1)
         self.fingerprints = Fingerprints()
 
-    def _after(self, turn: Turn, *calls: tuple[Any, ...]) -> Past:
+    def _after(self, turn: Turn, *calls: tuple[Any, ...]) -> HostState:
         host = (LogHost if is_log(self.protocol) else RegisterHost)(self, turn)
         try:
             for method, *arguments in calls:
@@ -326,18 +326,18 @@ class Cores(Model[Past]):
             host.core.check()
         except InvariantBroken as error:
             raise Violation(error.what) from error
-        return Past(self.fingerprints.of(host), host.requests, calls, host.timers(), bool(host.writes))
+        return HostState(self.fingerprints.of(host), host.requests, calls, host.timers(), bool(host.writes))
 
-    def start(self, turn: Turn) -> Past:
+    def start(self, turn: Turn) -> HostState:
         return self._after(turn, ("start",))
 
-    def crash(self, turn: Turn, state: Past) -> Past:
+    def crash(self, turn: Turn, state: HostState) -> HostState:
         return self._after(turn, *state.calls, ("start",))
 
-    def receive(self, turn: Turn, state: Past, sender: Node, message: Any) -> Past:
+    def receive(self, turn: Turn, state: HostState, sender: Node, message: Any) -> HostState:
         return self._after(turn, *state.calls, ("receive", sender, message))
 
-    def request(self, turn: Turn, state: Past, operation: Operation) -> Past:
+    def request(self, turn: Turn, state: HostState, operation: Operation) -> HostState:
         after = self._after(turn, *state.calls, ("request", operation))
         unchanged = after.fingerprint == state.fingerprint and not turn.sent
         if unchanged and turn.facts == [Call(operation, REFUSED)]:
@@ -345,13 +345,13 @@ class Cores(Model[Past]):
             return state
         return after
 
-    def timers(self, state: Past) -> tuple[str, ...]:
+    def timers(self, state: HostState) -> tuple[str, ...]:
         return state.timers
 
-    def timeout(self, turn: Turn, state: Past, timer: str) -> Past:
+    def timeout(self, turn: Turn, state: HostState, timer: str) -> HostState:
         return self._after(turn, *state.calls, ("timeout", timer))
 
-    def sync(self, turn: Turn, state: Past) -> Past:
+    def sync(self, turn: Turn, state: HostState) -> HostState:
         return self._after(turn, *state.calls, ("sync",)) if state.writing else state
 
     def kind(self, message: Frame) -> str:

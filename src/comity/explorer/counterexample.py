@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from textwrap import wrap
 
-from comity.explorer.checker import ASKED, Call
-from comity.explorer.reactions import CRASH, RECEIVE, REQUEST, SYNC, TIMEOUT, Stimulus
+from comity.explorer.checker import INVOKED, Call
+from comity.explorer.reactions import CRASH, RECEIVE, REQUEST, SYNC, TIMEOUT, InputEvent
 from comity.explorer.space import DUPLICATES, Step
 from comity.svg import circle, document, path, text
 
@@ -38,14 +38,16 @@ class Line:
     """The 1-based step that sent the received message, or 0 if it was sent at startup."""
 
 
-def tell(steps: Sequence[Step]) -> list[Line]:
+def trace_lines(steps: Sequence[Step]) -> list[Line]:
     """Convert the steps of a trace to display lines."""
     lines = []
-    sent: dict[Stimulus, list[int]] = defaultdict(list)
+    sent: dict[InputEvent, list[int]] = defaultdict(list)
     for number, step in enumerate(steps, 1):
-        cause = step.stimulus
+        cause = step.event
         words = f"{cause.node} {KINDS[cause.method][0].format(*cause.arguments)}"
-        facts = [fact for fact in step.reaction.facts if not (isinstance(fact, Call) and fact.stage == ASKED)]
+        facts = [
+            fact for fact in step.reaction.facts if not (isinstance(fact, Call) and fact.stage == INVOKED)
+        ]
         line = Line(cause.node.number, cause.method, words, list(map(str, facts)))
         if cause.method == RECEIVE:
             line.sender, line.sent_in = cause.arguments[0].number, next(iter(sent[cause]), 0)

@@ -17,7 +17,7 @@ from comity.replica.logged import DebugTrail
 from comity.replica.registers.report import Report
 
 ATOMS = frozenset({int, bool, float, str, bytes, type(None)})
-IDLE = (DebugTrail, Report, CoreContext, msgspec.msgpack.Encoder, msgspec.msgpack.Decoder)
+IGNORED_TYPES = (DebugTrail, Report, CoreContext, msgspec.msgpack.Encoder, msgspec.msgpack.Decoder)
 """Types whose contents are left out of fingerprints, because they are diagnostic or constant."""
 
 
@@ -44,7 +44,7 @@ class Fingerprints:
                 parts = (names.setdefault(value.__func__, len(names)), value.__self__)
             elif isinstance(value, (type, Enum, ModuleType)):
                 parts = (names.setdefault(value, len(names)),)
-            elif isinstance(value, IDLE):
+            elif isinstance(value, IGNORED_TYPES):
                 parts = ()
             elif isinstance(value, msgspec.Struct) and value.__struct_config__.frozen:
                 parts = msgspec.structs.astuple(value)

@@ -7,7 +7,17 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from comity.explorer.checker import ANSWERED, READ, REFUSED, UNKNOWN, WRITE, Call, Decision, Judge, Operation
+from comity.explorer.checker import (
+    ANSWERED,
+    READ,
+    REFUSED,
+    UNKNOWN,
+    WRITE,
+    Call,
+    Decision,
+    Operation,
+    SafetyMonitor,
+)
 
 State = TypeVar("State")
 
@@ -91,7 +101,7 @@ class Model(abc.ABC, Generic[State]):
     """The default search bounds."""
     requests: tuple[str, ...] = (WRITE, READ)
     """The kinds of client operation. Each can be invoked on any node at any time."""
-    observed: Any = Judge()
+    observed: Any = SafetyMonitor()
     """The initial monitor state, passed to the first call of `observe`."""
 
     @abc.abstractmethod

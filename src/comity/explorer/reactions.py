@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from itertools import permutations
 from typing import Any, NamedTuple
 
-from comity.explorer.checker import ASKED, UNKNOWN, Call, Operation, Violation
+from comity.explorer.checker import INVOKED, UNKNOWN, Call, Operation, Violation
 from comity.explorer.model import Model, Node, Turn, Unexplorable
 
 RECEIVE, REQUEST, TIMEOUT, SYNC, CRASH = "receive", "request", "timeout", "sync", "crash"
-SWAPPED_NODES = 5
+MAX_SYMMETRIC_NODES = 5
 """Symmetry reduction permutes at most this many nodes (the last ones), since it tries every permutation."""
-ASKED_TWICE = 50
+DETERMINISM_CHECKS = 50
 """Number of initial transitions that are computed twice to detect a nondeterministic model."""
 
 Renaming = Mapping[Node, Node]
@@ -29,12 +29,12 @@ class Asymmetric(Exception):
     """The model is not symmetric under permutation of node IDs."""
 
 
-class Heeded(Exception):
+class NotIgnorable(Exception):
     """A node reacted to a message that it had ignored earlier. The argument is the message's kind."""
 
 
 @dataclass(eq=False, slots=True)
-class Stimulus:
+class InputEvent:
     """An input event for one node. Instances are interned."""
 
     number: int
@@ -42,10 +42,10 @@ class Stimulus:
     method: str
     """The name of the `Model` method that handles the event."""
     arguments: tuple[Any, ...]
-    images: tuple[Stimulus, ...] = ()
+    images: tuple[InputEvent, ...] = ()
 
 
-class Standing(NamedTuple):
+class NodeState(NamedTuple):
     """A node's model state together with its pending client operations."""
 
     node: Node
@@ -58,27 +58,27 @@ class Standing(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Local:
+class LocalState:
     """An interned `NodeState` with its cached transitions and symmetry images."""
 
     number: int
-    standing: Standing
-    images: tuple[Local, ...] = ()
-    reactions: dict[Stimulus, Reaction | None] = field(default_factory=dict)
-    successors: dict[Local, None] = field(default_factory=dict)
-    forgotten: dict[Stimulus, None] = field(default_factory=dict)
+    node_state: NodeState
+    images: tuple[LocalState, ...] = ()
+    reactions: dict[InputEvent, Reaction | None] = field(default_factory=dict)
+    successors: dict[LocalState, None] = field(default_factory=dict)
+    dropped: dict[InputEvent, None] = field(default_factory=dict)
     """Messages dropped as ignored in this state or in one of its predecessors."""
-    bits: dict[tuple[Stimulus, int], int] = field(default_factory=dict)
+    bits: dict[tuple[InputEvent, int], int] = field(default_factory=dict)
     """The bit assigned to each (message, copy number) ever in flight to this state."""
 
 
 class Reaction(NamedTuple):
     """The result of one node handling one event: its next state, messages, facts and any violation."""
 
-    after: Local
-    sent: tuple[Stimulus, ...] = ()
+    after: LocalState
+    sent: tuple[InputEvent, ...] = ()
     facts: tuple[Hashable, ...] = ()
-    flaw: str = ""
+    violation: str = ""
 
 
 def renamed(value: Any, names: Renaming) -> Any:
@@ -119,7 +119,7 @@ def _can_change(value: Any) -> bool:
     return by_address and not callable(value) and (hasattr(value, "__dict__") or hasattr(value, "__slots__"))
 
 
-def flaw_of(error: Exception) -> str:
+def violation_message(error: Exception) -> str:
     """Return the violation message for an exception from the model. Re-raises `Unexplorable` and
     `MemoryError`.
     """
@@ -138,14 +138,16 @@ class Reactions:
     def __init__(self, model: Model[Any], nodes: int, symmetry: bool) -> None:
         self.model = model
         self.nodes = tuple(Node(number + 1) for number in range(nodes))
-        self.locals: dict[Hashable, Local] = {}
-        self.stimuli: dict[Hashable, Stimulus] = {}
-        self.questions = 0
+        self.locals: dict[Hashable, LocalState] = {}
+        self.events: dict[Hashable, InputEvent] = {}
+        self.computed = 0
         self.first = [self._start(Turn(node, self.nodes)) for node in self.nodes]
-        swapped = self.nodes[-SWAPPED_NODES:] if symmetry else ()
+        swapped = self.nodes[-MAX_SYMMETRIC_NODES:] if symmetry else ()
         orders = (dict(zip(swapped, order, strict=True)) for order in permutations(swapped))
-        standings = frozenset(each.after.standing for each in self.first)
-        self.renamings = [names for names in orders if typed(renamed(standings, names)) == typed(standings)]
+        node_states = frozenset(each.after.node_state for each in self.first)
+        self.renamings = [
+            names for names in orders if typed(renamed(node_states, names)) == typed(node_states)
+        ]
         """The node permutations that preserve the initial states. They form a group, listed with the identity
         first.
         """
@@ -154,57 +156,57 @@ class Reactions:
         try:
             state = self.model.start(turn)
         except Exception as error:
-            raise Unexplorable(f"{turn.node} failed to start: {flaw_of(error)}") from error
-        return self._reaction(turn, Standing(turn.node, state))
+            raise Unexplorable(f"{turn.node} failed to start: {violation_message(error)}") from error
+        return self._reaction(turn, NodeState(turn.node, state))
 
-    def _local(self, standing: Standing) -> Local:
-        return self.locals.setdefault(typed(standing), Local(len(self.locals), standing))
+    def _local(self, node_state: NodeState) -> LocalState:
+        return self.locals.setdefault(typed(node_state), LocalState(len(self.locals), node_state))
 
-    def stimulus(self, node: Node, method: str, *arguments: Any) -> Stimulus:
+    def event(self, node: Node, method: str, *arguments: Any) -> InputEvent:
         """Return the interned event with these fields."""
         key = (node, method, typed(arguments))
-        return self.stimuli.setdefault(key, Stimulus(len(self.stimuli), node, method, arguments))
+        return self.events.setdefault(key, InputEvent(len(self.events), node, method, arguments))
 
-    def local_images(self, local: Local) -> tuple[Local, ...]:
+    def local_images(self, local: LocalState) -> tuple[LocalState, ...]:
         """Return the image of a local state under each node permutation."""
         if not local.images:
-            others = (self._local(renamed(local.standing, names)) for names in self.renamings[1:])
+            others = (self._local(renamed(local.node_state, names)) for names in self.renamings[1:])
             local.images = (local, *others)
         return local.images
 
-    def images(self, stimulus: Stimulus) -> tuple[Stimulus, ...]:
+    def images(self, event: InputEvent) -> tuple[InputEvent, ...]:
         """Return the image of an event under each node permutation."""
-        if not stimulus.images:
-            parts = (stimulus.node, stimulus.method, *stimulus.arguments)
-            stimulus.images = tuple(self.stimulus(*renamed(parts, names)) for names in self.renamings)
-        return stimulus.images
+        if not event.images:
+            parts = (event.node, event.method, *event.arguments)
+            event.images = tuple(self.event(*renamed(parts, names)) for names in self.renamings)
+        return event.images
 
-    def timers(self, local: Local) -> list[str]:
+    def timers(self, local: LocalState) -> list[str]:
         """Return the timers that can fire in a local state. Raises `Asymmetric`."""
         try:
             own, *others = (
-                sorted(self.model.timers(each.standing.state)) for each in self.local_images(local)
+                sorted(self.model.timers(each.node_state.state)) for each in self.local_images(local)
             )
         except Exception as error:
-            raise Unexplorable(f"`timers` failed: {flaw_of(error)}") from error
+            raise Unexplorable(f"`timers` failed: {violation_message(error)}") from error
         if any(each != own for each in others):
             raise Asymmetric
         return own
 
-    def to(self, local: Local, stimulus: Stimulus) -> Reaction | None:
+    def reaction_to(self, local: LocalState, event: InputEvent) -> Reaction | None:
         """Return the node's reaction to an event, or None if it ignores it. Raises `Asymmetric`."""
-        if stimulus in local.reactions:
-            return local.reactions[stimulus]
-        own = local.reactions[stimulus] = self._ask(local, stimulus)
-        self.questions += 1
-        if self.questions <= ASKED_TWICE and self._ask(local, stimulus) != own:
+        if event in local.reactions:
+            return local.reactions[event]
+        own = local.reactions[event] = self._compute(local, event)
+        self.computed += 1
+        if self.computed <= DETERMINISM_CHECKS and self._compute(local, event) != own:
             raise Unexplorable(
-                f"`{stimulus.method}` is not deterministic: it must not use a clock, randomness or "
+                f"`{event.method}` is not deterministic: it must not use a clock, randomness or "
                 "data outside the node's state"
             )
         for place in range(1, len(self.renamings)):
-            twin, cause = self.local_images(local)[place], self.images(stimulus)[place]
-            other = twin.reactions.setdefault(cause, self._ask(twin, cause))
+            twin, cause = self.local_images(local)[place], self.images(event)[place]
+            other = twin.reactions.setdefault(cause, self._compute(twin, cause))
             if self._image(own, place) != self._image(other, 0):
                 raise Asymmetric
         return own
@@ -214,63 +216,61 @@ class Reactions:
             self.local_images(reaction.after)[place],
             Counter(self.images(each)[place] for each in reaction.sent),
             typed(renamed(reaction.facts, self.renamings[place])),
-            bool(reaction.flaw),
+            bool(reaction.violation),
         )
 
-    def _ask(self, local: Local, stimulus: Stimulus) -> Reaction | None:
-        node, before, waiting, latest = local.standing
+    def _compute(self, local: LocalState, event: InputEvent) -> Reaction | None:
+        node, before, waiting, latest = local.node_state
         turn = Turn(node, self.nodes)
         try:
-            state = getattr(self.model, stimulus.method)(turn, before, *stimulus.arguments)
+            state = getattr(self.model, event.method)(turn, before, *event.arguments)
         # Any exception is a violation; its trace is what the author needs.
         except Exception as error:  # noqa: BLE001
-            return Reaction(local, flaw=flaw_of(error))
+            return Reaction(local, violation=violation_message(error))
         if state is None and before is not None:
-            raise Unexplorable(
-                f"`{stimulus.method}` returned None in state {before!r}: return the next state"
-            )
-        if stimulus.method == CRASH:
+            raise Unexplorable(f"`{event.method}` returned None in state {before!r}: return the next state")
+        if event.method == CRASH:
             turn.facts[:0] = [Call(operation, UNKNOWN) for operation in sorted(waiting)]
         if not turn.sent and not turn.facts and (state is before or typed(state) == typed(before)):
             return None
-        if stimulus.method == REQUEST:
-            turn.facts.insert(0, Call(stimulus.arguments[0], ASKED))
-            latest = stimulus.arguments[0].number
-        return self._reaction(turn, Standing(node, state, waiting, latest))
+        if event.method == REQUEST:
+            turn.facts.insert(0, Call(event.arguments[0], INVOKED))
+            latest = event.arguments[0].number
+        return self._reaction(turn, NodeState(node, state, waiting, latest))
 
-    def _reaction(self, turn: Turn, standing: Standing) -> Reaction:
-        facts, waiting = [], standing.waiting
+    def _reaction(self, turn: Turn, node_state: NodeState) -> Reaction:
+        facts, waiting = [], node_state.waiting
         for fact in turn.facts:
             if isinstance(fact, Call):
-                if fact.stage != ASKED and fact.operation not in waiting:
+                if fact.stage != INVOKED and fact.operation not in waiting:
                     continue  # No client is waiting for this operation on this node.
                 waiting ^= {fact.operation}
             facts.append(fact)
-        sent = tuple(self.stimulus(target, RECEIVE, turn.node, message) for target, message in turn.sent)
-        return Reaction(self._local(standing._replace(waiting=waiting)), sent, tuple(facts))
+        sent = tuple(self.event(target, RECEIVE, turn.node, message) for target, message in turn.sent)
+        return Reaction(self._local(node_state._replace(waiting=waiting)), sent, tuple(facts))
 
-    def follow(self, local: Local, after: Local) -> None:
+    def record_step(self, local: LocalState, after: LocalState) -> None:
         """Record that the search moved a node from `local` to `after`. Raises `NotIgnorable`."""
         if after not in local.successors:
             local.successors[after] = None
-            for message in list(local.forgotten):
-                self.forget(after, message)
+            for message in list(local.dropped):
+                self.record_drop(after, message)
 
-    def forget(self, local: Local, message: Stimulus) -> None:
+    def record_drop(self, local: LocalState, message: InputEvent) -> None:
         """Record that `message` was dropped in `local`, and verify that all successors ignore it. Raises
         `NotIgnorable`.
         """
         due = [(local, message)]
         while due:
             local, message = due.pop()
-            if message not in local.forgotten:
-                if self.to(local, message):
-                    raise Heeded(self.model.kind(message.arguments[1]))
-                local.forgotten[message] = None
+            if message not in local.dropped:
+                if self.reaction_to(local, message):
+                    raise NotIgnorable(self.model.kind(message.arguments[1]))
+                local.dropped[message] = None
                 due += [(after, message) for after in local.successors]
                 due += zip(self.local_images(local), self.images(message), strict=True)
 
-    def begin_again(self) -> None:
+    def reset_search(self) -> None:
         """Forget the dropped messages and recorded steps for a new search, keeping the cached transitions."""
         for local in self.locals.values():
-            local.successors, local.forgotten = {}, {}
+            local.successors, local.dropped = {}, {}

@@ -11,13 +11,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from comity.explorer.counterexample import Line, tell
+from comity.explorer.counterexample import Line, trace_lines
 from comity.explorer.model import Bounds, Model
-from comity.explorer.reactions import Asymmetric, Heeded, Reactions
-from comity.explorer.space import Ledger, Seat, Space, Step
+from comity.explorer.reactions import Asymmetric, NotIgnorable, Reactions
+from comity.explorer.space import Component, SharedState, StateSpace, Step
 
 HELD, BROKEN, UNDECIDED, NOTHING_TESTED = "held", "broken", "undecided", "nothing tested"
-COMPARED = 256
+MAX_SUBSUMPTION_CHECKS = 256
 """Maximum number of visited states, differing only in in-flight messages, that are tested for subsuming a new
 one.
 """
@@ -45,7 +45,7 @@ class Result:
     counterexample: list[Line] = field(default_factory=list)
 
 
-class Seen:
+class VisitedStates:
     """The set of visited states. Keys are exact encodings and not hashes, so there are no collisions."""
 
     def __init__(self, compared: int) -> None:
@@ -53,18 +53,18 @@ class Seen:
         self.inboxes: dict[int, tuple[int, ...]] = {}
         self.others: set[tuple[int, int]] = set()
 
-    def add(self, seats: Sequence[Seat], ledger: Ledger) -> bool:
+    def add(self, components: Sequence[Component], shared: SharedState) -> bool:
         """Add a state. Return False if a visited state equals it up to symmetry, or subsumes it by having
         more messages.
         """
-        if len(ledger.keys) == 1:
-            key, mask = ledger.keys[0], 0
-            for seat in seats:
-                key += seat.keys[0]
-                mask += seat.masks[0]
+        if len(shared.keys) == 1:
+            key, mask = shared.keys[0], 0
+            for component in components:
+                key += component.keys[0]
+                mask += component.masks[0]
         else:
-            keys = map(sum, zip(ledger.keys, *[seat.keys for seat in seats], strict=True))
-            masks = map(sum, zip(*[seat.masks for seat in seats], strict=True))
+            keys = map(sum, zip(shared.keys, *[seat.keys for seat in components], strict=True))
+            masks = map(sum, zip(*[seat.masks for seat in components], strict=True))
             key, mask = min(zip(keys, masks, strict=True))
         known = self.inboxes.get(key, ())
         for other in known:
@@ -95,19 +95,19 @@ def explore(
     """
     bounds = bounds or model.bounds
     reactions = Reactions(model, bounds.nodes, symmetry)
-    heeded: set[str] = set()
+    not_ignorable: set[str] = set()
     attempts: list[Result] = []
     while True:
         result = Result(states=1, symmetries=len(reactions.renamings))
         attempts.insert(0, result)
-        space = Space(reactions, bounds, lambda kind: reduction and kind not in heeded)
+        space = StateSpace(reactions, bounds, lambda kind: reduction and kind not in not_ignorable)
         try:
             _search(result, space, depth, states, reduction, watch)
         except Asymmetric:
             reactions = Reactions(model, bounds.nodes, symmetry=False)
-        except Heeded as kind:
-            heeded.add(str(kind))
-            reactions.begin_again()
+        except NotIgnorable as kind:
+            not_ignorable.add(str(kind))
+            reactions.reset_search()
         else:
             # An assumption held up to the depth at which it failed, so an aborted attempt still counts.
             deepest = max(attempts, key=lambda each: each.depth)
@@ -116,52 +116,54 @@ def explore(
 
 def _search(
     result: Result,
-    space: Space,
+    space: StateSpace,
     depth: int | None,
     states: int,
     reduction: bool,
     watch: Callable[[Result], str],
 ) -> None:
-    seats, ledger = space.first()
-    if flaw := ledger.flaw or space.flaw(seats):
-        _broken(result, flaw, None)
+    components, shared = space.first()
+    if violation := shared.violation or space.check_invariant(components):
+        _record_violation(result, violation, None)
         return
-    seen = Seen(COMPARED if reduction else 0)
-    seen.add(seats, ledger)
-    queue: deque[tuple[int, list[Seat], Ledger, list[Step], Trail]] = deque([(0, seats, ledger, [], None)])
+    seen = VisitedStates(MAX_SUBSUMPTION_CHECKS if reduction else 0)
+    seen.add(components, shared)
+    queue: deque[tuple[int, list[Component], SharedState, list[Step], Trail]] = deque(
+        [(0, components, shared, [], None)]
+    )
     while queue:
         # `tried` is Godefroid's sleep set: steps explored earlier that commute with every step since.
-        result.depth, before, ledger_before, tried, trail = queue.popleft()
+        result.depth, before, shared_before, tried, trail = queue.popleft()
         if (result.states - len(queue)) % WATCHED_EVERY == 0 and (reason := watch(result)):
             result.cut_by = reason
             return
-        for step in space.steps(before, ledger_before):
+        for step in space.steps(before, shared_before):
             if step in tried:
                 result.commuted += 1
                 continue
-            seats, ledger = space.take(before, ledger_before, step)
+            components, shared = space.apply(before, shared_before, step)
             result.steps += 1
-            flaw = step.reaction.flaw or ledger.flaw
-            if flaw or seen.add(seats, ledger):
+            violation = step.reaction.violation or shared.violation
+            if violation or seen.add(components, shared):
                 if result.depth == depth or result.states >= states:
                     result.cut_by = "depth" if result.depth == depth else "states"
                     return
                 result.states += 1
-                if flaw := flaw or space.flaw(seats):
-                    _broken(result, flaw, (trail, step))
+                if violation := violation or space.check_invariant(components):
+                    _record_violation(result, violation, (trail, step))
                     return
                 asleep = [
                     each for each in tried if each.place != step.place and not (each.entry and step.entry)
                 ]
-                queue.append((result.depth + 1, seats, ledger, asleep, (trail, step)))
+                queue.append((result.depth + 1, components, shared, asleep, (trail, step)))
             if reduction:
                 tried.append(step)
-    result.verdict = HELD if space.judged else NOTHING_TESTED
+    result.verdict = HELD if space.has_checked else NOTHING_TESTED
 
 
-def _broken(result: Result, flaw: str, trail: Trail) -> None:
+def _record_violation(result: Result, violation: str, trail: Trail) -> None:
     steps = []
     while trail:
         trail, step = trail
         steps.append(step)
-    result.verdict, result.violation, result.counterexample = BROKEN, flaw, tell(steps[::-1])
+    result.verdict, result.violation, result.counterexample = BROKEN, violation, trace_lines(steps[::-1])

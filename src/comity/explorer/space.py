@@ -20,13 +20,13 @@ from comity.explorer.reactions import (
     SYNC,
     TIMEOUT,
     Asymmetric,
-    Local,
+    InputEvent,
+    LocalState,
     Reaction,
     Reactions,
-    Stimulus,
-    flaw_of,
     renamed,
     typed,
+    violation_message,
 )
 
 NUMBER_BITS = 32
@@ -44,7 +44,7 @@ class Step:
 
     place: int
     """The node's 0-based index."""
-    stimulus: Stimulus
+    event: InputEvent
     reaction: Reaction
     cost: str
     """The name of the bound that the step consumes one unit of, or ""."""
@@ -53,33 +53,33 @@ class Step:
 
 
 @dataclass(eq=False, slots=True)
-class Seat:
+class Component:
     """One node's part of a global state: its local state and the messages in flight to it."""
 
-    local: Local
-    inbox: tuple[Stimulus, ...]
+    local: LocalState
+    inbox: tuple[InputEvent, ...]
     keys: tuple[int, ...]
     """For each node permutation, the local state's ID shifted into the bit field of its node."""
     masks: tuple[int, ...]
     """For each node permutation, the bit set of in-flight messages."""
     steps: dict[Offer, list[Step]] = field(default_factory=dict)
-    after: dict[Step | Stimulus, Seat] = field(default_factory=dict)
+    after: dict[Step | InputEvent, Component] = field(default_factory=dict)
     """Cached successors, after one of the node's own steps or after a message is sent to it."""
 
 
 @dataclass(eq=False, slots=True)
-class Ledger:
+class SharedState:
     """The part of a global state that belongs to no node: the monitor state and the remaining bounds."""
 
     observed: Any
     left: Bounds
     keys: tuple[int, ...]
     offers: list[Offer]
-    flaw: str
-    after: dict[int, Ledger] = field(default_factory=dict)
+    violation: str
+    after: dict[int, SharedState] = field(default_factory=dict)
 
 
-class Space:
+class StateSpace:
     """Builds and interns components, shared states and steps. Its methods raise `Asymmetric` and
     `NotIgnorable`.
     """
@@ -88,127 +88,137 @@ class Space:
         self.reactions, self.model, self.bounds = reactions, reactions.model, bounds
         self.forgettable = forgettable
         """Returns True for message kinds that may be dropped once their recipient ignores them."""
-        self.seats: dict[Hashable, Seat] = {}
-        self.ledgers: dict[Hashable, Ledger] = {}
+        self.components: dict[Hashable, Component] = {}
+        self.shared_states: dict[Hashable, SharedState] = {}
         self.known_steps: dict[Hashable, Step] = {}
         self.numbers: dict[Hashable, int] = {typed(("", ())): 0}
         self.checks = type(self.model).check is not Model.check
-        self.judged = self.checks
+        self.has_checked = self.checks
         """True once any property has been checked non-vacuously."""
 
-    def first(self) -> tuple[list[Seat], Ledger]:
+    def first(self) -> tuple[list[Component], SharedState]:
         """Return the initial global state, after all nodes have started."""
         starts = self.reactions.first
         sent = [message for each in starts for message in each.sent]
-        seats = [
-            self._seat(each.after, [message for message in sent if message.node == each.after.standing.node])
+        components = [
+            self._component(
+                each.after, [message for message in sent if message.node == each.after.node_state.node]
+            )
             for each in starts
         ]
         facts = tuple(fact for each in starts for fact in each.facts)
-        return seats, self._ledger(self.model.observed, facts, self.bounds)
+        return components, self._shared_state(self.model.observed, facts, self.bounds)
 
-    def steps(self, seats: Sequence[Seat], ledger: Ledger) -> list[Step]:
+    def steps(self, components: Sequence[Component], shared: SharedState) -> list[Step]:
         """Return the steps enabled in a global state."""
         found: list[Step] = []
-        for offer in ledger.offers:
-            if offer[1] and sum(len(seat.local.standing.waiting) for seat in seats) >= self.bounds.clients:
+        for offer in shared.offers:
+            if (
+                offer[1]
+                and sum(len(component.local.node_state.waiting) for component in components)
+                >= self.bounds.clients
+            ):
                 continue
-            for seat in seats:
-                if offer not in seat.steps:
-                    seat.steps[offer] = self._offered(seat, *offer)
-                found += seat.steps[offer]
+            for component in components:
+                if offer not in component.steps:
+                    component.steps[offer] = self._offered(component, *offer)
+                found += component.steps[offer]
         return found
 
-    def take(self, before: list[Seat], ledger: Ledger, step: Step) -> tuple[list[Seat], Ledger]:
+    def apply(
+        self, before: list[Component], shared: SharedState, step: Step
+    ) -> tuple[list[Component], SharedState]:
         """Return the global state after `step`."""
-        seats, seat = before[:], before[step.place]
-        if step not in seat.after:
-            self.reactions.follow(seat.local, step.reaction.after)
-            inbox = list(seat.inbox)
-            if step.cost != DUPLICATES and step.stimulus in inbox:
-                inbox.remove(step.stimulus)
-            seat.after[step] = self._seat(step.reaction.after, inbox)
-        seats[step.place] = seat.after[step]
+        components, component = before[:], before[step.place]
+        if step not in component.after:
+            self.reactions.record_step(component.local, step.reaction.after)
+            inbox = list(component.inbox)
+            if step.cost != DUPLICATES and step.event in inbox:
+                inbox.remove(step.event)
+            component.after[step] = self._component(step.reaction.after, inbox)
+        components[step.place] = component.after[step]
         for message in step.reaction.sent:
             place = message.node.number - 1
-            seat = seats[place]
-            if message not in seat.after:
-                seat.after[message] = self._seat(seat.local, (*seat.inbox, message))
-            seats[place] = seat.after[message]
+            component = components[place]
+            if message not in component.after:
+                component.after[message] = self._component(component.local, (*component.inbox, message))
+            components[place] = component.after[message]
         if not step.entry:
-            return seats, ledger
-        if step.entry not in ledger.after:
-            left = Bounds(*(count - (name == step.cost) for name, count in ledger.left._asdict().items()))
-            ledger.after[step.entry] = self._ledger(ledger.observed, step.reaction.facts, left)
-        return seats, ledger.after[step.entry]
+            return components, shared
+        if step.entry not in shared.after:
+            left = Bounds(*(count - (name == step.cost) for name, count in shared.left._asdict().items()))
+            shared.after[step.entry] = self._shared_state(shared.observed, step.reaction.facts, left)
+        return components, shared.after[step.entry]
 
-    def flaw(self, seats: Sequence[Seat]) -> str:
+    def check_invariant(self, components: Sequence[Component]) -> str:
         """Run `Model.check` on a global state, and return the violation message or ""."""
         for place in range(len(self.reactions.renamings) if self.checks else 0):
-            standings = sorted(seat.local.images[place].standing for seat in seats)
+            node_states = sorted(component.local.images[place].node_state for component in components)
             try:
-                self.model.check({each.node: each.state for each in standings})
+                self.model.check({each.node: each.state for each in node_states})
             except Exception as error:
                 if place:
                     raise Asymmetric from error
-                return flaw_of(error)
+                return violation_message(error)
         return ""
 
-    def _offered(self, seat: Seat, cost: str, number: int) -> list[Step]:
-        local, node, make = seat.local, seat.local.standing.node, self.reactions.stimulus
+    def _offered(self, component: Component, cost: str, number: int) -> list[Step]:
+        local, node, make = component.local, component.local.node_state.node, self.reactions.event
         if cost == OPERATIONS:
-            stimuli = [make(node, REQUEST, Operation(kind, number)) for kind in self.model.requests]
+            events = [make(node, REQUEST, Operation(kind, number)) for kind in self.model.requests]
         elif cost == TIMEOUTS:
-            stimuli = [make(node, TIMEOUT, timer) for timer in self.reactions.timers(local)]
+            events = [make(node, TIMEOUT, timer) for timer in self.reactions.timers(local)]
         elif cost == CRASHES:
-            stimuli = [make(node, CRASH)]
+            events = [make(node, CRASH)]
         else:
-            stimuli = [*([] if cost else [make(node, SYNC)]), *dict.fromkeys(seat.inbox)]
+            events = [*([] if cost else [make(node, SYNC)]), *dict.fromkeys(component.inbox)]
         steps = []
-        for stimulus in stimuli:
-            if reaction := self.reactions.to(local, stimulus):
-                if (key := (local, stimulus, cost)) not in self.known_steps:
+        for event in events:
+            if reaction := self.reactions.reaction_to(local, event):
+                if (key := (local, event, cost)) not in self.known_steps:
                     entry = self._number((cost, reaction.facts))
-                    self.known_steps[key] = Step(node.number - 1, stimulus, reaction, cost, entry)
+                    self.known_steps[key] = Step(node.number - 1, event, reaction, cost, entry)
                 steps.append(self.known_steps[key])
         return steps
 
     def _number(self, value: Hashable) -> int:
         return self.numbers.setdefault(typed(value), len(self.numbers))
 
-    def _seat(self, local: Local, messages: Iterable[Stimulus]) -> Seat:
+    def _component(self, local: LocalState, messages: Iterable[InputEvent]) -> Component:
         reactions, kept = self.reactions, []
         for message in messages:
-            if self.forgettable(self.model.kind(message.arguments[1])) and not reactions.to(local, message):
-                reactions.forget(local, message)
+            if self.forgettable(self.model.kind(message.arguments[1])) and not reactions.reaction_to(
+                local, message
+            ):
+                reactions.record_drop(local, message)
             else:
                 kept.append(message)
         inbox = tuple(sorted(kept, key=attrgetter("number")))
-        if (local, inbox) not in self.seats:
+        if (local, inbox) not in self.components:
             keys, masks = [], []
             copies = [(reactions.images(each), at - inbox.index(each)) for at, each in enumerate(inbox)]
             for place, image in enumerate(reactions.local_images(local)):
-                node = image.standing.node.number
+                node = image.node_state.node.number
                 bits = [image.bits.setdefault((each[place], copy), len(image.bits)) for each, copy in copies]
                 keys.append(image.number << NUMBER_BITS * node)
                 masks.append(sum([1 << bit * self.bounds.nodes + node for bit in bits]))
-            self.seats[local, inbox] = Seat(local, inbox, tuple(keys), tuple(masks))
-        return self.seats[local, inbox]
+            self.components[local, inbox] = Component(local, inbox, tuple(keys), tuple(masks))
+        return self.components[local, inbox]
 
     def _observe(self, observed: Any, facts: Iterable[Hashable]) -> tuple[Any, str]:
         try:
             for fact in facts:
                 observed = self.model.observe(observed, fact)
-                self.judged |= not isinstance(fact, Call) or fact.stage == ANSWERED
+                self.has_checked |= not isinstance(fact, Call) or fact.stage == ANSWERED
         # Any exception is a violation; its trace is what the author needs.
         except Exception as error:  # noqa: BLE001
-            return None, flaw_of(error)
+            return None, violation_message(error)
         return observed, ""
 
-    def _ledger(self, before: Any, facts: tuple[Hashable, ...], left: Bounds) -> Ledger:
-        observed, flaw = self._observe(before, facts)
-        if flaw:
-            return Ledger(None, left, (), [], flaw)
+    def _shared_state(self, before: Any, facts: tuple[Hashable, ...], left: Bounds) -> SharedState:
+        observed, violation = self._observe(before, facts)
+        if violation:
+            return SharedState(None, left, (), [], violation)
         keys = [self._number((observed, left))]
         for names in self.reactions.renamings[1:]:
             image = renamed(observed, names)
@@ -217,4 +227,6 @@ class Space:
             keys.append(self._number((image, left)))
         number = self.bounds.operations - left.operations + 1
         offers = [(cost, number if cost == OPERATIONS else 0) for cost in COSTS if getattr(left, cost)]
-        return self.ledgers.setdefault(keys[0], Ledger(observed, left, tuple(keys), [("", 0), *offers], ""))
+        return self.shared_states.setdefault(
+            keys[0], SharedState(observed, left, tuple(keys), [("", 0), *offers], "")
+        )

@@ -9,7 +9,7 @@ from comity.measure.keyspaces import Kind, Plan, Ruler, Run, ruler, run
 from comity.measure.results import Measured, summarise
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.topologies import Topology
-from comity.workers import Tell, Unfinished, silent, spread
+from comity.workers import Notify, Unfinished, silent, spread
 
 
 class Broken(Exception):
@@ -36,7 +36,7 @@ def tasks_of(plans: Sequence[Plan], seeds: Sequence[int]) -> int:
 
 
 def measure_all(
-    plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Tell = silent
+    plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Notify = silent
 ) -> Iterator[Measured | None]:
     """Yield None for each finished simulation, then each plan's results in order.
 
@@ -48,7 +48,7 @@ def measure_all(
     tasks = [(position, plan, seed) for seed in (None, *seeds) for position, plan in enumerate(plans)]
     unfinished: Unfinished | None = None
     try:
-        for position, found in spread(_measured, tasks, jobs=jobs, backend=backend, tell=tell):
+        for position, found in spread(_measured, tasks, jobs=jobs, backend=backend, notify=tell):
             if isinstance(found, str):
                 raise Broken(found)
             if isinstance(found, Ruler):
@@ -83,7 +83,7 @@ def gaps_all(
     deadline_ms: int,
     jobs: int,
     backend: str = "loky",
-    tell: Tell = silent,
+    tell: Notify = silent,
 ) -> Iterator[Hit | list[Gap]]:
     """Yield each failover trial as it ends, then the summaries in the order of `kinds`. Raises
     `Unfinished`.
@@ -96,7 +96,7 @@ def gaps_all(
         for victim in range(1, len(topology.nodes) + 1)
     ]
     hits: list[Hit] = []
-    for each in spread(_hit, tasks, jobs=jobs, backend=backend, tell=tell):
+    for each in spread(_hit, tasks, jobs=jobs, backend=backend, notify=tell):
         hits.append(each)
         yield each
     order = [kind.name for kind in kinds]

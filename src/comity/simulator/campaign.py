@@ -20,7 +20,7 @@ from comity.simulator.scenario import Choice
 from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import Trial, trial_of
 from comity.simulator.simulation import Result
-from comity.workers import Tell, silent, spread
+from comity.workers import Notify, silent, spread
 
 COLLECT_EVERY = 50_000
 """Number of allocations between two garbage collections in a worker."""
@@ -184,21 +184,21 @@ def run_seed(plan: Plan, seed: int) -> tuple[Result, int]:
 
 
 def campaign(
-    plan: Plan, seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Tell = silent
+    plan: Plan, seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Notify = silent
 ) -> Iterator[tuple[Result, int]]:
     """Simulate `seeds` in parallel, and yield (result, CPU nanoseconds) in order of completion."""
-    return spread(partial(run_seed, plan), seeds, jobs=jobs, backend=backend, tell=tell)
+    return spread(partial(run_seed, plan), seeds, jobs=jobs, backend=backend, notify=tell)
 
 
 def campaigns(
-    plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Tell = silent
+    plans: Sequence[Plan], seeds: Sequence[int], *, jobs: int, backend: str = "loky", tell: Notify = silent
 ) -> Iterator[tuple[int, Result, int]]:
     """Simulate `seeds` under each plan, and yield (plan index, result, CPU nanoseconds).
 
     The plans are interleaved, so that progress estimates hold and an interrupted run covers them equally.
     """
     tasks = [(place, seed) for seed in seeds for place in range(len(plans))]
-    return spread(partial(_run_among, plans), tasks, jobs=jobs, backend=backend, tell=tell)
+    return spread(partial(_run_among, plans), tasks, jobs=jobs, backend=backend, notify=tell)
 
 
 def _run_among(plans: Sequence[Plan], task: tuple[int, int]) -> tuple[int, Result, int]:
@@ -259,11 +259,11 @@ def hunts(
     first: int = 0,
     seeds: int = 300,
     source: str = "",
-    tell: Tell = silent,
+    tell: Notify = silent,
 ) -> Iterator[MutantSearch]:
     """Run `hunt` for several mutants in parallel, and yield the outcomes in order of completion."""
     task = partial(hunt, first=first, seeds=seeds, source=source)
-    return spread(task, mutants, jobs=jobs, backend=backend, tell=tell)
+    return spread(task, mutants, jobs=jobs, backend=backend, notify=tell)
 
 
 Hunt = MutantSearch  # The name of earlier releases.

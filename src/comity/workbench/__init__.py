@@ -14,9 +14,9 @@ A built-in workload is a module in `workloads`, listed in `WORKLOADS`. For a cus
 
 from __future__ import annotations
 
+from comity.workbench.driver import run
 from comity.workbench.result import Result
 from comity.workbench.settings import Bounds, Fault, Settings, Unusable
-from comity.workbench.shell import run
 from comity.workbench.workloads import WORKLOADS
 from comity.workbench.workloads.base import Judgement, Request, Script, Workload, field
 

@@ -11,13 +11,13 @@ import msgspec
 from comity.checkers import Event, EventType, HistoryBuilder, freeze
 from comity.replica import SeededRng
 from comity.workbench.messages import (
-    DEFINITE,
+    DECODE_ERRORS,
+    DEFINITE_ERRORS,
     OVERHEAD_BYTES,
-    UNREADABLE,
     Body,
     Message,
-    Misbehaved,
-    line_of,
+    NodeError,
+    encode_line,
     printable,
 )
 from comity.workbench.settings import DISTRIBUTIONS, NEVER, Settings, nanoseconds
@@ -27,7 +27,7 @@ FINAL_ATTEMPTS = 5
 RETRY_NS = 200_000_000
 CATCH_UP_NS = 20_000_000
 """Maximum backlog of the request schedule. Requests that are overdue by more than this are skipped."""
-KINDS_OF_ERROR = 20
+MAX_ERROR_KINDS = 20
 
 
 class Client(msgspec.Struct):
@@ -39,7 +39,7 @@ class Client(msgspec.Struct):
     final: bool = False
     result: Any = None
     """The result of the last request, to be sent into the script."""
-    again: Request | None = None
+    retry: Request | None = None
     """A failed final request that is waiting to be retried."""
     failures: int = 0
     number: int = 0
@@ -100,7 +100,7 @@ class Clients:
         """
         for name in [name for name, (_, at_ns) in self.waiting.items() if at_ns <= now_ns]:
             self._fail(now_ns, self.all[name], "no answer in time", definite=False)
-        asked, skipped = [], []
+        requests, skipped = [], []
         self._next_ns = max(self._next_ns, now_ns - CATCH_UP_NS)
         while self.idle and self._next_ns <= now_ns:
             client = self.idle.pop(self._stream.below(len(self.idle)))
@@ -110,31 +110,31 @@ class Clients:
                 continue
             if client.node in absent:
                 skipped.append(client)
-            elif request := client.again or self._next_request(client):
+            elif request := client.retry or self._next_request(client):
                 client.number += 1
                 self.waiting[client.name] = request, now_ns + nanoseconds(self.settings.timeout_seconds)
                 self._record(now_ns, client, EventType.INVOKE, request, request.value)
                 body = {**request.body, "msg_id": client.number}
-                asked.append((client.name, line_of(client.name, client.node, body)))
+                requests.append((client.name, encode_line(client.name, client.node, body)))
         self.idle += skipped
-        return asked
+        return requests
 
     def receive(self, now_ns: int, message: Message) -> None:
         """Handle a reply. A late or duplicate reply is ignored; a malformed one raises `NodeError`."""
-        client, body = self.all[message.receiver], message.opened().body
+        client, body = self.all[message.receiver], message.parse().body
         try:
             number = body.get("in_reply_to")
             if type(number) is not int or not 0 < number <= client.number:
                 raise ValueError("in_reply_to must be the msg_id of a request of that client")
             if number == client.number and client.name in self.waiting:
                 self.history_bytes += len(message.line)
-                self._answered(now_ns, client, body)
-        except UNREADABLE as error:
+                self._on_reply(now_ns, client, body)
+        except DECODE_ERRORS as error:
             words = f"sent a malformed reply ({error}):\n  {printable(message.line)}"
             if client.name in self.waiting:
-                asked = {**self.waiting[client.name][0].body, "msg_id": client.number}
-                words += f"\nThe request was:\n  {printable(line_of(client.name, client.node, asked))}"
-            raise Misbehaved(message.sender, words) from None
+                request = {**self.waiting[client.name][0].body, "msg_id": client.number}
+                words += f"\nThe request was:\n  {printable(encode_line(client.name, client.node, request))}"
+            raise NodeError(message.sender, words) from None
 
     def _next_request(self, client: Client) -> Request | None:
         try:
@@ -144,7 +144,7 @@ class Clients:
                 self.unfinished.remove(client.node)
             return None
 
-    def _answered(self, now_ns: int, client: Client, body: Body) -> None:
+    def _on_reply(self, now_ns: int, client: Client, body: Body) -> None:
         request, _ = self.waiting[client.name]
         wanted, code = f"{request.body['type']}_ok", body.get("code")
         if body.get("type") == wanted:
@@ -154,21 +154,21 @@ class Clients:
         elif code == request.nothing:
             result = None
         else:
-            self._fail(now_ns, client, f"error {code}", definite=code in DEFINITE)
+            self._fail(now_ns, client, f"error {code}", definite=code in DEFINITE_ERRORS)
             return
         self._record(now_ns, client, EventType.OK, request, result)
         del self.waiting[client.name]
-        client.result, client.again, client.failures = result, None, 0
+        client.result, client.retry, client.failures = result, None, 0
         self.idle.append(client)
 
     def _fail(self, now_ns: int, client: Client, reason: str, *, definite: bool) -> None:
         request, _ = self.waiting.pop(client.name)
-        self.errors[reason if reason in self.errors or len(self.errors) < KINDS_OF_ERROR else "others"] += 1
+        self.errors[reason if reason in self.errors or len(self.errors) < MAX_ERROR_KINDS else "others"] += 1
         self._record(now_ns, client, EventType.FAIL if definite else EventType.INFO, request, request.value)
         client.unknown += not definite
         client.result = None
         if client.final:
-            client.again = request
+            client.retry = request
             client.failures += 1
             self._next_ns = now_ns + RETRY_NS
         if client.failures < FINAL_ATTEMPTS:

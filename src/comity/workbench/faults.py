@@ -39,7 +39,7 @@ def cut_links(fault: Fault, names: Sequence[str]) -> set[tuple[str, str]]:
     return links if fault.one_way else links | {(other, node) for node, other in links}
 
 
-def described(fault: Fault, names: Sequence[str]) -> str:
+def describe_fault(fault: Fault, names: Sequence[str]) -> str:
     """Describe which nodes a fault affects."""
     nodes = " ".join(fault.nodes)
     if fault.kind != "partition":

@@ -9,14 +9,14 @@ import msgspec
 Body = dict[str, Any]
 
 NOT_SUPPORTED, MALFORMED, NO_SUCH_KEY, PRECONDITION_FAILED = 10, 12, 20, 22
-DEFINITE = frozenset({1, 10, 11, 12, 14, 20, 21, 22, 30})
+DEFINITE_ERRORS = frozenset({1, 10, 11, 12, 14, 20, 21, 22, 30})
 """Maelstrom's definite error codes: the request did not take effect and never will."""
-UNREADABLE = (msgspec.DecodeError, ValueError, RecursionError)
+DECODE_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
 OVERHEAD_BYTES = 200
 """Approximate Python memory overhead per stored object, in addition to its payload."""
 
 
-class Misbehaved(Exception):
+class NodeError(Exception):
     """A node's program crashed, flooded the network or broke the protocol, which ends the run."""
 
     def __init__(self, node: str, words: str) -> None:
@@ -58,12 +58,12 @@ class Message(msgspec.Struct, gc=False):
     dropped: str = ""
     """Why the message was dropped ("partition", "loss" or "kill"), or ""."""
 
-    def opened(self) -> Opened:
+    def parse(self) -> Opened:
         """Parse the message, including its body. Raises `NodeError` if it is malformed."""
         try:
             return _open(self.line)
-        except UNREADABLE as error:
-            raise nonsense(self.sender, self.line, error) from None
+        except DECODE_ERRORS as error:
+            raise malformed_line_error(self.sender, self.line, error) from None
 
 
 envelope_of = msgspec.json.Decoder(Envelope).decode
@@ -72,7 +72,7 @@ canonical = msgspec.json.Encoder(order="sorted").encode
 """Encodes JSON with sorted keys, for comparing values. Unlike Python's ==, this distinguishes true from 1."""
 
 
-def line_of(sender: str, receiver: str, body: Body) -> bytes:
+def encode_line(sender: str, receiver: str, body: Body) -> bytes:
     """Encode a message as one line, without the newline."""
     return msgspec.json.encode(Opened(sender, receiver, body))
 
@@ -85,9 +85,9 @@ def printable(data: bytes | bytearray, most: int = 300) -> str:
     return "".join(each if each.isprintable() or each in "\n\t" else "\ufffd" for each in text)
 
 
-def nonsense(node: str, line: bytes, error: Exception) -> Misbehaved:
+def malformed_line_error(node: str, line: bytes, error: Exception) -> NodeError:
     """Return the error for an output line that is not a valid message."""
-    return Misbehaved(
+    return NodeError(
         node,
         f"printed a line that is not a message ({error}):\n  {printable(line)}\nStandard output must "
         "contain one JSON object per line, with src, dest and body. Print everything else to standard "

@@ -14,12 +14,12 @@ import msgspec
 
 from comity.replica import SeededRng
 from comity.workbench.messages import (
+    DECODE_ERRORS,
     OVERHEAD_BYTES,
-    UNREADABLE,
     Message,
-    Misbehaved,
+    NodeError,
     envelope_of,
-    nonsense,
+    malformed_line_error,
     printable,
 )
 from comity.workbench.services import SERVICES
@@ -64,7 +64,7 @@ class Network:
         self._journal_room = settings.bounds.journal_bytes
         self._due: dict[int, list[Message]] = {}
         self._times: list[int] = []
-        self._flying_bytes = 0
+        self._in_flight_bytes = 0
 
     @property
     def deadline_ns(self) -> int:
@@ -79,8 +79,8 @@ class Network:
         for line in lines:
             try:
                 envelope = envelope_of(line if line.isascii() else line.decode())
-            except UNREADABLE as error:
-                raise nonsense(sender, line, error) from None
+            except DECODE_ERRORS as error:
+                raise malformed_line_error(sender, line, error) from None
             receiver = envelope.dest
             message = Message(sender, receiver, line, now_ns, now_ns)
             if envelope.src not in self.links:
@@ -103,12 +103,12 @@ class Network:
             elif self.cut and (sender, receiver) in self.cut:
                 self._drop(message, "partition")
             else:
-                self._flying_bytes += size
+                self._in_flight_bytes += size
                 if (together := self._due.get(message.due_ns)) is None:
                     together = self._due[message.due_ns] = []
                     heappush(self._times, message.due_ns)
                 together.append(message)
-        if self._flying_bytes > self.settings.bounds.waiting_bytes:
+        if self._in_flight_bytes > self.settings.bounds.waiting_bytes:
             raise self._flood("are in flight")
 
     def deliver(self, now_ns: int) -> list[Message]:
@@ -117,7 +117,7 @@ class Network:
         self.late_ns = max(self.late_ns, now_ns - self.deadline_ns)
         while self.deadline_ns <= now_ns:
             for message in self._due.pop(heappop(self._times)):
-                self._flying_bytes -= len(message.line) + OVERHEAD_BYTES
+                self._in_flight_bytes -= len(message.line) + OVERHEAD_BYTES
                 if (inbox := self.inboxes.get(message.receiver)) is None:
                     rest.append(message)
                 elif message.receiver in self.down and message.sender in self.inboxes:
@@ -147,17 +147,17 @@ class Network:
         stream = SeededRng(self.settings.seed, f"{message.sender} to {message.receiver}")
         return Link(kind, far * self.settings.latency_ms * 1e6, far and kind == "nodes", stream)
 
-    def _unknown(self, message: Message, field: str) -> Misbehaved:
-        return Misbehaved(
+    def _unknown(self, message: Message, field: str) -> NodeError:
+        return NodeError(
             message.sender,
             f"sent a message whose {field} does not exist:\n  {printable(message.line)}\nValid names "
             f"are the nodes listed in init, the clients, and {', '.join(SERVICES)}.",
         )
 
-    def _flood(self, where: str) -> Misbehaved:
+    def _flood(self, where: str) -> NodeError:
         sent = {name: self.sent(name, "nodes") + self.sent(name, "services") for name in self.inboxes}
         loudest = max(sent, key=sent.__getitem__)
-        return Misbehaved(
+        return NodeError(
             loudest,
             f"flooded the network: it sent {sent[loudest]:,} messages, and more than "
             f"{self.settings.bounds.waiting_bytes:,} bytes {where}.\nCheck whether it forwards "

@@ -10,15 +10,15 @@ from math import ceil, log10
 
 from comity import svg
 from comity.checkers import Operation, Outcome
-from comity.workbench.messages import Message, Misbehaved, canonical, printable
+from comity.workbench.messages import Message, NodeError, canonical, printable
 from comity.workbench.result import Result
 from comity.workbench.settings import FAULTS
 from comity.workbench.workloads.base import node_of
 
 WIDTH, LEFT, TOP, HEIGHT, ROW = 1100, 84, 60, 180, 19
-DOTS = 1500
+MAX_POINTS = 1500
 """Maximum number of points plotted per outcome."""
-MESSAGES = 20
+MAX_MESSAGES = 20
 GREEN, RED, AMBER, BLUE, GREY = "#2f9e44", "#e03131", "#f08c00", "#4c6ef5", "#868e96"
 OUTCOMES = {
     Outcome.OK: ("succeeded", GREEN),
@@ -27,7 +27,7 @@ OUTCOMES = {
 }
 
 
-def latencies(result: Result, guilty: Sequence[Operation]) -> str:
+def latencies(result: Result, witness: Sequence[Operation]) -> str:
     """Plot latency over time, with a band for each fault and a circle around each `witness` operation."""
     seconds = max(result.figures["seconds"], 0.01)
     decades = ceil(log10(result.settings.timeout_seconds * 1e4))
@@ -63,23 +63,23 @@ def latencies(result: Result, guilty: Sequence[Operation]) -> str:
         those = [each for each in result.history.operations if each.outcome is outcome]
         parts += [
             svg.circle(*place(each), 2.2, f"{each.process}: {each.f}", fill=colour, opacity=0.7)
-            for each in those[:: len(those) // DOTS + 1]
+            for each in those[:: len(those) // MAX_POINTS + 1]
         ]
         parts += [svg.circle(670 + 100 * column, 24, 4, fill=colour), svg.text(680 + 100 * column, 28, words)]
-    if guilty:
+    if witness:
         parts.append(svg.text(982, 28, "shown below"))
         parts += [
             svg.circle(*at, 6, fill="none", stroke=RED, stroke_width=2)
-            for at in [(970, 24), *map(place, guilty)]
+            for at in [(970, 24), *map(place, witness)]
         ]
     return svg.document(WIDTH, TOP + HEIGHT + 38, title, parts)
 
 
-def conversation(result: Result, operation: Operation | None) -> str:
+def message_diagram(result: Result, operation: Operation | None) -> str:
     """Draw the messages from the start of `operation`, or the last ones if it is None. Return "" if there are
     none.
     """
-    title, shown = "Last recorded messages", result.messages[-MESSAGES:]
+    title, shown = "Last recorded messages", result.messages[-MAX_MESSAGES:]
     if operation:
         title = f"Messages starting at the {operation.f} request of {operation.process}"
         shown = _around(result.messages, operation)
@@ -119,8 +119,8 @@ def _around(messages: list[Message], operation: Operation) -> list[Message]:
     near = [
         each for each in messages[first:] if node in (each.sender, each.receiver) or each.receiver == client
     ]
-    late = (each for each in near[MESSAGES:] if each.sent_ns <= (operation.completed_ns or 0))
-    return near[:MESSAGES] + [each for each in late if each.receiver == client][-1:]
+    late = (each for each in near[MAX_MESSAGES:] if each.sent_ns <= (operation.completed_ns or 0))
+    return near[:MAX_MESSAGES] + [each for each in late if each.receiver == client][-1:]
 
 
 def _client(operation: Operation) -> str:
@@ -134,8 +134,8 @@ def _lane(name: str) -> str:
 def _label(message: Message) -> str:
     words = [f"({message.dropped})"] if message.dropped else []
     words += [f"{end}:" for end in (message.sender, message.receiver) if _lane(end) == "clients"]
-    with suppress(Misbehaved, RecursionError):
-        body = message.opened().body
+    with suppress(NodeError, RecursionError):
+        body = message.parse().body
         words.append(str(body.pop("type", "")))
         words += [
             f"{name}={canonical(value).decode()}"

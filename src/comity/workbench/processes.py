@@ -10,7 +10,7 @@ from pathlib import Path
 from selectors import EVENT_READ, EVENT_WRITE, BaseSelector
 from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
 
-from comity.workbench.messages import Misbehaved, printable
+from comity.workbench.messages import NodeError, printable
 from comity.workbench.settings import Settings, Unusable
 
 CHUNK_BYTES = 1 << 16
@@ -64,8 +64,8 @@ class Process:
         self._line_bytes = settings.bounds.line_bytes
         self._unfinished = b""
         self._blocked = False
-        told = {"WORKBENCH_SEED": str(settings.seed), "PYTHONHASHSEED": str(settings.seed % 2**32)}
-        environment = {**os.environ, **told, "WORKBENCH_CLOCK": settings.clock}
+        seeds = {"WORKBENCH_SEED": str(settings.seed), "PYTHONHASHSEED": str(settings.seed % 2**32)}
+        environment = {**os.environ, **seeds, "WORKBENCH_CLOCK": settings.clock}
         self._guard = Popen(GUARD, stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL, process_group=0)
         try:
             self._child = child = Popen(
@@ -116,7 +116,7 @@ class Process:
             raise self._ended("output")
         lines = (self._unfinished + data).split(b"\n")
         if len(lines[0]) > self._line_bytes:
-            raise Misbehaved(
+            raise NodeError(
                 self.node,
                 f"printed a line of more than {self._line_bytes:,} bytes:\n  {printable(lines[0])}\n"
                 "End each message with a newline, and send a large state in parts.",
@@ -145,13 +145,13 @@ class Process:
             with suppress(OSError):
                 self._log.write(os.read(self._errors, CHUNK_BYTES))
 
-    def _ended(self, pipe: str) -> Misbehaved:
+    def _ended(self, pipe: str) -> NodeError:
         try:
             code = self._child.wait(2)
         except TimeoutExpired:
-            return Misbehaved(self.node, f"closed its standard {pipe}, which must stay open.")
+            return NodeError(self.node, f"closed its standard {pipe}, which must stay open.")
         if code < 0:
-            return Misbehaved(self.node, f"crashed with signal {-code} ({signal.strsignal(-code)}).")
+            return NodeError(self.node, f"crashed with signal {-code} ({signal.strsignal(-code)}).")
         if code:
-            return Misbehaved(self.node, f"crashed with exit code {code}.")
-        return Misbehaved(self.node, "exited. A node must keep reading its standard input.")
+            return NodeError(self.node, f"crashed with exit code {code}.")
+        return NodeError(self.node, "exited. A node must keep reading its standard input.")

@@ -19,7 +19,7 @@ INTERPRETERS = {".py": sys.executable, ".js": "node", ".mjs": "node", ".cjs": "n
 BUILD_SECONDS = 600
 
 
-def words_of(program: Program) -> list[str]:
+def argv_of(program: Program) -> list[str]:
     """Return the program's path and arguments as a list."""
     return [str(program)] if isinstance(program, str | Path) else [str(word) for word in program]
 
@@ -28,7 +28,7 @@ def command_of(program: Program, built: Path) -> list[str]:
     """Return a command that starts `program` from any directory, compiling Go source to `built`. Raises
     `Unusable`.
     """
-    name, *arguments = words_of(program)
+    name, *arguments = argv_of(program)
     path = Path(name if Path(name).exists() else shutil.which(name) or name).absolute()
     if not path.is_file():
         raise Unusable(f"{name} is not a file: pass the program that implements one node")

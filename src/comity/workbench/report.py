@@ -50,10 +50,10 @@ def write(result: Result, folder: Path) -> None:
             )
     if analysis := result.judgement.analysis:
         write_page(folder / "history.html", result.program, result.history, analysis)
-    why, guilty = "", []
+    why, witness = "", []
     if result.judgement.status is Status.VIOLATION:
         verdict = result.judgement.verdicts[0]
-        guilty = _guilty(verdict)
+        witness = _key_operations(verdict)
         # A custom checker has no model name, and a long read does not show what it is missing.
         if not analysis:
             verdict = msgspec.structs.replace(verdict, model="as guaranteed")
@@ -61,15 +61,15 @@ def write(result: Result, folder: Path) -> None:
         (folder / "why.svg").write_text(why, encoding="utf-8")
     names = sorted(path.name for path in folder.iterdir() if path.is_file())
     (folder / PAGE).write_text(
-        "\n".join(_page(result, why, guilty, names)), encoding="utf-8", errors="replace"
+        "\n".join(_page(result, why, witness, names)), encoding="utf-8", errors="replace"
     )
 
 
-def _guilty(verdict: Verdict) -> list[Operation]:
+def _key_operations(verdict: Verdict) -> list[Operation]:
     return list(verdict.stuck or [edge.source for edge in verdict.cycle] or verdict.witness)[-2:]
 
 
-def _page(result: Result, why: str, guilty: Sequence[Operation], names: Sequence[str]) -> Iterator[str]:
+def _page(result: Result, why: str, witness: Sequence[Operation], names: Sequence[str]) -> Iterator[str]:
     headline, tone = HEADLINES[result.status]
     lead, _, more = result.explanation.partition("\n")
     style = (files("comity.checkers.report") / "page.css").read_text(encoding="utf-8") + STYLE
@@ -86,11 +86,11 @@ def _page(result: Result, why: str, guilty: Sequence[Operation], names: Sequence
         yield f'<img alt="Operations involved in the violation" src="data:image/svg+xml,{quote(why)}">'
     operations = result.history.operations
     if operations:
-        yield pictures.latencies(result, guilty)
-    if guilty or result.valid:
-        yield from (pictures.conversation(result, each) for each in guilty or operations[:1])
+        yield pictures.latencies(result, witness)
+    if witness or result.valid:
+        yield from (pictures.message_diagram(result, each) for each in witness or operations[:1])
     else:
-        yield pictures.conversation(result, None)
+        yield pictures.message_diagram(result, None)
     if (kept := len(result.messages)) < result.figures["messages"]:
         yield f"<p>Only the first {kept:,} messages were recorded. Use a shorter run to see them all.</p>"
     yield from _tables(result)

@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 
 from comity.checkers import History, Outcome, Status
-from comity.workbench.bench import Bench
-from comity.workbench.messages import Message, Misbehaved, printable
+from comity.workbench.harness import Harness
+from comity.workbench.messages import Message, NodeError, printable
 from comity.workbench.settings import Settings
 from comity.workbench.workloads.base import Judgement
 
@@ -63,62 +63,62 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         return {**{name: msgspec.to_builtins(getattr(self, name)) for name in plain}, "verdicts": verdicts}
 
 
-def judged(program: str, bench: Bench, failure: Misbehaved | None, logs: dict[str, str]) -> Result:
+def build_result(program: str, harness: Harness, failure: NodeError | None, logs: dict[str, str]) -> Result:
     """Check the history of a finished run and build its result."""
-    history = bench.clients.history.build()
+    history = harness.clients.history.build()
     if failure:
         judgement, status, explanation = Judgement(), "misbehaved", str(failure)
         if lines := logs.get(failure.node, "").splitlines()[-LAST_LINES:]:
             explanation += "\n  ".join(["\nIts standard error ends with:", *lines])
     else:
-        judgement = bench.workload.judge(history)
-        status, explanation = _verdict(bench, history, judgement)
+        judgement = harness.workload.judge(history)
+        status, explanation = _verdict(harness, history, judgement)
     return Result(
         status=status,
         explanation=printable(explanation.encode(errors="replace"), EXPLANATION_BYTES),
         program=program,
-        workload=bench.workload.name,
-        settings=bench.settings,
+        workload=harness.workload.name,
+        settings=harness.settings,
         history=history,
         judgement=judgement,
         figures={
-            name: round(value, 2) for name, value in (_figures(bench, history) | judgement.figures).items()
+            name: round(value, 2) for name, value in (_figures(harness, history) | judgement.figures).items()
         },
-        errors=dict(bench.clients.errors),
-        messages=bench.network.journal,
+        errors=dict(harness.clients.errors),
+        messages=harness.network.journal,
         logs=logs,
     )
 
 
-def _verdict(bench: Bench, history: History, judgement: Judgement) -> tuple[str, str]:
+def _verdict(harness: Harness, history: History, judgement: Judgement) -> tuple[str, str]:
     if judgement.status is Status.VIOLATION:
         return "violation", judgement.explanation
     done = [each.f for each in history.operations if each.outcome is Outcome.OK]
     if not history.operations:
         return "untested", "No request was sent: raise --seconds or --rate."
-    if len(done) / len(history) < (wanted := bench.settings.availability):
+    if len(done) / len(history) < (wanted := harness.settings.availability):
         return "violation", f"{len(done):,} of {len(history):,} requests succeeded, less than {wanted:.1%}."
     if never := sorted({each.f for each in history.operations}.difference(done)):
         return "untested", f"No {' and no '.join(never)} request succeeded, so the guarantee was not tested."
-    if bench.clients.history_bytes > bench.settings.bounds.history_bytes:
+    if harness.clients.history_bytes > harness.settings.bounds.history_bytes:
         # Otherwise a program could pass by sending replies so long that the clients stop before the first
         # fault.
         return "untested", "The history reached its size limit, so the clients stopped early: lower --rate."
     if judgement.status is Status.UNKNOWN:
         return "unknown", judgement.explanation
-    if silent := bench.clients.unfinished:
+    if silent := harness.clients.unfinished:
         return "unknown", f"Some final requests to {', '.join(silent)} received no reply."
-    return "valid", bench.workload.promise
+    return "valid", harness.workload.promise
 
 
-def _figures(bench: Bench, history: History) -> dict[str, float]:
-    network = bench.network
+def _figures(harness: Harness, history: History) -> dict[str, float]:
+    network = harness.network
     sent = {
         kind: sum(network.sent(sender, kind) for sender in network.links)
         for kind in ("nodes", "services", "clients")
     }
     figures = {
-        "seconds": bench.now_ns / 1e9,
+        "seconds": harness.now_ns / 1e9,
         "operations": len(history),
         "messages": sum(sent.values()),
         "messages_between_nodes": sent["nodes"],
@@ -129,6 +129,6 @@ def _figures(bench: Bench, history: History) -> dict[str, float]:
     answered = (each for each in history.operations if each.outcome is Outcome.OK)
     if took := [((each.completed_ns or 0) - (each.invoked_ns or 0)) / 1e6 for each in answered]:
         figures |= {"median_latency_ms": median(took), "longest_latency_ms": max(took)}
-    if bench.settings.clock == "real":
+    if harness.settings.clock == "real":
         figures["longest_lag_ms"] = network.late_ns / 1e6
     return figures

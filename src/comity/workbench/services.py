@@ -21,7 +21,7 @@ from comity.workbench.messages import (
 
 RECENT_WRITES = 32
 """Maximum number of writes by which a weakly consistent store's reply may be stale."""
-SPREAD_NS = 20_000_000
+REPLICATION_DELAY_NS = 20_000_000
 """The replication delay of lww-kv, and the maximum clock skew between its replicas."""
 REPLICAS = 5
 
@@ -113,14 +113,16 @@ class LastWriteWins(Service):
 
     def __init__(self, stream: SeededRng) -> None:
         super().__init__(stream)
-        self.ahead_ns = [stream.below(SPREAD_NS) for _ in range(REPLICAS)]
+        self.ahead_ns = [stream.below(REPLICATION_DELAY_NS) for _ in range(REPLICAS)]
         self.stamps: dict[bytes, int] = {}
         self.spreading: deque[tuple[int, int, bytes, bytes]] = deque()
         """The writes not yet replicated, as (time, replica, key, value)."""
 
     def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
         spreading = self.spreading
-        while spreading and (spreading[0][0] + SPREAD_NS <= now_ns or len(spreading) > RECENT_WRITES):
+        while spreading and (
+            spreading[0][0] + REPLICATION_DELAY_NS <= now_ns or len(spreading) > RECENT_WRITES
+        ):
             written_ns, origin, changed, new = spreading.popleft()
             if (stamp := written_ns + self.ahead_ns[origin]) >= self.stamps.get(changed, 0):
                 self.stamps[changed] = stamp

@@ -17,14 +17,14 @@ from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, wait
 from functools import partial
 from typing import Any, TypeVar
 
-from comity.workers.contract import BackendMissing, Declined, Tell, Unfinished, Workers, silent
+from comity.workers.contract import BackendMissing, Declined, Notify, Unfinished, Workers, silent
 from comity.workers.on_dask import Dask
-from comity.workers.pools import Here, Ray
+from comity.workers.pools import LocalWorkers, Ray
 
 __all__ = [
     "BACKENDS",
     "BackendMissing",
-    "Tell",
+    "Notify",
     "Unfinished",
     "Workers",
     "backend_at",
@@ -35,14 +35,14 @@ __all__ = [
 ]
 
 BACKENDS = ("loky", "dask", "ray")
-TRIES = 3
+MAX_ATTEMPTS = 3
 """Maximum attempts for a task whose worker keeps dying."""
-PATIENCE_S = 60.0
+WORKER_TIMEOUT_S = 60.0
 """How long to wait for a worker when a cluster has none."""
 TICK_S = 1.0
 """Interval at which a cluster's capacity is polled."""
-LARGEST_BATCH = 1_000
-REMEMBERED = 100
+MAX_BATCH = 1_000
+DURATION_WINDOW = 100
 """Number of recent task durations used to size the next batch."""
 
 Task = TypeVar("Task")
@@ -55,17 +55,17 @@ def spread(
     *,
     jobs: int,
     backend: str = "loky",
-    tell: Tell = silent,
-    patience_s: float = PATIENCE_S,
+    notify: Notify = silent,
+    worker_timeout_s: float = WORKER_TIMEOUT_S,
 ) -> Iterator[Found]:
     """Start workers, run `spread_over` on them, and shut them down.
 
     `jobs` is the number of local processes. Closing the iterator cancels all calls. Raises `BackendMissing`
     if the backend is unavailable.
     """
-    workers = workers_of(backend, jobs, tell)
+    workers = workers_of(backend, jobs, notify)
     try:
-        yield from spread_over(workers, function, tasks, tell=tell, patience_s=patience_s)
+        yield from spread_over(workers, function, tasks, notify=notify, worker_timeout_s=worker_timeout_s)
     finally:
         workers.close()
 
@@ -75,9 +75,9 @@ def spread_over(
     function: Callable[[Any], Found],
     tasks: Sequence[Task],
     *,
-    tell: Tell = silent,
-    patience_s: float = PATIENCE_S,
-    largest_batch: int = LARGEST_BATCH,
+    notify: Notify = silent,
+    worker_timeout_s: float = WORKER_TIMEOUT_S,
+    largest_batch: int = MAX_BATCH,
     load: Callable[[Task], Any] = lambda task: task,
 ) -> Iterator[Found]:
     """Yield `function`'s result for every task, in completion order.
@@ -89,18 +89,20 @@ def spread_over(
     After the last result, raises `Unfinished` if a task raised, if its worker died `MAX_ATTEMPTS` times, or
     if no worker was available for `worker_timeout_s`.
     """
-    attendance = _Attendance(workers, tell, patience_s)
+    monitor = _CapacityMonitor(workers, notify, worker_timeout_s)
     waiting = deque(range(len(tasks)))
     calls: dict[Future[list[tuple[Any, str, float]]], list[int]] = {}
     deaths: Counter[int] = Counter()
-    times: deque[float] = deque(maxlen=REMEMBERED)
+    times: deque[float] = deque(maxlen=DURATION_WINDOW)
     lost: dict[int, str] = {}
     run = partial(_run_batch, function, 2 * workers.batch_s)
     while waiting or calls:
         under_way = [place for batch in calls.values() for place in batch]
-        room = attendance.room(len(waiting) + len(under_way))
-        if attendance.given_up:
-            lost |= dict.fromkeys([*waiting, *under_way], f"no worker was available for {patience_s:g} s")
+        room = monitor.capacity(len(waiting) + len(under_way))
+        if monitor.given_up:
+            lost |= dict.fromkeys(
+                [*waiting, *under_way], f"no worker was available for {worker_timeout_s:g} s"
+            )
             break
         while waiting and len(calls) < room:
             fitting = int(workers.batch_s * len(times) / (sum(times) or 1))
@@ -130,11 +132,11 @@ def spread_over(
                 lost |= dict.fromkeys(batch, "".join(traceback.format_exception(error)).strip())
             else:
                 deaths.update(batch)
-                if deaths[batch[0]] == TRIES:
-                    lost[batch[0]] = f"its worker died {TRIES} times{_signal(error)}"
+                if deaths[batch[0]] == MAX_ATTEMPTS:
+                    lost[batch[0]] = f"its worker died {MAX_ATTEMPTS} times{_signal(error)}"
                 else:
                     waiting.extendleft(reversed(batch))
-                    tell(f"a worker died{_signal(error)}; retrying its tasks")
+                    notify(f"a worker died{_signal(error)}; retrying its tasks")
     if lost:
         raise Unfinished([(tasks[place], why) for place, why in sorted(lost.items())])
 
@@ -170,39 +172,39 @@ def _signal(error: BaseException) -> str:
     return f" ({found[0]})" if found else ""
 
 
-class _Attendance:
+class _CapacityMonitor:
     """Polls the workers' capacity, and gives up when no worker has been available for too long."""
 
-    def __init__(self, workers: Workers, tell: Tell, patience_s: float) -> None:
+    def __init__(self, workers: Workers, notify: Notify, timeout_s: float) -> None:
         self.workers = workers
-        self.tell = tell
-        self.patience_s = patience_s
+        self.notify = notify
+        self.timeout_s = timeout_s
         self.given_up = False
         self._room = 0
-        self._asked_s = -TICK_S
-        self._nobody_since_s: float | None = None
+        self._polled_s = -TICK_S
+        self._empty_since_s: float | None = None
 
-    def room(self, left: int) -> int:
+    def capacity(self, left: int) -> int:
         """Return how many calls may be in flight. `left`, the number of unfinished tasks, is used in
         messages.
         """
         now_s = time.monotonic()
-        if now_s - self._asked_s < TICK_S:
+        if now_s - self._polled_s < TICK_S:
             return self._room
-        self._room = self.workers.room()
-        self._asked_s = now_s
+        self._room = self.workers.capacity()
+        self._polled_s = now_s
         if self._room:
-            if self._nobody_since_s is not None:
-                self.tell("workers are available again")
-            self._nobody_since_s = None
-        elif self._nobody_since_s is None:
-            self._nobody_since_s = now_s
-            self.tell(
+            if self._empty_since_s is not None:
+                self.notify("workers are available again")
+            self._empty_since_s = None
+        elif self._empty_since_s is None:
+            self._empty_since_s = now_s
+            self.notify(
                 f"no worker is available for {left} remaining tasks; they will fail unless one joins "
-                f"within {self.patience_s:g} s"
+                f"within {self.timeout_s:g} s"
             )
         else:
-            self.given_up = now_s - self._nobody_since_s >= self.patience_s
+            self.given_up = now_s - self._empty_since_s >= self.timeout_s
         return self._room
 
 
@@ -219,7 +221,7 @@ def backend_at(backend: str, address: str) -> str:
     return f"{backend}@{address}" if address else backend
 
 
-def workers_of(backend: str, jobs: int, tell: Tell = silent) -> Workers:
+def workers_of(backend: str, jobs: int, notify: Notify = silent) -> Workers:
     """Start or connect to the workers of `backend`: local processes (loky), Dask or Ray.
 
     Dask uses the address encoded by `backend_at`, and Ray uses RAY_ADDRESS; without one, each starts a local
@@ -227,5 +229,5 @@ def workers_of(backend: str, jobs: int, tell: Tell = silent) -> Workers:
     """
     name, _, address = backend_at(*backend.partition("@")[::2]).partition("@")
     if name == "dask":
-        return Dask(jobs, address, tell)
-    return Ray(jobs) if name == "ray" else Here(jobs)
+        return Dask(jobs, address, notify)
+    return Ray(jobs) if name == "ray" else LocalWorkers(jobs)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol
 
-Tell = Callable[[str], None]
+Notify = Callable[[str], None]
 
 
 def silent(sentence: str) -> None:
@@ -40,7 +40,7 @@ class Workers(Protocol):
     batch_s: float
     """Target duration of a batch, to amortize the overhead of a call; 0 disables batching."""
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         """Return how many calls may be in flight, or 0 if no worker is currently available."""
 
     def submit(self, function: Callable[[Any], Any], task: Any) -> Future[Any]:

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from comity.version import __version__
-from comity.workers.contract import BackendMissing, Declined, Tell
+from comity.workers.contract import BackendMissing, Declined, Notify
 
-OWN_CLUSTER: dict[str, Any] = {
+LOCAL_CLUSTER_CONFIG: dict[str, Any] = {
     # A local process's death is noticed at once, so disable liveness timeouts: the machine may just be busy.
     "distributed.scheduler.worker-ttl": None,
     "distributed.comm.timeouts.connect": "1h",
@@ -33,12 +33,12 @@ OWN_CLUSTER: dict[str, Any] = {
     "distributed.nanny.pre-spawn-environ": {},
 }
 """Dask configuration for a locally started cluster."""
-ONE_AT_A_TIME = threading.Lock()
+TASK_LOCK = threading.Lock()
 """Serializes tasks within a worker, because a mutant monkeypatches classes while it runs."""
 
 
 @cache
-def code_here() -> str:
+def code_version() -> str:
     """Return the version and a digest of the sources, since any code change alters what a seed reproduces."""
     root, digest = Path(__file__).parents[1], hashlib.sha256()
     for file in sorted(root.rglob("*.py")):
@@ -59,12 +59,12 @@ def _guard(wanted: str) -> Callable[[bytes], tuple[str, str, Any]]:
 
         address = get_worker().address
         try:
-            from comity.workers.on_dask import ONE_AT_A_TIME, code_here
+            from comity.workers.on_dask import TASK_LOCK, code_version
         except ImportError as error:
             return address, f"no compatible comity ({error})", None
-        if code_here() != wanted:
-            return address, code_here(), None
-        with ONE_AT_A_TIME:
+        if code_version() != wanted:
+            return address, code_version(), None
+        with TASK_LOCK:
             return address, wanted, cloudpickle.loads(call)()
 
     return comity
@@ -77,7 +77,7 @@ class Dask:
 
     batch_s = 20.0
 
-    def __init__(self, jobs: int, address: str, tell: Tell) -> None:
+    def __init__(self, jobs: int, address: str, notify: Notify) -> None:
         try:
             dask, distributed = import_module("dask"), import_module("dask.distributed")
         except ImportError as error:
@@ -85,17 +85,17 @@ class Dask:
                 "the dask backend is not installed: pip install 'dask[distributed]'"
             ) from error
         self.died: tuple[type[BaseException], ...] = (distributed.KilledWorker,)
-        self.tell = tell
-        self.code = code_here()
-        self.unfit: dict[str, str] = {}
+        self.notify = notify
+        self.code = code_version()
+        self.incompatible: dict[str, str] = {}
         """Maps each worker that runs different code to its code version."""
-        self.served = False
+        self.has_succeeded = False
         self.cluster: Any = None
         with ExitStack() as stack:
             # History parts are embedded in their calls, so that they survive a worker's death.
             stack.enter_context(dask.config.set({"distributed.admin.large-graph-warning-threshold": "1TB"}))
             if not address:
-                stack.enter_context(dask.config.set(OWN_CLUSTER))
+                stack.enter_context(dask.config.set(LOCAL_CLUSTER_CONFIG))
                 self.cluster = distributed.LocalCluster(
                     n_workers=jobs,
                     threads_per_worker=1,
@@ -115,7 +115,7 @@ class Dask:
             self.present = self._threads()
             self.stack = stack.pop_all()
         if any(threads > 1 for threads in self.present.values()):
-            tell("only one thread per worker is used: start workers with --nworkers CORES --nthreads 1")
+            notify("only one thread per worker is used: start workers with --nworkers CORES --nthreads 1")
 
     def _threads(self) -> dict[str, int]:
         try:
@@ -123,23 +123,23 @@ class Dask:
         except OSError:
             return {}
 
-    def _fit(self) -> list[str]:
-        return [worker for worker in self.present if worker not in self.unfit]
+    def _compatible(self) -> list[str]:
+        return [worker for worker in self.present if worker not in self.incompatible]
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         before, self.present = self.present, self._threads()
         for worker in sorted(before.keys() ^ self.present.keys()):
             change = "left" if worker in before else "joined"
-            self.tell(f"worker {worker} {change}; {len(self.present)} connected")
-        if self.present and not self._fit() and not self.served:
+            self.notify(f"worker {worker} {change}; {len(self.present)} connected")
+        if self.present and not self._compatible() and not self.has_succeeded:
             raise BackendMissing(
-                f"no worker has {self.code}; one has {self.unfit[min(self.present)]}: install the same "
-                "version on the workers and restart them"
+                f"no worker has {self.code}; one has {self.incompatible[min(self.present)]}: install the "
+                "same version on the workers and restart them"
             )
         if not self.present and self.cluster is not None:
             # A running nanny is starting a replacement worker, however long that takes.
             return int(any(nanny.status.name == "running" for nanny in self.cluster.workers.values()))
-        return len(self._fit())
+        return len(self._compatible())
 
     def submit(self, function: Callable[[Any], Any], task: Any) -> Future[Any]:
         import cloudpickle
@@ -149,8 +149,12 @@ class Dask:
             call.set_exception(Declined())
             return call
         # Only a preference: a call restricted to certain workers would wait forever once they are gone.
-        wish = {"workers": self._fit(), "allow_other_workers": True} if self.unfit and self._fit() else {}
-        executor = self.client.get_executor(pure=False, **wish)
+        placement = (
+            {"workers": self._compatible(), "allow_other_workers": True}
+            if self.incompatible and self._compatible()
+            else {}
+        )
+        executor = self.client.get_executor(pure=False, **placement)
         guarded = executor.submit(_guard(self.code), cloudpickle.dumps(partial(function, task)))
         guarded.add_done_callback(partial(self._ended, call))
         return call
@@ -161,12 +165,12 @@ class Dask:
             return
         worker, code, found = guarded.result()
         if code == self.code:
-            self.served = True
+            self.has_succeeded = True
             call.set_result(found)
             return
-        if worker not in self.unfit:
-            self.tell(f"skipping worker {worker}: it has {code}, not {self.code}")
-            self.unfit[worker] = code
+        if worker not in self.incompatible:
+            self.notify(f"skipping worker {worker}: it has {code}, not {self.code}")
+            self.incompatible[worker] = code
         call.set_exception(Declined())
 
     def close(self) -> None:

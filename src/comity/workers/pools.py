@@ -11,11 +11,11 @@ from joblib.externals.loky import ProcessPoolExecutor
 
 from comity.workers.contract import BackendMissing
 
-AHEAD = 2
+CALLS_PER_CPU = 2
 """Calls kept in flight per CPU of a Ray cluster, so that no CPU idles between calls."""
 
 
-class Here:
+class LocalWorkers:
     """Local workers, each in its own single-process pool so that a dying process fails only one call."""
 
     died: tuple[type[BaseException], ...] = (BrokenExecutor,)
@@ -25,7 +25,7 @@ class Here:
         self.pools = [ProcessPoolExecutor(max_workers=1) for _ in range(jobs)]
         self.calls: list[Future[Any] | None] = [None] * jobs
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         return len(self.pools)
 
     def submit(self, function: Callable[[Any], Any], task: Any) -> Future[Any]:
@@ -64,8 +64,8 @@ class Ray:
             ray.init(**({} if os.environ.get("RAY_ADDRESS") else {"num_cpus": jobs}), log_to_driver=False)
         self.call = ray.remote(num_cpus=1, max_retries=0)(_call)
 
-    def room(self) -> int:
-        return AHEAD * int(self.ray.cluster_resources().get("CPU", 0))
+    def capacity(self) -> int:
+        return CALLS_PER_CPU * int(self.ray.cluster_resources().get("CPU", 0))
 
     def submit(self, function: Callable[[Any], Any], task: Any) -> Future[Any]:
         call: Future[Any] = self.call.remote(function, task).future()

@@ -93,7 +93,7 @@ def test_collections_are_told_as_in_memory(file: Path, name: str) -> None:
 
 
 def test_hard_keys_get_more_states_round_by_round(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decision, "FIRST_STATES", 1)
+    monkeypatch.setattr(decision, "FIRST_ROUND_STATES", 1)
     nothing: Any = None
     write_history(
         random_history(random.Random(1), register, None, draw_cas_register, nothing, 400, 20, 4, 0, 0.05),
@@ -124,7 +124,7 @@ def test_of_many_violated_keys_the_first_are_named_and_all_counted(
 ) -> None:
     write(file, [("read", f"k{key}", 1) for key in range(50)])
     every = alike(file).verdicts
-    monkeypatch.setattr(parts, "NAMED", 5)
+    monkeypatch.setattr(parts, "MAX_LISTED_KEYS", 5)
     found = split(file)
     assert (found.verdicts, found.statistics["violated_keys"]) == (every[:5], 50)
 
@@ -182,7 +182,7 @@ def test_a_full_disk_is_told_with_what_to_do(
 
 
 def test_the_history_is_never_whole_in_memory(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spill, "PILES", 32)
+    monkeypatch.setattr(spill, "BUCKETS", 32)
     monkeypatch.setattr(inputs, "BATCH_BYTES", 20_000)
     file.write_text("\n".join(map(json.dumps, histories.registers(random.Random(1), 8_000))))
     peaks = []

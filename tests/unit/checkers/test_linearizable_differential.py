@@ -29,7 +29,7 @@ from comity.checkers import (
 )
 from comity.checkers.datatypes import REFUSED
 from comity.checkers.linearizability.problem import prefix_of, problem_of
-from comity.checkers.linearizability.search import Ending, search
+from comity.checkers.linearizability.search import StopReason, search
 
 HISTORIES = 1500
 LIMITS = Limits(clock_ns=lambda: 0)
@@ -213,7 +213,7 @@ def draw_different(written: list[int]) -> Draw:
 
 def test_zones_agree_with_the_search_where_written_values_differ() -> None:
     random_ = random.Random("zones")
-    counts = {Ending.FOUND: 0, Ending.NONE: 0}
+    counts = {StopReason.FOUND: 0, StopReason.NONE: 0}
     for _ in range(2 * HISTORIES):
         written: list[int] = []
 
@@ -236,7 +236,7 @@ def test_zones_agree_with_the_search_where_written_values_differ() -> None:
         counts[ending] += 1
         report = check_history(history, "register", LIMITS)
         assert report.statistics["by_zones"] == report.keys
-        assert report.valid == (ending is Ending.FOUND)
+        assert report.valid == (ending is StopReason.FOUND)
     assert min(counts.values()) > 200
 
 

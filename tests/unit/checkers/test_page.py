@@ -11,9 +11,9 @@ import pytest
 from comity.checkers import MODELS, Event, EventType, History, Status, Verdict, analyse, freeze
 from comity.checkers.analysis import Analysis
 from comity.checkers.report import html
+from comity.checkers.report.descriptions import ANOMALY_MEANINGS, MODEL_MEANINGS, headline
 from comity.checkers.report.html import page, page_data
 from comity.checkers.report.page import PAGE
-from comity.checkers.report.words import ANOMALY_MEANINGS, MODEL_MEANINGS, headline
 from comity.checkers.transactions import BREAKS
 
 
@@ -181,7 +181,7 @@ def test_times_are_shown_only_where_they_are_times() -> None:
 
 
 def test_of_a_long_history_what_is_around_the_finding_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(html, "OPERATIONS", 10)
+    monkeypatch.setattr(html, "MAX_OPERATIONS", 10)
     lines = []
     for n in range(100):
         lines += [f"{n % 3} invoke write k{n} {n}", f"{n % 3} ok write k{n} {n}"]
@@ -195,7 +195,7 @@ def test_of_a_long_history_what_is_around_the_finding_is_kept(monkeypatch: pytes
 
 
 def test_a_long_witness_is_kept_from_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(html, "WITNESS", 2)
+    monkeypatch.setattr(html, "MAX_WITNESS_OPERATIONS", 2)
     chosen = history(*STALE)
     analysis = analyse(chosen, "register")
     long = msgspec.structs.replace(
@@ -221,7 +221,7 @@ def test_findings_are_bounded_and_the_rest_is_counted() -> None:
         for n in range(100)
     )
     found = page_data("h", chosen, msgspec.structs.replace(analysis, verdicts=many))
-    assert (len(found["verdicts"]), found["more_verdicts"]) == (html.VERDICTS, 100 - html.VERDICTS)
+    assert (len(found["verdicts"]), found["more_verdicts"]) == (html.MAX_VERDICTS, 100 - html.MAX_VERDICTS)
 
 
 def test_the_page_asks_the_network_for_nothing() -> None:

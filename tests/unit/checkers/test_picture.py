@@ -31,7 +31,7 @@ from comity.checkers import (
     write_history,
 )
 from comity.checkers.datatypes import REFUSED, Register
-from comity.checkers.report.picture import MOST_OPERATIONS, picture, telling
+from comity.checkers.report.picture import MAX_OPERATIONS, picture, primary_violation
 from comity.checkers.report.picture.arrows import Arrow, Box, route
 from comity.checkers.report.picture.labels import CHARACTER, label_of
 from comity.checkers.report.picture.order import order_of
@@ -126,9 +126,9 @@ def test_every_label_fits_its_bar_and_no_two_bars_overlap() -> None:
             assert labels(group)
             for line in labels(group):
                 assert CHARACTER * len(line) <= box.right - box.left
-            assert not any(box.meets(other) for other in boxes)
-            assert Box(0, 0, width, height).holds(box.left, box.top)
-            assert Box(0, 0, width, height).holds(box.right, box.bottom)
+            assert not any(box.overlaps(other) for other in boxes)
+            assert Box(0, 0, width, height).contains(box.left, box.top)
+            assert Box(0, 0, width, height).contains(box.right, box.bottom)
             boxes.append(box)
         assert len(boxes) == len(chosen)
 
@@ -214,12 +214,12 @@ def test_of_a_long_history_the_witness_is_drawn_with_what_lies_around_it() -> No
     root = drawn(chosen)
     told = [labels(group) for group, _ in bars(root)]
     assert ["read x → 3"] in told or ["read x", "→ 3"] in told
-    assert len(told) <= MOST_OPERATIONS
+    assert len(told) <= MAX_OPERATIONS
     assert "of 2,001 operations" in " ".join(root.itertext())
     assert ["write x", "3"] in told
     assert "operations omitted" in " ".join(root.itertext())
     valid = history(*lines[:2000])
-    assert len(list(bars(drawn(valid)))) == MOST_OPERATIONS
+    assert len(list(bars(drawn(valid)))) == MAX_OPERATIONS
 
 
 def test_faults_stand_above_the_lanes_where_they_struck() -> None:
@@ -234,7 +234,7 @@ def test_faults_stand_above_the_lanes_where_they_struck() -> None:
 
 def test_a_verdict_alone_and_nothing_at_all_can_be_drawn() -> None:
     analysis = analysed(SKEW, "list-append")
-    verdict = telling(analysis)
+    verdict = primary_violation(analysis)
     assert verdict is not None
     root = ET.fromstring(picture(SKEW, verdict, title="Skewed"))
     assert "Skewed" in " ".join(root.itertext())
@@ -283,8 +283,8 @@ def test_arrows_keep_their_labels_apart() -> None:
     placed = [way.chip for way in ways]
     assert len(placed) == 8
     for place, chip in enumerate(placed):
-        assert not any(chip.meets(other) for other in placed[:place])
-        assert not any(chip.meets(box) for box in boxes.values())
+        assert not any(chip.overlaps(other) for other in placed[:place])
+        assert not any(chip.overlaps(box) for box in boxes.values())
 
 
 def test_the_command_draws_the_picture_and_says_where(tmp_path: Path) -> None:

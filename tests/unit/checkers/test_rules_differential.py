@@ -31,9 +31,9 @@ from comity.checkers import (
     freeze,
 )
 from comity.checkers.linearizability import split_by_object
-from comity.checkers.linearizability.core import core_of
+from comity.checkers.linearizability.core import minimize_witness
 from comity.checkers.linearizability.problem import problem_of
-from comity.checkers.linearizability.rules import rules_say
+from comity.checkers.linearizability.rules import decide_by_rules
 
 HISTORIES = 1000
 LIMITS = Limits(clock_ns=lambda: 0)
@@ -213,7 +213,7 @@ def test_rules_are_never_wrong_and_rarely_silent(name: str) -> None:
         expected = has_order(history, initial, behaves)
         for operations in split_by_object(data_type, history).values():
             problem = problem_of(data_type, operations)
-            says = rules_say(problem, {})
+            says = decide_by_rules(problem, {})
             assert says in {None, expected}, (number, told(history))
             if all_different(history):
                 decided[says] += 1
@@ -237,7 +237,7 @@ def test_a_core_and_a_witness_have_no_order_by_themselves(name: str) -> None:
             continue
         operations = [o for o in history.operations if data_type.counts(o)]
         everything = {o.index for o in operations}
-        core = core_of(
+        core = minimize_witness(
             data_type,
             operations,
             operations,

@@ -22,8 +22,8 @@ from comity.checkers import (
     transactions,
 )
 from comity.checkers.parallel import check_in_parallel
-from comity.checkers.registers.saturation import Limited
-from comity.checkers.transactions.orders import Orders
+from comity.checkers.registers.saturation import LimitReached
+from comity.checkers.transactions.orders import VersionOrderSearch
 
 LIMITS = Limits(states=200_000, clock_ns=lambda: 0)
 
@@ -103,7 +103,7 @@ def test_a_sequential_order_that_takes_all_the_time_leaves_the_other_models_answ
     def endless(*_: object) -> None:
         nonlocal now_ns
         now_ns = 100
-        raise Limited("time limit")
+        raise LimitReached("time limit")
 
     monkeypatch.setattr(registers, "saturated", endless)
     history = History.of(
@@ -123,12 +123,12 @@ def test_an_order_of_versions_that_takes_all_the_time_leaves_answered_what_needs
 ) -> None:
     now_ns = 0
 
-    def endless(orders: Orders) -> None:
+    def endless(orders: VersionOrderSearch) -> None:
         nonlocal now_ns
         now_ns = 100
-        orders.spend()
+        orders.check_deadline()
 
-    monkeypatch.setattr(Orders, "refutation", endless)
+    monkeypatch.setattr(VersionOrderSearch, "refutation", endless)
     history = History.of(
         [Event(1, kind, "txn", None, (("w", "x", 1),)) for kind in (EventType.INVOKE, EventType.OK)]
         + [Event(2, EventType.INVOKE, "txn", None, (("r", "x", None),))]

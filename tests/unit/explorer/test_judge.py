@@ -9,27 +9,27 @@ import pytest
 from comity.checkers import Event, EventType, HistoryBuilder, Status, check_history
 from comity.explorer.checker import (
     ANSWERED,
-    ASKED,
+    INVOKED,
     REFUSED,
     UNKNOWN,
     Call,
     Decision,
-    Judge,
     Operation,
+    SafetyMonitor,
     Violation,
 )
 from comity.replica import SeededRng
 
-TYPES = {ASKED: EventType.INVOKE, ANSWERED: EventType.OK, REFUSED: EventType.FAIL, UNKNOWN: EventType.INFO}
+TYPES = {INVOKED: EventType.INVOKE, ANSWERED: EventType.OK, REFUSED: EventType.FAIL, UNKNOWN: EventType.INFO}
 
 
 def test_the_judge_and_the_checker_call_the_same_histories_linearizable() -> None:
     broken = 0
     for seed in range(300):
-        stream, history, judge, valid = SeededRng(seed, "history"), HistoryBuilder(), Judge(), True
+        stream, history, judge, valid = SeededRng(seed, "history"), HistoryBuilder(), SafetyMonitor(), True
         begun: dict[int, Operation] = {}
         for number in stream.shuffled([1, 2, 3, 4, 5] * 2):
-            stage = stream.pick([*[ANSWERED] * 4, REFUSED, UNKNOWN]) if number in begun else ASKED
+            stage = stream.pick([*[ANSWERED] * 4, REFUSED, UNKNOWN]) if number in begun else INVOKED
             operation = begun.setdefault(number, Operation(stream.pick(["read", "write"]), number))
             read = stream.pick([0, *(each.number for each in begun.values() if each.kind == "write")])
             value = number if operation.kind == "write" else read if stage == ANSWERED else 0
@@ -52,7 +52,9 @@ class Abort(NamedTuple):
 
 
 def test_named_tuples_with_equal_fields_are_neither_one_value_nor_one_question() -> None:
-    judge = Judge().after(Decision("outcome", Commit(1))).after(Decision("outcome", Commit(1)))
+    judge = SafetyMonitor().after(Decision("outcome", Commit(1))).after(Decision("outcome", Commit(1)))
     with pytest.raises(Violation, match="agreement violated"):
         judge.after(Decision("outcome", Abort(1)))
-    assert len(Judge().after(Decision(Commit(1), "yes")).after(Decision(Abort(1), "no")).decisions) == 2
+    assert (
+        len(SafetyMonitor().after(Decision(Commit(1), "yes")).after(Decision(Abort(1), "no")).decisions) == 2
+    )

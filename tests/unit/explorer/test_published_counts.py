@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 import pytest
 
 from comity.explorer import Bounds, Model, Node, Operation, Turn, explore
-from comity.explorer.checker import ANSWERED, ASKED, Call, Judge
+from comity.explorer.checker import ANSWERED, INVOKED, Call, SafetyMonitor
 
 
 class WithClients(Model[Any]):
     servers: int
-    observed = (frozenset[Any](), frozenset[Call](), Judge())
+    observed = (frozenset[Any](), frozenset[Call](), SafetyMonitor())
 
     def first(self, node: Node) -> Any:
         raise NotImplementedError
@@ -33,7 +33,7 @@ class WithClients(Model[Any]):
     def ask(self, turn: Turn, kind: str, earlier: int) -> Operation:
         operation = Operation(kind, turn.node.number)
         turn.send(turn.nodes[(turn.node.number - 1 + earlier) % self.servers], (kind, operation))
-        turn.tell(Call(operation, ASKED))
+        turn.tell(Call(operation, INVOKED))
         return operation
 
     def start(self, turn: Turn) -> Any:

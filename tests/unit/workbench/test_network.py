@@ -10,9 +10,9 @@ import pytest
 from comity.replica import SeededRng
 from comity.workbench import Fault, Settings, Unusable
 from comity.workbench.faults import cut_links, plan
-from comity.workbench.messages import line_of
+from comity.workbench.messages import encode_line
 from comity.workbench.network import Network
-from comity.workbench.services import SERVICES, SPREAD_NS
+from comity.workbench.services import REPLICATION_DELAY_NS, SERVICES
 from comity.workbench.settings import DISTRIBUTIONS, FAULTS
 from comity.workbench.topologies import TOPOLOGIES, neighbours
 
@@ -21,10 +21,10 @@ from comity.workbench.topologies import TOPOLOGIES, neighbours
 def test_delays_and_losses_have_their_means_and_spare_clients(distribution: str) -> None:
     network = Network(Settings(latency_ms=10, distribution=distribution), ["c1"])
     network.loss = 0.25
-    lines = [line_of("n0", "n1", {"number": number}) for number in range(2000)]
+    lines = [encode_line("n0", "n1", {"number": number}) for number in range(2000)]
     network.send(0, "n0", lines)
     assert mean(each.due_ns for each in network.journal) == pytest.approx(1e7, rel=0.06)
-    network.send(0, "n0", [line_of("n0", "c1", {})] * 50)
+    network.send(0, "n0", [encode_line("n0", "c1", {})] * 50)
     assert (len(network.deliver(0)), len(network.inboxes["n1"])) == (50, 0)
     network.deliver(10**9)
     places = {line: place for place, line in enumerate(lines)}
@@ -38,7 +38,7 @@ def test_a_partition_holds_whatever_a_node_writes_as_src(one_way: bool) -> None:
     network = Network(Settings(), ["c1"])
     network.cut = cut_links(Fault("partition", 0, 1, ("n0",), ("n1",), one_way), Settings().names)
     for sender, receiver in (("n0", "n1"), ("n1", "n0"), ("n0", "n2")):
-        network.send(0, sender, [line_of("c1", receiver, {})])
+        network.send(0, sender, [encode_line("c1", receiver, {})])
     network.deliver(0)
     assert [bool(inbox) for inbox in network.inboxes.values()] == [one_way, False, True]
 
@@ -71,7 +71,10 @@ def test_a_store_creates_compares_and_refuses_as_the_protocol_says(name: str) ->
         {"type": "cas"},
         {},
     ]
-    codes = [service.answer(turn * SPREAD_NS, "n0", body).get("code") for turn, body in enumerate(bodies)]
+    codes = [
+        service.answer(turn * REPLICATION_DELAY_NS, "n0", body).get("code")
+        for turn, body in enumerate(bodies)
+    ]
     assert codes == [20, None, None, 22, 12, 10]
 
 

@@ -14,9 +14,9 @@ import pytest
 from comity.checkers import NEMESIS, Event, EventType, History, freeze
 from comity.replica import SeededRng
 from comity.workbench import WORKLOADS, Bounds, Result, Settings, report
-from comity.workbench.bench import Bench
-from comity.workbench.messages import Body, Misbehaved, line_of
-from comity.workbench.result import judged
+from comity.workbench.harness import Harness
+from comity.workbench.messages import Body, NodeError, encode_line
+from comity.workbench.result import build_result
 from comity.workbench.services import SERVICES
 
 
@@ -66,7 +66,7 @@ def played(workload: str, answer: Callable[[str, Body], Body | None], **options:
     """A whole run without processes."""
     options.setdefault("seconds", 2)
     settings = Settings(**options)
-    bench = Bench(settings, WORKLOADS[workload](settings))
+    bench = Harness(settings, WORKLOADS[workload](settings))
     try:
         while not bench.done:
             bench.advance(max(bench.now_ns + 1, bench.deadline_ns))
@@ -75,11 +75,11 @@ def played(workload: str, answer: Callable[[str, Body], Body | None], **options:
                     body = message["body"]
                     if (fields := {} if message["src"] == "c0" else answer(node, body)) is not None:
                         reply = {"type": body["type"] + "_ok", "in_reply_to": body["msg_id"], **fields}
-                        bench.hear(bench.now_ns, node, [line_of(node, message["src"], reply)])
+                        bench.on_output(bench.now_ns, node, [encode_line(node, message["src"], reply)])
                 inbox.clear()
-    except Misbehaved as error:
-        return judged("test", bench, error, {})
-    return judged("test", bench, None, {})
+    except NodeError as error:
+        return build_result("test", bench, error, {})
+    return build_result("test", bench, None, {})
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)

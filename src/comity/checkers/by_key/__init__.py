@@ -16,29 +16,29 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from comity.checkers.analysis import Analysis, analysis_of, says_something
+from comity.checkers.analysis import Analysis, analysis_of, is_informative
 from comity.checkers.by_key.parts import Finding, Part, Tally, decide_part, objects_in
-from comity.checkers.by_key.spill import Pile, Shelf
+from comity.checkers.by_key.spill import Bucket, SpillFile
 from comity.checkers.datatypes import TRANSACTION_TYPES, data_type_named
 from comity.checkers.errors import UnsuitableHistory
 from comity.checkers.history import Operation, Outcome
-from comity.checkers.linearizability import DETAILED_VIOLATIONS, MODEL, explained_violation, statistics_of
+from comity.checkers.linearizability import DETAILED_VIOLATIONS, MODEL, explain_violation, statistics_of
 from comity.checkers.linearizability.decision import decide, rounds
 from comity.checkers.linearizability.problem import problem_of
-from comity.checkers.parallel import checking_on
+from comity.checkers.parallel import open_workers
 from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Limits, Status, Verdict
-from comity.workers import Tell, Workers, silent, spread_over
+from comity.workers import Notify, Workers, silent, spread_over
 
 PART_BYTES = 128 << 20
 """Estimated in-memory size up to which buckets are combined into one worker task (a few MB serialized)."""
-WHOLE = "pass --whole to load the entire history into memory"
+WHOLE_HINT = "pass --whole to load the entire history into memory"
 
 Progress = Callable[[int], AbstractContextManager[Callable[[int, str], None]]]
 """A progress bar factory: takes the total work and yields a callback `(work done since last call, label)`."""
 
 
-def unseen(total: int) -> AbstractContextManager[Callable[[int, str], None]]:
+def no_progress(total: int) -> AbstractContextManager[Callable[[int, str], None]]:
     """Return a progress bar that displays nothing."""
     return nullcontext(lambda *_: None)
 
@@ -60,11 +60,11 @@ class ByKey:
     ) -> None:
         if data_type in (*TRANSACTION_TYPES, "multi-register"):
             raise UnsuitableHistory(
-                f"{data_type} cannot be checked key by key because its operations span keys: {WHOLE}"
+                f"{data_type} cannot be checked key by key because its operations span keys: {WHOLE_HINT}"
             )
         if others := [model for model in models or () if model != MODEL]:
             raise UnsuitableHistory(
-                f"only {MODEL} can be checked key by key, not {', '.join(others)}: {WHOLE}"
+                f"only {MODEL} can be checked key by key, not {', '.join(others)}: {WHOLE_HINT}"
             )
         self.data_type = data_type_named(data_type, semantics)
         self.semantics = semantics
@@ -73,27 +73,27 @@ class ByKey:
         self.outcomes = Counter({outcome.value: 0 for outcome in Outcome})
         self._tested = False
         self._tally = Tally(statistics=Counter(statistics_of(())))
-        self._parts: list[list[Pile]] = []
+        self._parts: list[list[Bucket]] = []
 
     def run(
         self,
         batches: Iterable[list[Operation]],
         backend: str = "loky",
-        tell: Tell = silent,
-        progress: Progress = unseen,
+        notify: Notify = silent,
+        progress: Progress = no_progress,
     ) -> Analysis:
         """Check the operations in `batches`, which may arrive in any order. Raises `CheckerError`."""
         # The file has no name, so nothing is left behind however this process ends.
         with tempfile.TemporaryFile(buffering=0) as file:
-            shelf = Shelf(file, self.data_type.split)
+            spill = SpillFile(file, self.data_type.split)
             with ExitStack() as stack:
                 alone = self.jobs == 1 and backend == "loky"
-                workers = None if alone else stack.enter_context(checking_on(backend, self.jobs, tell))
-                self._divide(shelf, batches)
+                workers = None if alone else stack.enter_context(open_workers(backend, self.jobs, notify))
+                self._divide(spill, batches)
                 began_ns = self.limits.clock_ns()
-                self._decide(shelf, workers, tell, progress)
+                self._decide(spill, workers, notify, progress)
             tally = self._tally
-            verdicts = [self._explained(shelf, each) for each in tally.violated[:DETAILED_VIOLATIONS]]
+            verdicts = [self._explained(spill, each) for each in tally.violated[:DETAILED_VIOLATIONS]]
         rest = tally.violated[DETAILED_VIOLATIONS:] + tally.unknown
         verdicts += [each.beside_violation if tally.violated else each.verdict for each in rest]
         return analysis_of(
@@ -115,46 +115,50 @@ class ByKey:
     def _counted(self, batches: Iterable[list[Operation]]) -> Iterator[list[Operation]]:
         for batch in batches:
             self.outcomes.update(map(attrgetter("outcome"), batch))
-            self._tested = self._tested or any(says_something(each, self.semantics) for each in batch)
+            self._tested = self._tested or any(is_informative(each, self.semantics) for each in batch)
             yield batch
 
-    def _divide(self, shelf: Shelf, batches: Iterable[list[Operation]]) -> None:
+    def _divide(self, spill: SpillFile, batches: Iterable[list[Operation]]) -> None:
         """Partition the operations into parts that leave at least a quarter of the memory to the search."""
         most = self.limits.memory_bytes * 3 // 4
         room = 0
-        for pile in shelf.deal(self._counted(batches), most):
-            if pile.memory_bytes > most:
-                self._too_large(pile)
+        for bucket in spill.partition(self._counted(batches), most):
+            if bucket.memory_bytes > most:
+                self._too_large(bucket)
                 continue
-            if pile.memory_bytes > room:
+            if bucket.memory_bytes > room:
                 self._parts.append([])
                 room = min(PART_BYTES, most)
-            self._parts[-1].append(pile)
-            room -= pile.memory_bytes
+            self._parts[-1].append(bucket)
+            room -= bucket.memory_bytes
 
-    def _too_large(self, pile: Pile) -> None:
-        where = "the history has no keys and contains" if pile.key is None else f"key {pile.key!r} alone has"
-        needed = (pile.memory_bytes * self.jobs * 3 // 2 >> 20) + 1
+    def _too_large(self, bucket: Bucket) -> None:
+        where = (
+            "the history has no keys and contains" if bucket.key is None else f"key {bucket.key!r} alone has"
+        )
+        needed = (bucket.memory_bytes * self.jobs * 3 // 2 >> 20) + 1
         verdict = Verdict(
             status=Status.UNKNOWN,
             model=MODEL,
             data_type=self.data_type.name,
-            key=pile.key,
-            operations=pile.operations,
-            explanation=f"{where} {pile.operations:,} operations to check together: pass --memory {needed}.",
+            key=bucket.key,
+            operations=bucket.operations,
+            explanation=(
+                f"{where} {bucket.operations:,} operations to check together: pass --memory {needed}."
+            ),
         )
-        finding = Finding((pile.operations, 0), -1, verdict, verdict)
+        finding = Finding((bucket.operations, 0), -1, verdict, verdict)
         self._tally.add(Tally(keys=Counter([Status.UNKNOWN]), unknown=[finding]))
 
     def _limits_of(self, number: int) -> Limits:
-        taken = sum(pile.memory_bytes for pile in self._parts[number])
+        taken = sum(bucket.memory_bytes for bucket in self._parts[number])
         return replace(self.limits, memory_bytes=self.limits.memory_bytes - taken)
 
-    def _decide(self, shelf: Shelf, workers: Workers | None, tell: Tell, progress: Progress) -> None:
+    def _decide(self, spill: SpillFile, workers: Workers | None, notify: Notify, progress: Progress) -> None:
         """Check all parts in rounds with growing state limits, as `decide_all` does, so that a hard key does
         not delay finding an easy violation in another part.
         """
-        sizes = [sum(pile.operations for pile in part) for part in self._parts]
+        sizes = [sum(bucket.operations for bucket in part) for part in self._parts]
         waiting = list(range(len(sizes)))
         hard: dict[int, Tally] = {}
         spent_ns: Counter[int] = Counter()
@@ -164,7 +168,7 @@ class ByKey:
             if limits.time_ns is not None:
                 limits = replace(limits, time_ns=max(0, limits.time_ns - spent_ns[number]))
             only = {each.verdict.key for each in hard[number].unknown} if number in hard else None
-            return Part(number, list(shelf.chunks(self._parts[number])), self.data_type, limits, only)
+            return Part(number, list(spill.chunks(self._parts[number])), self.data_type, limits, only)
 
         for states in rounds(self.limits.states):
             words = f"operations rechecked with {states:,} states" if hard else "operations checked"
@@ -172,7 +176,7 @@ class ByKey:
                 for decided in (
                     map(decide_part, map(load, waiting))
                     if workers is None
-                    else spread_over(workers, decide_part, waiting, tell=tell, load=load, largest_batch=1)
+                    else spread_over(workers, decide_part, waiting, notify=notify, load=load, largest_batch=1)
                 ):
                     if isinstance(decided, UnsuitableHistory):
                         raise decided
@@ -186,14 +190,14 @@ class ByKey:
         for number in waiting:
             self._tally.add(hard[number])
 
-    def _explained(self, shelf: Shelf, finding: Finding) -> Verdict:
+    def _explained(self, spill: SpillFile, finding: Finding) -> Verdict:
         """Recheck a violated key and build its witness locally, since a witness can be as large as the key's
         history.
         """
-        chunks = shelf.chunks(self._parts[finding.part])
+        chunks = spill.chunks(self._parts[finding.part])
         [(_, key, operations)] = objects_in(chunks, self.data_type, {finding.verdict.key})
         limits = self._limits_of(finding.part)
         # This search has already terminated once, so it needs no deadline.
         answer = decide(problem_of(self.data_type, operations), replace(limits, states=finding.states), None)
         deadline_ns = None if limits.time_ns is None else limits.clock_ns() + limits.time_ns
-        return explained_violation(self.data_type, key, operations, answer, limits, deadline_ns)
+        return explain_violation(self.data_type, key, operations, answer, limits, deadline_ns)

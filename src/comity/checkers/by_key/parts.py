@@ -9,16 +9,16 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.checkers.by_key.spill import unpacked
+from comity.checkers.by_key.spill import unpack_chunk
 from comity.checkers.datatypes import DataType
 from comity.checkers.errors import UnsuitableHistory
 from comity.checkers.history import History, Operation
-from comity.checkers.linearizability import named_violation, split_by_object, statistics_of, unknown_verdict
+from comity.checkers.linearizability import brief_violation, split_by_object, statistics_of, unknown_verdict
 from comity.checkers.linearizability.decision import decide
 from comity.checkers.linearizability.problem import problem_of
 from comity.checkers.verdict import Limits, Status, Verdict
 
-NAMED = 1_000
+MAX_LISTED_KEYS = 1_000
 """Maximum number of violated keys, and of undecided keys, that are listed. All are counted."""
 
 
@@ -58,11 +58,11 @@ class Tally(msgspec.Struct):
         """Merge `other` into this tally."""
         self.keys.update(other.keys)
         self.statistics.update(other.statistics)
-        self.violated = sorted(self.violated + other.violated, key=attrgetter("rank"))[:NAMED]
-        self.unknown = sorted(self.unknown + other.unknown, key=attrgetter("rank"))[:NAMED]
+        self.violated = sorted(self.violated + other.violated, key=attrgetter("rank"))[:MAX_LISTED_KEYS]
+        self.unknown = sorted(self.unknown + other.unknown, key=attrgetter("rank"))[:MAX_LISTED_KEYS]
 
 
-class Decided(NamedTuple):
+class PartResult(NamedTuple):
     """The result of checking one part: `hard` has the keys that hit the state limit, `settled` the rest."""
 
     number: int
@@ -76,14 +76,14 @@ def objects_in(
 ) -> list[tuple[tuple[int, int], Hashable, list[Operation]]]:
     """Return (rank, key, relevant operations) for each key in `chunks`, sorted by rank."""
     split = data_type.split
-    operations = [o for chunk in chunks for o in unpacked(chunk) if only is None or split(o) in only]
+    operations = [o for chunk in chunks for o in unpack_chunk(chunk) if only is None or split(o) in only]
     operations.sort(key=attrgetter("index"))
     first = {split(operation): operation.index for operation in reversed(operations)}
     objects = split_by_object(data_type, History(operations, (), 0))
     return sorted(((len(some), first[key]), key, some) for key, some in objects.items())
 
 
-def decide_part(part: Part) -> Decided | UnsuitableHistory:
+def decide_part(part: Part) -> PartResult | UnsuitableHistory:
     """Check one part. `UnsuitableHistory` is returned, not raised, so that it is not taken for a worker
     failure.
     """
@@ -93,7 +93,7 @@ def decide_part(part: Part) -> Decided | UnsuitableHistory:
         return error
 
 
-def _decide(part: Part) -> Decided:
+def _decide(part: Part) -> PartResult:
     number, chunks, data_type, limits, only = part
     objects = objects_in(chunks, data_type, only)
     began_ns = limits.clock_ns()
@@ -101,13 +101,13 @@ def _decide(part: Part) -> Decided:
     settled, hard = Tally(), Tally()
     for rank, key, operations in objects:
         answer = decide(problem_of(data_type, operations), limits, deadline_ns)
-        tally = hard if answer.wants_more else settled
+        tally = hard if answer.hit_state_limit else settled
         tally.statistics.update(statistics_of([answer]))
-        if answer.fits:
+        if answer.linearizable:
             tally.keys[Status.VALID] += 1
-        elif answer.fits is False:
+        elif answer.linearizable is False:
             tally.keys[Status.VIOLATION] += 1
-            verdict = named_violation(data_type, key, len(operations))
+            verdict = brief_violation(data_type, key, len(operations))
             tally.violated.append(Finding(rank, number, verdict, verdict, limits.states))
         else:
             assert answer.found is not None
@@ -116,5 +116,5 @@ def _decide(part: Part) -> Decided:
                 unknown_verdict(data_type, key, operations, answer.found, each) for each in (False, True)
             )
             tally.unknown.append(Finding(rank, number, alone, beside))
-    del settled.violated[NAMED:], settled.unknown[NAMED:]
-    return Decided(number, settled, hard, limits.clock_ns() - began_ns)
+    del settled.violated[MAX_LISTED_KEYS:], settled.unknown[MAX_LISTED_KEYS:]
+    return PartResult(number, settled, hard, limits.clock_ns() - began_ns)

@@ -13,16 +13,16 @@ from typing import IO
 from comity.checkers.errors import CheckerError
 from comity.checkers.history import Operation
 
-PILES = 512
+BUCKETS = 512
 HASHED_ROUNDS = 3
 """Rounds of hash partitioning. Keys that still share a bucket have equal hashes and get one bucket each."""
 OPERATION_BYTES = 900
 """Estimated memory per operation for checking and explaining, excluding its values."""
-SWELLING = 10
+MEMORY_EXPANSION = 10
 """Worst-case ratio of a value's size in memory to its serialized size."""
 
 
-class Pile:
+class Bucket:
     """The file extents that hold the operations of some keys.
 
     `key` is one of these keys, and `mixed` is True if there are others.
@@ -38,13 +38,13 @@ class Pile:
         """Estimated memory needed to check the bucket."""
 
 
-def unpacked(chunk: bytes) -> list[Operation]:
+def unpack_chunk(chunk: bytes) -> list[Operation]:
     """Deserialize one chunk from `SpillFile.chunks`."""
     operations: list[Operation] = pickle.loads(chunk)  # noqa: S301 - written by this very check
     return operations
 
 
-class Shelf:
+class SpillFile:
     """A temporary file of operations, partitioned by key.
 
     `file` must be empty and unbuffered. `split` maps an operation to its key.
@@ -54,38 +54,40 @@ class Shelf:
         self.file = file
         self.split = split
 
-    def deal(self, batches: Iterable[list[Operation]], memory_bytes: int, depth: int = 0) -> Iterator[Pile]:
+    def partition(
+        self, batches: Iterable[list[Operation]], memory_bytes: int, depth: int = 0
+    ) -> Iterator[Bucket]:
         """Partition the operations into buckets that each fit in `memory_bytes` or hold a single key.
 
         Python's `hash` is used because it agrees with dict equality (1 and 1.0 are one key). It varies
         between runs, so no output may depend on which keys share a bucket.
         """
-        piles: dict[Hashable, Pile] = {}
+        buckets: dict[Hashable, Bucket] = {}
         for batch in batches:
-            dealt: defaultdict[Pile, list[Operation]] = defaultdict(list)
+            groups: defaultdict[Bucket, list[Operation]] = defaultdict(list)
             for operation in batch:
                 key = self.split(operation)
-                place = hash((depth, key)) % PILES if depth < HASHED_ROUNDS else key
-                pile = piles.get(place)
-                if pile is None:
-                    pile = piles[place] = Pile(key)
-                elif depth < HASHED_ROUNDS and key != pile.key:
-                    pile.mixed = True
-                dealt[pile].append(operation)
-            self._write(dealt)
-        for pile in piles.values():
-            if pile.mixed and pile.memory_bytes > memory_bytes:
-                yield from self.deal(self._again(pile), memory_bytes, depth + 1)
+                place = hash((depth, key)) % BUCKETS if depth < HASHED_ROUNDS else key
+                bucket = buckets.get(place)
+                if bucket is None:
+                    bucket = buckets[place] = Bucket(key)
+                elif depth < HASHED_ROUNDS and key != bucket.key:
+                    bucket.mixed = True
+                groups[bucket].append(operation)
+            self._write(groups)
+        for bucket in buckets.values():
+            if bucket.mixed and bucket.memory_bytes > memory_bytes:
+                yield from self.partition(self._reread(bucket), memory_bytes, depth + 1)
             else:
-                yield pile
+                yield bucket
 
-    def _write(self, dealt: dict[Pile, list[Operation]]) -> None:
-        for pile, operations in dealt.items():
+    def _write(self, groups: dict[Bucket, list[Operation]]) -> None:
+        for bucket, operations in groups.items():
             chunk = pickle.dumps(operations, pickle.HIGHEST_PROTOCOL)
-            pile.offsets.append(self.file.tell())
-            pile.lengths.append(len(chunk))
-            pile.operations += len(operations)
-            pile.memory_bytes += OPERATION_BYTES * len(operations) + SWELLING * len(chunk)
+            bucket.offsets.append(self.file.tell())
+            bucket.lengths.append(len(chunk))
+            bucket.operations += len(operations)
+            bucket.memory_bytes += OPERATION_BYTES * len(operations) + MEMORY_EXPANSION * len(chunk)
             try:
                 while chunk:
                     chunk = chunk[self.file.write(chunk) :]
@@ -95,20 +97,20 @@ class Shelf:
                     "TMPDIR to a directory with enough free space for the uncompressed history"
                 ) from error
 
-    def _again(self, pile: Pile) -> Iterator[list[Operation]]:
+    def _reread(self, bucket: Bucket) -> Iterator[list[Operation]]:
         """Read a bucket back in batches that are large enough to repartition efficiently."""
         batch: list[Operation] = []
         size = 0
-        for chunk in self.chunks([pile]):
-            batch += unpacked(chunk)
+        for chunk in self.chunks([bucket]):
+            batch += unpack_chunk(chunk)
             size += len(chunk)
-            if size > PILES * 4096:
+            if size > BUCKETS * 4096:
                 yield batch
                 batch, size = [], 0
         yield batch
 
-    def chunks(self, piles: Iterable[Pile]) -> Iterator[bytes]:
+    def chunks(self, buckets: Iterable[Bucket]) -> Iterator[bytes]:
         """Yield the serialized operations of the given buckets."""
-        for pile in piles:
-            for offset, length in zip(pile.offsets, pile.lengths, strict=True):
+        for bucket in buckets:
+            for offset, length in zip(bucket.offsets, bucket.lengths, strict=True):
                 yield os.pread(self.file.fileno(), length, offset)

@@ -53,16 +53,16 @@ class Set(DataType):
 
     def needless(self, operations: Sequence[Operation]) -> set[int]:
         seen: set[Any] = set()
-        asked: set[Any] = set()
+        queried: set[Any] = set()
         for o in operations:
             if o.f == "read" and o.outcome is Outcome.OK:
                 seen.update(read_elements(o.result))
             elif o.f != "add" or isinstance(o.result, bool):
-                asked.add(o.value)
+                queried.add(o.value)
         return {
             place
             for place, o in enumerate(operations)
-            if o.outcome is Outcome.INFO and o.f == "add" and o.value not in seen and o.value not in asked
+            if o.outcome is Outcome.INFO and o.f == "add" and o.value not in seen and o.value not in queried
         }
 
 

@@ -40,7 +40,7 @@ from comity.checkers.datatypes.kv_effects import (
     ADDS,
     DELETES,
     RETURNS_OLD,
-    Seen,
+    Observations,
     arguments_of,
     goal_of,
     set_options,
@@ -49,7 +49,7 @@ from comity.checkers.datatypes.kv_effects import (
 from comity.checkers.datatypes.register import READS, WRITES, FailedCas, NilRead, compare_and_set
 from comity.checkers.history import Operation, Outcome
 
-COUNTING = ADDS | {"APPEND", "STRLEN", "SETNX", "DEL", "UNLINK", "EXISTS"}
+INTEGER_REPLY_COMMANDS = ADDS | {"APPEND", "STRLEN", "SETNX", "DEL", "UNLINK", "EXISTS"}
 
 
 class KeyValue(DataType):
@@ -159,12 +159,16 @@ class KeyValue(DataType):
             replies = operation.result
             if known and not (isinstance(replies, tuple) and len(replies) == len(operation.value)):
                 raise BadArguments("the reply to EXEC must be null or a list with one reply per command")
-            return Action(_replying(apply, replies) if known else _silent(apply), False)
+            return Action(_expect_reply(apply, replies) if known else _ignore_reply(apply), False)
         apply = command(operation.f, arguments)
         reply = operation.result
         if known and is_error(reply):
-            return Action(_erring(apply), True)
-        if known and operation.f in COUNTING and (not isinstance(reply, int) or isinstance(reply, bool)):
+            return Action(_expect_error(apply), True)
+        if (
+            known
+            and operation.f in INTEGER_REPLY_COMMANDS
+            and (not isinstance(reply, int) or isinstance(reply, bool))
+        ):
             raise BadArguments(f"the reply to {operation.f} must be an integer, not {show(reply)}")
         if operation.f == "GET" and known:
             return _read(text_of(reply))
@@ -172,7 +176,9 @@ class KeyValue(DataType):
             return _write(text_of(arguments[0]))
         if operation.f in RETURNS_OLD or "GET" in set_options(operation):
             reply = text_of(reply)
-        return Action(_replying(apply, reply) if known else _silent(apply), self.observes(operation))
+        return Action(
+            _expect_reply(apply, reply) if known else _ignore_reply(apply), self.observes(operation)
+        )
 
     def _micro_operations(self, operation: Operation) -> tuple[tuple[str, Any, Any], ...]:
         micros = operation.value
@@ -185,9 +191,9 @@ class KeyValue(DataType):
 
     def _transaction(self, operation: Operation) -> Step:
         known = operation.outcome is Outcome.OK
-        asked = self._micro_operations(operation)
-        filled = operation.result if known else asked
-        if not isinstance(filled, tuple) or [m[:2] for m in filled] != [m[:2] for m in asked]:
+        invoked = self._micro_operations(operation)
+        filled = operation.result if known else invoked
+        if not isinstance(filled, tuple) or [m[:2] for m in filled] != [m[:2] for m in invoked]:
             raise self.unsuitable(
                 operation, "the ok value must repeat the transaction with its reads filled in"
             )
@@ -213,11 +219,11 @@ class KeyValue(DataType):
     def needless(self, operations: Sequence[Operation]) -> set[int]:
         if all(operation.outcome is not Outcome.INFO for operation in operations):
             return set()
-        seen = Seen.among(operations)
+        seen = Observations.collect(operations)
         return {
             place
             for place, operation in enumerate(operations)
-            if operation.outcome is Outcome.INFO and seen.never_of(operation)
+            if operation.outcome is Outcome.INFO and seen.is_unobserved(operation)
         }
 
     def goals(self, required: Sequence[Operation], optional: Sequence[Operation]) -> list[Goal | None] | None:
@@ -264,7 +270,7 @@ def _concatenate(tail: Any, known: bool) -> Step:
     return step
 
 
-def _replying(apply: Apply, reply: Any) -> Step:
+def _expect_reply(apply: Apply, reply: Any) -> Step:
     def step(state: Any) -> Any:
         try:
             after, answer = apply(state)
@@ -275,7 +281,7 @@ def _replying(apply: Apply, reply: Any) -> Step:
     return step
 
 
-def _erring(apply: Apply) -> Step:
+def _expect_error(apply: Apply) -> Step:
     def step(state: Any) -> Any:
         try:
             apply(state)
@@ -286,7 +292,7 @@ def _erring(apply: Apply) -> Step:
     return step
 
 
-def _silent(apply: Apply) -> Step:
+def _ignore_reply(apply: Apply) -> Step:
     def step(state: Any) -> Any:
         try:
             return apply(state)[0]

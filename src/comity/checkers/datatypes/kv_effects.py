@@ -149,7 +149,7 @@ def _counts(state: str) -> bool:
     return as_integer(state) is not None
 
 
-class Seen(msgspec.Struct):
+class Observations(msgspec.Struct):
     """Everything that the operations on one key may have observed about its values."""
 
     values: dict[Any, int | float]
@@ -162,7 +162,7 @@ class Seen(msgspec.Struct):
     affordable: bool
 
     @classmethod
-    def among(cls, operations: Sequence[Operation]) -> Seen:
+    def collect(cls, operations: Sequence[Operation]) -> Observations:
         """Collect the observations of the given operations on one key."""
         seen = cls({}, -1, False, False, True)
         indeterminate = 0
@@ -197,9 +197,9 @@ class Seen(msgspec.Struct):
         text = str(value) if isinstance(value, int) else value
         self.values[text] = max(self.values.get(text, -1), until)
 
-    def never_of(self, operation: Operation) -> bool:
+    def is_unobserved(self, operation: Operation) -> bool:
         """Return True if the value that `operation` writes cannot have been observed after its invocation."""
-        left = _left_behind(operation)
+        left = _written_value(operation)
         if left is None or self.presence > operation.invoked or not self.affordable:
             return False
         text = str(left) if isinstance(left, int) else left
@@ -242,7 +242,7 @@ def _blind(operation: Operation) -> bool:
     return operation.f in ADDS or (test is not None and test(operation))
 
 
-def _left_behind(operation: Operation) -> Any:
+def _written_value(operation: Operation) -> Any:
     """Return the value that the operation writes or appends, or None if it does neither."""
     if operation.f in WRITES or operation.f == "append":
         return operation.value

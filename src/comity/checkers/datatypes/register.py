@@ -146,7 +146,7 @@ class CasRegister(Register):
             place
             for place, operation in enumerate(operations)
             if operation.outcome is Outcome.INFO
-            and seen_until.get(_left_behind(operation), -1) < operation.invoked
+            and seen_until.get(_written_value(operation), -1) < operation.invoked
         }
 
 
@@ -222,7 +222,7 @@ def _goal(operation: Operation, origins: Callable[[Any], frozenset[Any]]) -> Goa
     return wanted.__contains__
 
 
-def _left_behind(operation: Operation) -> Any:
+def _written_value(operation: Operation) -> Any:
     return operation.value[1] if operation.f == "cas" else operation.value
 
 

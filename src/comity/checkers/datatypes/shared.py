@@ -46,8 +46,8 @@ class Counter(DataType):
         if operation.f not in _UP and operation.f not in _DOWN:
             raise self.unsuitable(operation, "a counter supports add, inc, dec and read")
         after = state + self._delta(operation)
-        told = operation.result
-        if known and told is not None and told not in (operation.value, after):
+        result = operation.result
+        if known and result is not None and result not in (operation.value, after):
             return REFUSED
         return after
 
@@ -72,12 +72,12 @@ class Mutex(DataType):
         if operation.f in {"acquire", "lock"}:
             if holder is not None:
                 return REFUSED
-            told = operation.result if operation.outcome is Outcome.OK else None
-            if isinstance(told, bool) or not isinstance(told, int):
-                told = None
-            if told is not None and token is not None and told <= token:
+            new_token = operation.result if operation.outcome is Outcome.OK else None
+            if isinstance(new_token, bool) or not isinstance(new_token, int):
+                new_token = None
+            if new_token is not None and token is not None and new_token <= token:
                 return REFUSED
-            return (("held", operation.process), token if told is None else told)
+            return (("held", operation.process), token if new_token is None else new_token)
         if operation.f in {"release", "unlock"}:
             return (None, token) if holder == ("held", operation.process) else REFUSED
         raise self.unsuitable(operation, "a mutex supports acquire and release")
@@ -115,12 +115,12 @@ class Bank(DataType):
         if operation.f == "read":
             if not known:
                 return state
-            told = _balances(operation.result)
-            if told is None:
+            balances = _balances(operation.result)
+            if balances is None:
                 raise self.unsuitable(operation, "a read of a bank must return its balances")
-            if not self._negative and any(balance < 0 for _, balance in told):
+            if not self._negative and any(balance < 0 for _, balance in balances):
                 return REFUSED
-            return _settled(state, told)
+            return _after_read(state, balances)
         if operation.f != "transfer":
             raise self.unsuitable(operation, "a bank supports transfer and read")
         moved = dict(operation.value) if isinstance(operation.value, Table) else None
@@ -144,13 +144,13 @@ class Bank(DataType):
         return _canonical(balances)
 
 
-def _settled(state: Any, told: tuple[tuple[Any, Any], ...]) -> Any:
+def _after_read(state: Any, balances: tuple[tuple[Any, Any], ...]) -> Any:
     """Return the state after a read of `balances`. If the balances were still unknown, the read
     defines them.
     """
     if state is None or (state and state[0] == "moved"):
-        return told
-    return state if state == told else REFUSED
+        return balances
+    return state if state == balances else REFUSED
 
 
 def _balances(value: Any) -> tuple[tuple[Any, Any], ...] | None:
@@ -229,12 +229,19 @@ class Kafka(DataType):
     def _sent(self, operation: Operation) -> tuple[Any, int, Any] | None:
         if operation.outcome is not Outcome.OK:
             return None
-        asked, told = operation.value, operation.result
-        key, value = asked if isinstance(asked, tuple) and len(asked) == 2 else (operation.key, asked)
-        if isinstance(told, int):
-            return str(key), told, value
-        if isinstance(told, tuple) and len(told) == 2 and isinstance(told[1], tuple) and len(told[1]) == 2:
-            return str(told[0]), told[1][0], told[1][1]
+        argument, result = operation.value, operation.result
+        key, value = (
+            argument if isinstance(argument, tuple) and len(argument) == 2 else (operation.key, argument)
+        )
+        if isinstance(result, int):
+            return str(key), result, value
+        if (
+            isinstance(result, tuple)
+            and len(result) == 2
+            and isinstance(result[1], tuple)
+            and len(result[1]) == 2
+        ):
+            return str(result[0]), result[1][0], result[1][1]
         raise self.unsuitable(operation, "an ok send must return its offset or [key, [offset, value]]")
 
     def _agrees(self, log: dict[Any, dict[int, Any]], operation: Operation) -> bool:

@@ -20,7 +20,7 @@ from comity.checkers.inputs.edn_events import ELLE_EDN, JEPSEN_EDN, KNOSSOS_EDN,
 from comity.checkers.inputs.jepsen_log import JEPSEN_LOG
 from comity.checkers.inputs.json_lines import JSON_LINES, JsonLinesWriter, write_history
 from comity.checkers.inputs.lines import LINE_LIMIT_BYTES, Format
-from comity.checkers.inputs.shape import guess_type, split_as_begun, split_independent
+from comity.checkers.inputs.shape import guess_type, split_independent, split_independent_batches
 from comity.checkers.semantics import Semantics
 
 __all__ = [
@@ -50,7 +50,7 @@ BATCH_BYTES = 8 << 20
 """Input bytes per batch when a history is streamed."""
 PROGRESS_EVERY = 10_000
 STANDARD_INPUT = "-"
-UNSOUND_GZIP = (EOFError, gzip.BadGzipFile, zlib.error)
+GZIP_ERRORS = (EOFError, gzip.BadGzipFile, zlib.error)
 
 
 class Reading(NamedTuple):
@@ -113,10 +113,10 @@ class _Peeked:
         return line + self._stream.readline(limit)
 
 
-def _chosen(stream: BinaryIO, source: str, format_name: str | None) -> tuple[Format, _Peeked]:
+def _choose_format(stream: BinaryIO, source: str, format_name: str | None) -> tuple[Format, _Peeked]:
     try:
         peeked = _Peeked(stream)
-    except UNSOUND_GZIP as error:
+    except GZIP_ERRORS as error:
         raise HistoryError(f"not a valid gzip file: {error}", source) from None
     chosen = format_named(format_name) if format_name is not None else detect(peeked.head, source)
     return chosen, peeked
@@ -134,11 +134,11 @@ def read_events(
     """
     source = os.fspath(path)
     with _open(source) as stream:
-        chosen, peeked = _chosen(stream, source, format_name)
-        yield from _located(chosen, peeked, stream, source, progress)
+        chosen, peeked = _choose_format(stream, source, format_name)
+        yield from _numbered_events(chosen, peeked, stream, source, progress)
 
 
-def _located(
+def _numbered_events(
     chosen: Format,
     peeked: _Peeked,
     stream: BinaryIO,
@@ -153,7 +153,7 @@ def _located(
                 progress(_position(stream))
     except HistoryError as error:
         raise error.at(source, error.line) from None
-    except UNSOUND_GZIP as error:
+    except GZIP_ERRORS as error:
         raise HistoryError(f"not a valid gzip file: {error}", source) from None
     if progress is not None:
         progress(_position(stream))
@@ -179,10 +179,10 @@ def open_history(
     """
     source = os.fspath(path)
     with _open(source) as stream:
-        chosen, peeked = _chosen(stream, source, format_name)
+        chosen, peeked = _choose_format(stream, source, format_name)
         builder = HistoryBuilder(reuse=chosen.reuse)
         add = builder.add
-        for number, event in _located(chosen, peeked, stream, source, progress):
+        for number, event in _numbered_events(chosen, peeked, stream, source, progress):
             try:
                 add(event)
             except HistoryError as error:
@@ -204,11 +204,11 @@ def stream_history(
     """
     source = os.fspath(path)
     with _open(source) as stream:
-        chosen, peeked = _chosen(stream, source, format_name)
+        chosen, peeked = _choose_format(stream, source, format_name)
         builder = HistoryBuilder(reuse=chosen.reuse)
 
         def completed() -> Iterator[list[Operation]]:
-            for number, event in _located(chosen, peeked, stream, source, progress):
+            for number, event in _numbered_events(chosen, peeked, stream, source, progress):
                 try:
                     builder.add(event)
                 except HistoryError as error:
@@ -223,7 +223,7 @@ def stream_history(
         as_written = History(first, (), 0)
         begun = split_independent(as_written)
         reading = Reading(begun, chosen.name, guess_type(begun), chosen.semantics)
-        yield reading, split_as_begun(chain([first], batches), begun is not as_written)
+        yield reading, split_independent_batches(chain([first], batches), begun is not as_written)
 
 
 def read_history(

@@ -9,7 +9,7 @@ import msgspec
 from comity.checkers.errors import UnsuitableHistory
 from comity.checkers.history import History, Operation, Outcome
 
-SAMPLE = 20_000
+SAMPLE_OPERATIONS = 20_000
 """Number of operations sampled to infer the data type."""
 
 _TRANSACTIONS = frozenset({"txn", "transaction"})
@@ -17,13 +17,15 @@ _TRANSACTIONS = frozenset({"txn", "transaction"})
 
 def guess_type(history: History) -> str | None:
     """Infer the data type from the operations, or return None if there are none or they fit no type."""
-    names = {o.f for o in history.operations[:SAMPLE]}
+    names = {o.f for o in history.operations[:SAMPLE_OPERATIONS]}
     if not names:
         return None
     if names & _TRANSACTIONS:
         return _transaction_type(history)
     if names <= {"add", "read", "remove", "contains"} and "add" in names:
-        collections = any(isinstance(o.result, tuple | frozenset) for o in history.operations[:SAMPLE])
+        collections = any(
+            isinstance(o.result, tuple | frozenset) for o in history.operations[:SAMPLE_OPERATIONS]
+        )
         return "set" if collections or names & {"remove", "contains"} else "counter"
     for needed, allowed, name in _SHAPES:
         if names & needed and names <= allowed | needed:
@@ -50,7 +52,7 @@ _SHAPES: tuple[tuple[frozenset[str], frozenset[str], str], ...] = (
 
 def _transaction_type(history: History) -> str | None:
     kinds: set[str] = set()
-    for operation in history.operations[:SAMPLE]:
+    for operation in history.operations[:SAMPLE_OPERATIONS]:
         if operation.f not in _TRANSACTIONS or not isinstance(operation.value, tuple):
             continue
         for step in operation.value:
@@ -79,7 +81,9 @@ def split_independent(history: History) -> History:
     return History([_split(o) for o in history.operations], history.faults, history.event_count)
 
 
-def split_as_begun(batches: Iterable[list[Operation]], independent: bool) -> Iterator[list[Operation]]:
+def split_independent_batches(
+    batches: Iterable[list[Operation]], independent: bool
+) -> Iterator[list[Operation]]:
     """Apply `split_independent` to a stream of batches, as decided from the first batch (`independent`).
 
     Raises `UnsuitableHistory` if the rest of the history contradicts that decision.

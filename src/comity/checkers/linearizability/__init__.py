@@ -14,13 +14,13 @@ import msgspec
 
 from comity.checkers.datatypes import DataType
 from comity.checkers.history import History, Operation, Outcome
-from comity.checkers.linearizability.core import core_of
-from comity.checkers.linearizability.decision import Answer, DecideEach, decide, decide_all, decide_each
+from comity.checkers.linearizability.core import minimize_witness
+from comity.checkers.linearizability.decision import DecideEach, KeyResult, decide, decide_all, decide_each
 from comity.checkers.linearizability.explain import Reason, explanation
 from comity.checkers.linearizability.problem import Problem, prefix_of, problem_of
-from comity.checkers.linearizability.rules import rules_say
-from comity.checkers.linearizability.search import Ending, Found, search
-from comity.checkers.linearizability.zones import broken_by, has_order, order_of
+from comity.checkers.linearizability.rules import decide_by_rules
+from comity.checkers.linearizability.search import SearchResult, StopReason, search
+from comity.checkers.linearizability.zones import failing_prefix_length, has_order, order_of
 from comity.checkers.verdict import Limits, Report, Status, Verdict
 
 MODEL = "linearizable"
@@ -41,9 +41,9 @@ _NOTHING: Mapping[int, Any] = {}
 __all__ = [
     "DETAILED_VIOLATIONS",
     "MODEL",
+    "brief_violation",
     "check",
-    "explained_violation",
-    "named_violation",
+    "explain_violation",
     "split_by_object",
     "statistics_of",
     "unknown_verdict",
@@ -74,17 +74,17 @@ def check(
     deadline_ns = None if limits.time_ns is None else began_ns + limits.time_ns
     objects = split_by_object(data_type, history)
     answers = decide_all(data_type, objects, limits, decide_some)
-    violated = [key for key, answer in answers.items() if answer.fits is False]
+    violated = [key for key, answer in answers.items() if answer.linearizable is False]
     violations = [
-        explained_violation(data_type, key, objects[key], answers[key], limits, deadline_ns)
+        explain_violation(data_type, key, objects[key], answers[key], limits, deadline_ns)
         if number < DETAILED_VIOLATIONS
-        else named_violation(data_type, key, len(objects[key]))
+        else brief_violation(data_type, key, len(objects[key]))
         for number, key in enumerate(violated)
     ]
     unknown = [
         unknown_verdict(data_type, key, objects[key], answer.found, bool(violated))
         for key, answer in answers.items()
-        if answer.fits is None and answer.found is not None
+        if answer.linearizable is None and answer.found is not None
     ]
     return Report(
         status=Status.VIOLATION if violated else Status.UNKNOWN if unknown else Status.VALID,
@@ -93,13 +93,13 @@ def check(
         operations=len(history),
         keys=len(objects),
         verdicts=(*violations, *unknown),
-        established=_established(len(objects), len(violated), len(unknown)),
+        established=_summary(len(objects), len(violated), len(unknown)),
         seconds=(limits.clock_ns() - began_ns) / 1e9,
         statistics=statistics_of(answers.values()),
     )
 
 
-def statistics_of(answers: Iterable[Answer]) -> dict[str, int]:
+def statistics_of(answers: Iterable[KeyResult]) -> dict[str, int]:
     """Sum the search statistics of the given per-key results."""
     statistics = {"nodes": 0, "states": 0, "by_zones": 0, "by_rules": 0, "by_search": 0}
     for answer in answers:
@@ -110,11 +110,11 @@ def statistics_of(answers: Iterable[Answer]) -> dict[str, int]:
     return statistics
 
 
-def explained_violation(
+def explain_violation(
     data_type: DataType,
     key: Any,
     operations: Sequence[Operation],
-    answer: Answer,
+    answer: KeyResult,
     limits: Limits,
     deadline_ns: int | None,
 ) -> Verdict:
@@ -131,20 +131,20 @@ def explained_violation(
     if answer.part is not None:
         operations = answer.part
     left = PREFIX_STATES + (0 if answer.found is None else answer.found.states)
-    told = {o.index: o.result for o in operations if o.outcome is Outcome.OK} if by_rules else _NOTHING
+    hints = {o.index: o.result for o in operations if o.outcome is Outcome.OK} if by_rules else _NOTHING
 
-    def has_one(some: Sequence[Operation], told: Mapping[int, Any] = _NOTHING) -> bool | None:
+    def has_one(some: Sequence[Operation], hints: Mapping[int, Any] = _NOTHING) -> bool | None:
         nonlocal left
         if by_rules:
-            fits = rules_say(problem_of(data_type, some, bare=True), told)
+            fits = decide_by_rules(problem_of(data_type, some, bare=True), hints)
             if fits is not None:
                 return fits
-        worth = min(limits.states, left, PROBE_STATES if by_rules else left)
+        budget = min(limits.states, left, PROBE_STATES if by_rules else left)
         tried = decide(
-            problem_of(data_type, some), msgspec.structs.replace(limits, states=worth), deadline_ns, told
+            problem_of(data_type, some), msgspec.structs.replace(limits, states=budget), deadline_ns, hints
         )
         left -= 0 if tried.found is None else tried.found.states
-        return tried.fits
+        return tried.linearizable
 
     ends = [o.completed + 1 for o in operations if o.outcome is not Outcome.INFO and o.completed is not None]
     ends = sorted(end for end in ends if end > reached)
@@ -163,7 +163,7 @@ def explained_violation(
         if whole_problem is not None:
             return has_order(whole_problem, ends[place]) is False
         known = prefix_of(data_type, operations, ends[place])
-        fits = has_one(known, told)
+        fits = has_one(known, hints)
         if fits is None:
             smallest = False
         return fits is False
@@ -171,7 +171,7 @@ def explained_violation(
     low, high, step = 0, len(ends) - 1, 1
     if whole_problem is not None:
         # The boundary is usually right where the zone conflict becomes complete.
-        high = bisect_left(ends, broken_by(whole_problem))
+        high = bisect_left(ends, failing_prefix_length(whole_problem))
         while low < high and fails(max(low, high - step)):
             high = max(low, high - step)
             step *= 2
@@ -196,15 +196,15 @@ def explained_violation(
             late = deadline_ns is not None and limits.clock_ns() >= deadline_ns
             return not late and has_one(some) is False
 
-        few = core_of(data_type, operations if by_rules else witness, witness, fails_alone)
+        few = minimize_witness(data_type, operations if by_rules else witness, witness, fails_alone)
         core = few if len(few) < len(witness) else witness
     if whole_problem is not None and len(witness) > LARGE_WITNESS:
-        found, reason, stuck = _all_but_the_last(whole_problem, ends[high] - 1)
+        found, reason, stuck = _explain_by_zones(whole_problem, ends[high] - 1)
     else:
-        found, reason = _furthest(problem_of(data_type, core), limits, deadline_ns)
+        found, reason = _longest_order(problem_of(data_type, core), limits, deadline_ns)
         stuck = _stuck(core, found.order)
-    if reason is Reason.UNHEARD_OF and found.unheard_of is not None:
-        stuck = [found.unheard_of]
+    if reason is Reason.IMPOSSIBLE_RESULT and found.impossible_operation is not None:
+        stuck = [found.impossible_operation]
     elif reason is Reason.LIMIT:
         stuck = []
     words = explanation(data_type, key, witness, core, found.order, stuck, smallest, reason)
@@ -227,7 +227,7 @@ def explained_violation(
     )
 
 
-def _all_but_the_last(problem: Problem, event: int) -> tuple[Found, Reason, list[Operation]]:
+def _explain_by_zones(problem: Problem, event: int) -> tuple[SearchResult, Reason, list[Operation]]:
     """Explain a register violation at `event`: return a linearization of the earlier events, the reason, and
     the operation that completed at `event`.
     """
@@ -241,12 +241,12 @@ def _all_but_the_last(problem: Problem, event: int) -> tuple[Found, Reason, list
     }
     view = problem.data_type.action(last).view
     if view is not None and not view.writes and view.value not in written and view.value != problem.initial:
-        return Found(Ending.NONE, event, 0, 0, (), last), Reason.UNHEARD_OF, [last]
+        return SearchResult(StopReason.NONE, event, 0, 0, (), last), Reason.IMPOSSIBLE_RESULT, [last]
     del written  # Free it now: it is as large as the history.
-    return Found(Ending.NONE, event, 0, 0, tuple(order_of(problem, event))), Reason.STUCK, [last]
+    return SearchResult(StopReason.NONE, event, 0, 0, tuple(order_of(problem, event))), Reason.STUCK, [last]
 
 
-def _furthest(problem: Problem, limits: Limits, deadline_ns: int | None) -> tuple[Found, Reason]:
+def _longest_order(problem: Problem, limits: Limits, deadline_ns: int | None) -> tuple[SearchResult, Reason]:
     """Search a non-linearizable problem, within a small budget, for its longest valid partial order."""
     for ahead, reason, states in (
         (False, Reason.STUCK, min(EXPLANATION_STATES, PLAIN_STATES)),
@@ -254,9 +254,9 @@ def _furthest(problem: Problem, limits: Limits, deadline_ns: int | None) -> tupl
     ):
         modest = msgspec.structs.replace(limits, states=min(limits.states, states))
         found = search(problem, modest, deadline_ns, ahead=ahead)
-        if found.unheard_of is not None:
-            return found, Reason.UNHEARD_OF
-        if found.ending is Ending.NONE:
+        if found.impossible_operation is not None:
+            return found, Reason.IMPOSSIBLE_RESULT
+        if found.ending is StopReason.NONE:
             # Search again, now recording the orders that get this far.
             return search(problem, modest, deadline_ns, furthest_from=found.reached, ahead=ahead), reason
     return found, Reason.LIMIT
@@ -274,7 +274,7 @@ def _stuck(witness: Sequence[Operation], order: Sequence[Operation]) -> list[Ope
 
 
 def unknown_verdict(
-    data_type: DataType, key: Any, operations: Sequence[Operation], found: Found, violated: bool
+    data_type: DataType, key: Any, operations: Sequence[Operation], found: SearchResult, violated: bool
 ) -> Verdict:
     """Build the verdict for an undecided key. `violated` means that another key's violation cut the search
     short.
@@ -283,7 +283,7 @@ def unknown_verdict(
     reached = sum(end < found.reached for end in completed)
     where = "the history" if key is None else f"key {key!r}"
     why = f"the {found.ending.value} was reached after {found.states} cached states"
-    if violated and found.ending is Ending.STATES:
+    if violated and found.ending is StopReason.STATES:
         why = "the search stopped because another key is not linearizable"
     return Verdict(
         status=Status.UNKNOWN,
@@ -299,7 +299,7 @@ def unknown_verdict(
     )
 
 
-def named_violation(data_type: DataType, key: Any, operations: int) -> Verdict:
+def brief_violation(data_type: DataType, key: Any, operations: int) -> Verdict:
     return Verdict(
         status=Status.VIOLATION,
         model=MODEL,
@@ -311,13 +311,13 @@ def named_violation(data_type: DataType, key: Any, operations: int) -> Verdict:
     )
 
 
-def _statistics(found: Found | None, method: str) -> dict[str, int | str]:
+def _statistics(found: SearchResult | None, method: str) -> dict[str, int | str]:
     if found is None:
         return {"method": method}
     return {"method": method, "nodes": found.nodes, "states": found.states}
 
 
-def _established(objects: int, violations: int, unknown: int) -> str:
+def _summary(objects: int, violations: int, unknown: int) -> str:
     valid = objects - violations - unknown
     if valid == objects:
         return f"all {objects} keys are linearizable" if objects != 1 else "the only key is linearizable"

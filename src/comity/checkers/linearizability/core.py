@@ -21,7 +21,7 @@ Fails = Callable[[Sequence[Operation]], bool]
 """Returns True only if the given operations are certainly not linearizable."""
 
 
-def core_of(
+def minimize_witness(
     data_type: DataType, operations: Sequence[Operation], known: Sequence[Operation], fails: Fails
 ) -> list[Operation]:
     """Return a small subset of `operations` that is not linearizable on its own.
@@ -32,7 +32,7 @@ def core_of(
     """
     last = max(known, key=lambda o: -1 if o.outcome is Outcome.INFO or o.completed is None else o.completed)
     prefix = {operation.index for operation in known}
-    things = _things(data_type, operations)
+    things = _items(data_type, operations)
     others: dict[Hashable, None] = {}
     observers: list[Hashable] = []
     found: set[Any] = set()
@@ -59,7 +59,7 @@ def core_of(
     def left(kept: set[Hashable]) -> list[Operation]:
         chosen = [o for o, parts in zip(operations, belongs, strict=True) if kept.issuperset(parts)]
         if isinstance(data_type, Set) and not kept.issuperset(others):
-            return [_found_of(operation, kept) for operation in chosen]
+            return [_filter_read(operation, kept) for operation in chosen]
         return chosen
 
     def still_fails(kept: set[Hashable]) -> bool:
@@ -67,11 +67,11 @@ def core_of(
 
     place = next(place for place, operation in enumerate(operations) if operation.index == last.index)
     kept = set(belongs[place])
-    kept |= _needed(observers, kept | set(others), still_fails)
-    return left(kept | _needed(list(others), kept, still_fails))
+    kept |= _minimal_subset(observers, kept | set(others), still_fails)
+    return left(kept | _minimal_subset(list(others), kept, still_fails))
 
 
-def _needed(
+def _minimal_subset(
     pool: list[Hashable], always: set[Hashable], fails: Callable[[set[Hashable]], bool]
 ) -> set[Hashable]:
     """Return a small subset of `pool` that fails together with `always`, found by repeated bisection.
@@ -94,7 +94,7 @@ def _needed(
     return found
 
 
-def _things(data_type: DataType, operations: Sequence[Operation]) -> list[Hashable]:
+def _items(data_type: DataType, operations: Sequence[Operation]) -> list[Hashable]:
     """Return the item (value, element or lock hold) of each operation; None if it has no single item."""
     if isinstance(data_type, Mutex):
         return _holds(operations)
@@ -119,7 +119,7 @@ def _holds(operations: Sequence[Operation]) -> list[Hashable]:
     return holds
 
 
-def _found_of(operation: Operation, kept: set[Hashable]) -> Operation:
+def _filter_read(operation: Operation, kept: set[Hashable]) -> Operation:
     if operation.f != "read" or operation.outcome is not Outcome.OK:
         return operation
     found = tuple(element for element in read_elements(operation.result) if ("element", element) in kept)

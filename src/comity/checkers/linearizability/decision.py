@@ -10,26 +10,26 @@ import msgspec
 from comity.checkers.datatypes import DataType
 from comity.checkers.history import Operation
 from comity.checkers.linearizability.problem import NEVER, Problem, problem_of
-from comity.checkers.linearizability.rules import parts_of, rules_say
-from comity.checkers.linearizability.search import Ending, Found, search
+from comity.checkers.linearizability.rules import decide_by_rules, parts_of
+from comity.checkers.linearizability.search import SearchResult, StopReason, search
 from comity.checkers.linearizability.zones import has_order
 from comity.checkers.verdict import Limits
 
-FIRST_STATES = 2_000
+FIRST_ROUND_STATES = 2_000
 """State budget per key in the first round."""
-MORE_STATES = 8
+ROUND_GROWTH_FACTOR = 8
 """Factor by which the state budget grows in each round."""
-LAST_STATES = 100
+STATES_AFTER_VIOLATION = 100
 """State budget per key once another key is known to be violated. Many keys need no more."""
 _NOTHING: Mapping[int, Any] = {}
 
 
-class Answer(NamedTuple):
+class KeyResult(NamedTuple):
     """Whether one key is linearizable (None if a limit was reached), and which algorithm decided it."""
 
-    fits: bool | None
+    linearizable: bool | None
     method: str
-    found: Found | None = None
+    found: SearchResult | None = None
     """The search result, if the search ran."""
     part: Sequence[Operation] | None = None
     """The failing subset of the operations, if the key was decomposed into independent parts."""
@@ -37,71 +37,71 @@ class Answer(NamedTuple):
     """The problem of the first violated key, kept for its explanation."""
 
     @property
-    def wants_more(self) -> bool:
+    def hit_state_limit(self) -> bool:
         """Return True if the search hit the state limit, so that a larger budget might decide the key."""
-        return self.fits is None and self.found is not None and self.found.ending is Ending.STATES
+        return self.linearizable is None and self.found is not None and self.found.ending is StopReason.STATES
 
 
 Objects = Mapping[Hashable, Sequence[Operation]]
 """The operations on each key, in invocation order."""
 
-DecideEach = Callable[[DataType, Objects, Limits], Mapping[Hashable, Answer]]
+DecideEach = Callable[[DataType, Objects, Limits], Mapping[Hashable, KeyResult]]
 """Decides every key within the limits: `decide_each` or a parallel equivalent."""
 
 
 def decide(
-    problem: Problem, limits: Limits, deadline_ns: int | None, told: Mapping[int, Any] = _NOTHING
-) -> Answer:
+    problem: Problem, limits: Limits, deadline_ns: int | None, hints: Mapping[int, Any] = _NOTHING
+) -> KeyResult:
     """Decide whether one key is linearizable.
 
     `hints` maps the indices of indeterminate operations to the results that they return later in the history.
     """
     fits = has_order(problem)
     if fits is not None:
-        return Answer(fits, "zones")
-    fits = rules_say(problem, told)
+        return KeyResult(fits, "zones")
+    fits = decide_by_rules(problem, hints)
     if fits is not None:
-        return Answer(fits, "rules")
+        return KeyResult(fits, "rules")
     parts = parts_of(problem)
     if parts:
         return _decide_parts(problem.data_type, parts, limits, deadline_ns)
     found = search(problem, limits, deadline_ns)
-    if found.ending is Ending.FOUND:
-        return Answer(True, "search", found)
-    return Answer(False if found.ending is Ending.NONE else None, "search", found)
+    if found.ending is StopReason.FOUND:
+        return KeyResult(True, "search", found)
+    return KeyResult(False if found.ending is StopReason.NONE else None, "search", found)
 
 
 def _decide_parts(
     data_type: DataType, parts: Sequence[Sequence[Operation]], limits: Limits, deadline_ns: int | None
-) -> Answer:
+) -> KeyResult:
     nodes = states = 0
-    open_: Found | None = None
+    open_: SearchResult | None = None
     for part in parts:
         answer = decide(problem_of(data_type, part), limits, deadline_ns)
-        if answer.fits is False:
+        if answer.linearizable is False:
             return answer._replace(part=part)
         found = answer.found
         if found is not None:
             nodes += found.nodes
             states += found.states
-            if answer.fits is None and (open_ is None or found.reached < open_.reached):
+            if answer.linearizable is None and (open_ is None or found.reached < open_.reached):
                 open_ = found
     if open_ is not None:
-        return Answer(None, "search", msgspec.structs.replace(open_, nodes=nodes, states=states))
-    return Answer(True, "search", Found(Ending.FOUND, NEVER, nodes, states))
+        return KeyResult(None, "search", msgspec.structs.replace(open_, nodes=nodes, states=states))
+    return KeyResult(True, "search", SearchResult(StopReason.FOUND, NEVER, nodes, states))
 
 
-def decide_each(data_type: DataType, objects: Objects, limits: Limits) -> dict[Hashable, Answer]:
+def decide_each(data_type: DataType, objects: Objects, limits: Limits) -> dict[Hashable, KeyResult]:
     """Decide the keys one by one. After the first violation, the remaining keys get a minimal budget."""
     deadline_ns = None if limits.time_ns is None else limits.clock_ns() + limits.time_ns
-    answers: dict[Hashable, Answer] = {}
+    answers: dict[Hashable, KeyResult] = {}
     violated = False
     for key, operations in objects.items():
         problem = problem_of(data_type, operations)
         answers[key] = decide(problem, limits, deadline_ns)
-        if answers[key].fits is False and not violated:
+        if answers[key].linearizable is False and not violated:
             violated = True
-            limits = msgspec.structs.replace(limits, states=min(limits.states, LAST_STATES))
+            limits = msgspec.structs.replace(limits, states=min(limits.states, STATES_AFTER_VIOLATION))
             answers[key] = answers[key]._replace(problem=problem)
         del problem  # Free it now: it is as large as the key's history.
     return answers
@@ -109,13 +109,13 @@ def decide_each(data_type: DataType, objects: Objects, limits: Limits) -> dict[H
 
 def decide_all(
     data_type: DataType, objects: Objects, limits: Limits, each: DecideEach = decide_each
-) -> dict[Hashable, Answer]:
+) -> dict[Hashable, KeyResult]:
     """Decide all keys under one time limit, smallest first, in rounds with growing state budgets.
 
     A hard key therefore cannot starve the others. Stops after the first round that finds a violation.
     """
     began_ns = limits.clock_ns()
-    answers: dict[Hashable, Answer] = {}
+    answers: dict[Hashable, KeyResult] = {}
     waiting = sorted(objects, key=lambda key: len(objects[key]))
     for states in rounds(limits.states):
         share = msgspec.structs.replace(limits, states=states)
@@ -123,16 +123,16 @@ def decide_all(
             left_ns = limits.time_ns - (limits.clock_ns() - began_ns)
             share = msgspec.structs.replace(share, time_ns=max(left_ns, 0))
         answers.update(each(data_type, {key: objects[key] for key in waiting}, share))
-        waiting = [key for key in waiting if answers[key].wants_more]
-        if not waiting or any(answer.fits is False for answer in answers.values()):
+        waiting = [key for key in waiting if answers[key].hit_state_limit]
+        if not waiting or any(answer.linearizable is False for answer in answers.values()):
             break
     return answers
 
 
 def rounds(states: int) -> Iterator[int]:
     """Yield the per-key state budget of each round, ending with `states`."""
-    share = FIRST_STATES
+    share = FIRST_ROUND_STATES
     while share < states:
         yield share
-        share *= MORE_STATES
+        share *= ROUND_GROWTH_FACTOR
     yield states

@@ -22,7 +22,7 @@ class Reason(enum.Enum):
 
     STUCK = "stuck"
     LOST = "lost"
-    UNHEARD_OF = "unheard of"
+    IMPOSSIBLE_RESULT = "unheard of"
     LIMIT = "limit"
 
 
@@ -77,7 +77,7 @@ def explanation(
     if reason is Reason.LIMIT:
         lines.append("A limit was reached before the longest valid order was found.")
         return "\n".join(lines)
-    if reason is Reason.UNHEARD_OF:
+    if reason is Reason.IMPOSSIBLE_RESULT:
         lines.append("No operation could have produced this result:")
         lines.extend(f"  {describe(data_type, operation)}" for operation in stuck)
         return "\n".join(lines)

@@ -44,7 +44,7 @@ class ItemLifetime(msgspec.Struct, gc=False):
         return self.put_returned, self.take_invoked
 
 
-class Passages(msgspec.Struct, frozen=True):
+class Lifetimes(msgspec.Struct, frozen=True):
     """A queue or stack history with distinct values, grouped by value."""
 
     taken: list[ItemLifetime]
@@ -52,7 +52,7 @@ class Passages(msgspec.Struct, frozen=True):
     """Values that no take returned, in order of put invocation."""
     empty: list[Span]
     """The spans of the takes that found the collection empty."""
-    late: list[int]
+    indeterminate_takes: list[int]
     """The invocation indices of the indeterminate takes, sorted."""
     hinted: list[tuple[int, int]]
     """Pairs (position in `indeterminate_takes`, position in `untaken`) for takes whose eventual result is
@@ -60,9 +60,9 @@ class Passages(msgspec.Struct, frozen=True):
     """
 
 
-def passages_of(
-    problem: Problem, puts: str, takes: str, told: Mapping[int, Any] | None = None
-) -> Passages | Literal[False] | None:
+def lifetimes_of(
+    problem: Problem, puts: str, takes: str, hints: Mapping[int, Any] | None = None
+) -> Lifetimes | Literal[False] | None:
     """Group the operations of a queue or stack problem by value.
 
     Return False if the history is already known not to be linearizable. Return None if a value is put twice
@@ -89,7 +89,7 @@ def passages_of(
     for operation in problem.optional:
         assert operation.outcome is Outcome.INFO
         if operation.f == takes:
-            late.append((operation.invoked, (told or {}).get(operation.index)))
+            late.append((operation.invoked, (hints or {}).get(operation.index)))
         elif operation.value is None or operation.value in put:
             return None
         else:
@@ -101,13 +101,13 @@ def passages_of(
             return False
         begun, ended = put[value]
         taken.append(ItemLifetime(begun, min(ended, returned), max(invoked, begun), returned))
-    taken.sort(key=lambda passage: passage.put_invoked)
+    taken.sort(key=lambda lifetime: lifetime.put_invoked)
     values = [value for value in put if value not in took and value not in unsure]
     places = {value: place for place, value in enumerate(values)}
     untaken = [ItemLifetime(*put[value], NEVER, NEVER) for value in values]
     late.sort(key=lambda take: take[0])
     hinted = [(number, places[value]) for number, (_, value) in enumerate(late) if value in places]
-    return Passages(taken, untaken, empty, [invoked for invoked, _ in late], hinted)
+    return Lifetimes(taken, untaken, empty, [invoked for invoked, _ in late], hinted)
 
 
 def _put_twice(problem: Problem, puts: str) -> bool:
@@ -115,7 +115,7 @@ def _put_twice(problem: Problem, puts: str) -> bool:
     return len(set(values)) < len(values)
 
 
-def each_has_room(empty: Iterable[Span], occupied: Iterable[Span]) -> bool:
+def each_span_has_gap(empty: Iterable[Span], occupied: Iterable[Span]) -> bool:
     """Return True if each span in `empty` contains an instant that no span in `occupied` covers."""
     merged: list[list[int]] = []
     for start, end in sorted(span for span in occupied if span[0] < span[1]):
@@ -131,7 +131,7 @@ def each_has_room(empty: Iterable[Span], occupied: Iterable[Span]) -> bool:
     return True
 
 
-def in_time(invoked: list[int], deadlines: Iterable[int]) -> bool:
+def meets_deadlines(invoked: list[int], deadlines: Iterable[int]) -> bool:
     """Return True if each deadline can be matched to a distinct take invoked before it. Both inputs are
     sorted.
     """

@@ -58,15 +58,15 @@ def has_lock_order(problem: Problem) -> bool | None:
             held[operation.process] = hold
             holds.append(hold)
     holds.sort(key=lambda hold: hold.acquire_returned)
-    return _follow_each_other(holds)
+    return _holds_are_sequential(holds)
 
 
 def _token(operation: Operation) -> int | None:
-    told = operation.result
-    return told if isinstance(told, int) and not isinstance(told, bool) else None
+    result = operation.result
+    return result if isinstance(result, int) and not isinstance(result, bool) else None
 
 
-def _follow_each_other(holds: list[Hold]) -> bool:
+def _holds_are_sequential(holds: list[Hold]) -> bool:
     moment = -1
     token: int | None = None
     for hold in holds:

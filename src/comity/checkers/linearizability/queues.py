@@ -21,51 +21,51 @@ from comity.checkers.datatypes import Queue
 from comity.checkers.linearizability.item_lifetimes import (
     ItemLifetime,
     Span,
-    each_has_room,
-    in_time,
-    passages_of,
+    each_span_has_gap,
+    lifetimes_of,
+    meets_deadlines,
 )
 from comity.checkers.linearizability.problem import NEVER, Problem
 
-LATE_TAKES = 1000
+MAX_INDETERMINATE_TAKES = 1000
 """With more indeterminate dequeues than this, a history with empty dequeues falls back to the search."""
 
 
 def has_queue_order(problem: Problem) -> bool | None:
     """Return whether the queue history is linearizable, or None if this algorithm does not apply."""
-    passages = passages_of(problem, Queue.puts, Queue.takes)
-    if passages is None or passages is False:
-        return passages
-    late = passages.late
-    everything = sorted([*passages.taken, *passages.untaken], key=lambda passage: passage.put_returned)
+    lifetimes = lifetimes_of(problem, Queue.puts, Queue.takes)
+    if lifetimes is None or lifetimes is False:
+        return lifetimes
+    late = lifetimes.indeterminate_takes
+    everything = sorted([*lifetimes.taken, *lifetimes.untaken], key=lambda lifetime: lifetime.put_returned)
     deadlines = _deadlines(everything)
     waiting: list[tuple[int, int]] = []
-    for passage, deadline in zip(everything, deadlines, strict=True):
-        if passage.take_invoked == NEVER:
-            waiting.append((passage.put_returned, deadline))
-        elif passage.take_invoked > deadline:
+    for lifetime, deadline in zip(everything, deadlines, strict=True):
+        if lifetime.take_invoked == NEVER:
+            waiting.append((lifetime.put_returned, deadline))
+        elif lifetime.take_invoked > deadline:
             return False
-    if not in_time(late, sorted(deadline for _, deadline in waiting if deadline < NEVER)):
+    if not meets_deadlines(late, sorted(deadline for _, deadline in waiting if deadline < NEVER)):
         return False
-    occupied = [passage.inside() for passage in passages.taken]
-    if passages.empty and waiting:
-        if len(late) > LATE_TAKES:
+    occupied = [lifetime.inside() for lifetime in lifetimes.taken]
+    if lifetimes.empty and waiting:
+        if len(late) > MAX_INDETERMINATE_TAKES:
             return None
         occupied += _never_empty(waiting, late)
-    return each_has_room(passages.empty, occupied)
+    return each_span_has_gap(lifetimes.empty, occupied)
 
 
-def _deadlines(passages: list[ItemLifetime]) -> list[int]:
+def _deadlines(lifetimes: list[ItemLifetime]) -> list[int]:
     """Return each value's dequeue deadline: the earliest dequeue completion of any value enqueued strictly
     later.
 
     `lifetimes` must be sorted by enqueue completion.
     """
-    later = sorted(passages, key=lambda passage: passage.put_invoked)
-    deadlines = [NEVER] * len(passages)
+    later = sorted(lifetimes, key=lambda lifetime: lifetime.put_invoked)
+    deadlines = [NEVER] * len(lifetimes)
     soonest, following = NEVER, len(later) - 1
-    for place in range(len(passages) - 1, -1, -1):
-        while following >= 0 and later[following].put_invoked > passages[place].put_returned:
+    for place in range(len(lifetimes) - 1, -1, -1):
+        while following >= 0 and later[following].put_invoked > lifetimes[place].put_returned:
             soonest = min(soonest, later[following].take_returned)
             following -= 1
         deadlines[place] = soonest
@@ -89,7 +89,7 @@ def _never_empty(waiting: list[tuple[int, int]], late: list[int]) -> list[Span]:
         first, others = waiting[:count], sorted(d for _, d in waiting[count:] if d < NEVER)
 
         def possible(moment: int, first: list[tuple[int, int]] = first, others: list[int] = others) -> bool:
-            return in_time(late, sorted([*(min(d, moment + 1) for _, d in first), *others]))
+            return meets_deadlines(late, sorted([*(min(d, moment + 1) for _, d in first), *others]))
 
         # The earliest feasible instant is a dequeue's invocation, and it only moves later as more values must
         # go.

@@ -24,7 +24,7 @@ _KNOWN = {
 }
 
 
-def rules_say(problem: Problem, told: Mapping[int, Any]) -> bool | None:
+def decide_by_rules(problem: Problem, hints: Mapping[int, Any]) -> bool | None:
     """Return whether the problem is linearizable, or None if no type-specific algorithm decides it.
 
     `hints` maps the indices of indeterminate operations to their eventual results. Hints only guide the
@@ -35,7 +35,7 @@ def rules_say(problem: Problem, told: Mapping[int, Any]) -> bool | None:
     if known is None or any(o.f not in known for o in (*problem.required, *problem.optional)):
         return None
     if isinstance(data_type, Stack):
-        return has_stack_order(problem, told)
+        return has_stack_order(problem, hints)
     if isinstance(data_type, Queue):
         return has_queue_order(problem)
     return has_set_order(problem) if isinstance(data_type, Set) else has_lock_order(problem)

@@ -34,19 +34,19 @@ import msgspec
 
 from comity.checkers.datatypes import REFUSED, Goal, Step, Use
 from comity.checkers.history import Operation
-from comity.checkers.linearizability.ledger import Ledger
+from comity.checkers.linearizability.appends import append_pruner_of
+from comity.checkers.linearizability.lookahead import Lookahead
 from comity.checkers.linearizability.problem import NEVER, Problem
-from comity.checkers.linearizability.texts import texts_of
 from comity.checkers.verdict import Limits
 
 CLOCK_EVERY = 1024
-FORCED_RUN = 64
-DIGEST_FROM = 200
+MAX_FORCED_STEPS = 64
+MAX_UNHASHED_LENGTH = 200
 CONFIGURATION_BYTES = 250
 """Approximate memory per cached configuration, excluding its state and bit set."""
 
 
-class Ending(enum.Enum):
+class StopReason(enum.Enum):
     """Why a search ended: a linearization was found, none exists, or a limit was reached."""
 
     FOUND = "found"
@@ -56,10 +56,10 @@ class Ending(enum.Enum):
     MEMORY = "memory limit"
 
 
-class Found(msgspec.Struct, frozen=True):
+class SearchResult(msgspec.Struct, frozen=True):
     """The result of a linearizability search."""
 
-    ending: Ending
+    ending: StopReason
     reached: int
     """The history before this event index is linearizable, however the search ended."""
     nodes: int
@@ -67,7 +67,7 @@ class Found(msgspec.Struct, frozen=True):
     """Number of configurations cached as failed. `nodes` is the number visited."""
     order: tuple[Operation, ...] = ()
     """The longest valid partial order, if it was requested and no full order was found."""
-    unheard_of: Operation | None = None
+    impossible_operation: Operation | None = None
     """An operation that needs a state which nothing in the history produces, if that caused the failure."""
 
 
@@ -93,7 +93,7 @@ def search(
     deadline_ns: int | None,
     furthest_from: int = NEVER,
     ahead: bool = True,
-) -> Found:
+) -> SearchResult:
     """Search for a linearization of all required operations of `problem`, using optional ones as needed.
 
     The best partial order that reaches event `furthest_from` is recorded. `ahead` enables lookahead pruning;
@@ -118,8 +118,8 @@ class _Search:
         self.invoked = [*problem.invoked, NEVER]
         self.returned = problem.returned
         self.goals = problem.data_type.goals(problem.required, problem.optional) if problem.optional else None
-        self.ledger = _ledger_of(problem)
-        self.texts = None if self.ledger is None else texts_of(problem, self.ledger)
+        self.lookahead = _lookahead_of(problem)
+        self.appends = None if self.lookahead is None else append_pruner_of(problem, self.lookahead)
         # Circular doubly linked list of the remaining operations, in invocation order. `count` is the
         # sentinel.
         self.following = [*range(1, count + 1), 0]
@@ -144,25 +144,25 @@ class _Search:
         self.preceding[after] = left
         self.order.append(place)
         self.placed += 1
-        if self.ledger is not None:
-            self.ledger.place(place)
+        if self.lookahead is not None:
+            self.lookahead.place_required(place)
 
     def undo_to(self, depth: int) -> None:
         order, following, preceding, taken = self.order, self.following, self.preceding, self.taken
-        ledger = self.ledger
+        lookahead = self.lookahead
         while len(order) > depth:
             item = order.pop()
             if item >= 0:
                 following[preceding[item]] = item
                 preceding[following[item]] = item
                 self.placed -= 1
-                if ledger is not None:
-                    ledger.take_back(item)
+                if lookahead is not None:
+                    lookahead.unplace_required(item)
             else:
                 group = -1 - item
                 taken[group] -= 1
-                if ledger is not None:
-                    ledger.give_back(self.problem.groups[group][taken[group]])
+                if lookahead is not None:
+                    lookahead.unplace_optional(self.problem.groups[group][taken[group]])
 
     # -- one configuration
 
@@ -176,7 +176,7 @@ class _Search:
         is. If an optional operation led here, `last` is its position and `before` the preceding state;
         otherwise `before` is `REFUSED`.
         """
-        following, order, ledger, texts = self.following, self.order, self.ledger, self.texts
+        following, order, lookahead, appends = self.following, self.order, self.lookahead, self.appends
         invoked, returned, steps, observes = self.invoked, self.returned, self.steps, self.observes
         end = self.count
         forced = 0
@@ -187,8 +187,8 @@ class _Search:
             depth = len(order)
             place = following[end]
             unseen = None
-            if texts is not None and texts.blank(state):
-                state, unseen = texts.nobodys, texts.unseen
+            if appends is not None and appends.is_unobservable(state):
+                state, unseen = appends.placeholder, appends.unseen
             while invoked[place] < horizon:
                 after = following[place]
                 if (observes[place] and steps[place](state) is not REFUSED) or (unseen and unseen[place]):
@@ -204,15 +204,15 @@ class _Search:
                 before = REFUSED
                 for done in order[depth:]:
                     if done == low:
-                        low, mask = _normal(low, mask | 1)
+                        low, mask = _normalize(low, mask | 1)
                     else:
                         mask |= 1 << (done - low)
             held = 0
-            if ledger is not None:
-                if ledger.lost(state, window):
+            if lookahead is not None:
+                if lookahead.has_overshot(state, window):
                     return _Frame(state, low, mask, used, horizon, len(order), [], True, before, last, window)
-                held = ledger.held(state)
-            aim = None if texts is None else texts.aim(state)
+                held = lookahead.pinned_by(state)
+            aim = None if appends is None else appends.target(state)
             options: list[tuple[int, Any]] = []
             for place in window:
                 if observes[place]:
@@ -222,17 +222,17 @@ class _Search:
                     continue
                 if held and next_state != state and not self.releases(held, place, state):
                     continue
-                if texts is not None and texts.leads_astray(place, aim, next_state):
+                if appends is not None and appends.is_dead_end(place, aim, next_state):
                     continue
                 if before is not REFUSED and self.reaches(steps[place], next_state, before, last):
                     continue
                 options.append((place, next_state))
-            if len(options) != 1 or forced >= FORCED_RUN or (not held and self.has_optional(horizon)):
+            if len(options) != 1 or forced >= MAX_FORCED_STEPS or (not held and self.has_optional(horizon)):
                 break
             forced += 1
             place, state = options[0]
             self.lift(place)
-            low, mask = _normal(low, mask | 1 << (place - low))
+            low, mask = _normalize(low, mask | 1 << (place - low))
             before = REFUSED
         if len(options) > 1:
             self.rank(options, first, state)
@@ -241,7 +241,7 @@ class _Search:
 
     def releases(self, held: int, place: int, state: Any) -> bool:
         """Return True if the operation at `place` is the last one that needs `state`, and so may leave it."""
-        return held == 1 and self.ledger is not None and self.ledger.needs(place, state)
+        return held == 1 and self.lookahead is not None and self.lookahead.needs(place, state)
 
     def reaches(self, step: Step, target: Any, before: Any, last: int) -> bool:
         """Return True if `step` gets from `before` to `target` without the optional operation `last`, or
@@ -281,7 +281,7 @@ class _Search:
         options: list[tuple[int, Any]] = []
         helps: list[Goal] | None = None
         if self.goals is not None:
-            helps = self.helped(frame)
+            helps = self.open_goals(frame)
             if not helps:
                 return []
         for group, members in enumerate(problem.groups):
@@ -303,18 +303,18 @@ class _Search:
                 swaps = without is not REFUSED and place < frame.last
                 if swaps and problem.optional_actions[frame.last].step(without) == after:
                     continue
-            if self.texts is not None and self.texts.blank(after):
+            if self.appends is not None and self.appends.is_unobservable(after):
                 continue
             if helps is not None and not any(goal(after) for goal in helps):
                 continue
             options.append((-1 - group, after))
         options.reverse()
-        if self.ledger is not None:
-            wanted = self.ledger.wanted
+        if self.lookahead is not None:
+            wanted = self.lookahead.is_promising
             options.sort(key=lambda option: wanted(option[1]))
         return options
 
-    def helped(self, frame: _Frame) -> list[Goal]:
+    def open_goals(self, frame: _Frame) -> list[Goal]:
         """Return the goals of the candidate operations that an optional operation could enable.
 
         A candidate is skipped if it is already legal and its effect does not depend on the state.
@@ -325,25 +325,25 @@ class _Search:
             goal = self.goals[place]
             if goal is None:
                 continue
-            overwrites = self.ledger is not None and self.ledger.overwrites[place]
+            overwrites = self.lookahead is not None and self.lookahead.overwrites[place]
             if not overwrites or self.steps[place](frame.state) is REFUSED:
                 found.append(goal)
         return found
 
     # -- main loop
 
-    def run(self) -> Found:
+    def run(self) -> SearchResult:
         """Run the depth-first search with an explicit stack."""
-        if self.ledger is not None:
-            for place in self.ledger.unheard_of(self.problem.initial):
-                return Found(Ending.NONE, -1, 0, 0, (), self.problem.required[place])
+        if self.lookahead is not None:
+            for place in self.lookahead.impossible_operations(self.problem.initial):
+                return SearchResult(StopReason.NONE, -1, 0, 0, (), self.problem.required[place])
         if not self.ahead:
-            self.ledger = self.texts = None
+            self.lookahead = self.appends = None
         stack: list[_Frame] = []
         frame = self.enter(self.problem.initial, 0, 0, 0)
         while True:
             if self.placed == self.count:
-                return self.found(Ending.FOUND, NEVER)
+                return self.found(StopReason.FOUND, NEVER)
             self.nodes += 1
             if self.nodes % CLOCK_EVERY == 0:
                 limit = self.over_limit(len(stack))
@@ -358,9 +358,9 @@ class _Search:
                 self.dead_end(frame)
                 stack.pop()
                 if not stack:
-                    return self.found(Ending.NONE, self.reached)
+                    return self.found(StopReason.NONE, self.reached)
                 if self.states >= self.limits.states:
-                    return self.found(Ending.STATES, self.reached)
+                    return self.found(StopReason.STATES, self.reached)
                 frame = stack[-1]
                 self.undo_to(frame.depth)
                 entered = self.next_of(frame)
@@ -383,17 +383,17 @@ class _Search:
             group = -1 - item
             member = self.problem.groups[group][self.taken[group]]
             self.taken[group] += 1
-            if self.ledger is not None:
-                self.ledger.use(member)
+            if self.lookahead is not None:
+                self.lookahead.place_optional(member)
             return self.enter(state, frame.low, frame.mask, frame.used | 1 << member, frame.state, member)
         self.lift(item)
-        low, mask = _normal(frame.low, frame.mask | 1 << (item - frame.low))
+        low, mask = _normalize(frame.low, frame.mask | 1 << (item - frame.low))
         return self.enter(state, low, mask, frame.used)
 
     def known_to_fail(self, frame: _Frame) -> bool:
         if not self.failed:
             return False
-        earlier = self.failed.get((frame.low, frame.mask, _remembered(frame.state)))
+        earlier = self.failed.get((frame.low, frame.mask, _cache_key(frame.state)))
         return earlier is not None and any(used & ~frame.used == 0 for used in earlier)
 
     def dead_end(self, frame: _Frame) -> None:
@@ -407,7 +407,7 @@ class _Search:
         self.reached = max(self.reached, frame.horizon)
         if self.known_to_fail(frame):
             return
-        key = (frame.low, frame.mask, _remembered(frame.state))
+        key = (frame.low, frame.mask, _cache_key(frame.state))
         self.failed.setdefault(key, []).append(frame.used)
         self.states += 1
         self.bytes += CONFIGURATION_BYTES + frame.mask.bit_length() // 8 + sys.getsizeof(key[2])
@@ -427,22 +427,22 @@ class _Search:
                 counts[group] += 1
         return tuple(named)
 
-    def over_limit(self, frames: int) -> Ending | None:
+    def over_limit(self, frames: int) -> StopReason | None:
         if self.deadline_ns is not None and self.limits.clock_ns() >= self.deadline_ns:
-            return Ending.TIME
+            return StopReason.TIME
         if self.bytes + frames * CONFIGURATION_BYTES >= self.limits.memory_bytes:
-            return Ending.MEMORY
+            return StopReason.MEMORY
         return None
 
-    def found(self, ending: Ending, reached: int) -> Found:
+    def found(self, ending: StopReason, reached: int) -> SearchResult:
         order = tuple(
             self.problem.required[item] if item >= 0 else self.problem.optional[-1 - item]
             for item in self.best
         )
-        return Found(ending, reached, self.nodes, self.states, order)
+        return SearchResult(ending, reached, self.nodes, self.states, order)
 
 
-def _ledger_of(problem: Problem) -> Ledger | None:
+def _lookahead_of(problem: Problem) -> Lookahead | None:
     """Build the lookahead tables, or return None if the data type does not implement `use`."""
     uses: list[Use] = []
     for operation in (*problem.required, *problem.optional):
@@ -451,17 +451,17 @@ def _ledger_of(problem: Problem) -> Ledger | None:
             return None
         uses.append(use)
     count = len(problem.required)
-    return Ledger(uses[:count], uses[count:])
+    return Lookahead(uses[:count], uses[count:])
 
 
-def _remembered(state: Any) -> Any:
+def _cache_key(state: Any) -> Any:
     """Return the cache key of a state: the state itself, or a 128-bit digest of a long string."""
-    if isinstance(state, str) and len(state) > DIGEST_FROM:
+    if isinstance(state, str) and len(state) > MAX_UNHASHED_LENGTH:
         return hashlib.blake2b(state.encode("utf-8", "surrogatepass"), digest_size=16).digest()
     return state
 
 
-def _normal(low: int, mask: int) -> tuple[int, int]:
+def _normalize(low: int, mask: int) -> tuple[int, int]:
     """Normalize (low, mask) so that `low` is the lowest position not yet placed."""
     if mask & 1:
         run = (~mask & (mask + 1)).bit_length() - 1

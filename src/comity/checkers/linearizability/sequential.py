@@ -20,8 +20,8 @@ from comity.checkers.verdict import Limits, Status, Verdict
 MODEL = "sequential"
 CLOCK_EVERY = 512
 STATE_BYTES = 400
-LEAST_EFFORT = 16
-SMALL_EFFORT = 2_000
+MIN_ATTEMPT_STATES = 16
+MAX_ATTEMPT_STATES = 2_000
 """Maximum configurations visited in each short attempt of the portfolio."""
 
 
@@ -105,7 +105,7 @@ class _Search:
         The first short search follows completion order, and each further one prioritizes a different process.
         """
         processes = [number for number, chain in enumerate(self.chains) if chain]
-        small = max(LEAST_EFFORT, min(SMALL_EFFORT, self.limits.states // (1 + len(processes))))
+        small = max(MIN_ATTEMPT_STATES, min(MAX_ATTEMPT_STATES, self.limits.states // (1 + len(processes))))
         try:
             for first in (-1, *processes):
                 verdict = self._attempt(first, small)
@@ -117,7 +117,7 @@ class _Search:
         assert verdict is not None
         return verdict
 
-    def _spend(self) -> None:
+    def _count_step(self) -> None:
         """Count one step, and raise `_TimeUp` if a periodic check finds that the deadline has passed."""
         self.steps += 1
         if self.steps % CLOCK_EVERY == 0 and self._late():
@@ -192,7 +192,7 @@ class _Search:
             for which in range(len(self.optional) - 1, -1, -1):
                 node, number, before = self.optional[which]
                 if not used >> which & 1 and at[number] >= before:
-                    self._spend()
+                    self._count_step()
                     state = states.get(objects[node], initial)
                     after = actions[node].step(state)
                     if after is not REFUSED and after != state:
@@ -208,7 +208,7 @@ class _Search:
             self.best = max(self.best, done)
             if tried > effort:
                 return None
-            self._spend()
+            self._count_step()
             stack.append((len(order), iter(()) if key_of() in failed else options()))
             while (chosen := next(stack[-1][1], None)) is None:
                 length, _ = stack.pop()

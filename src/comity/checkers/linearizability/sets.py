@@ -23,14 +23,14 @@ def has_set_order(problem: Problem) -> bool | None:
     graph = _Graph()
     adds: dict[Any, int] = {}
     reads: dict[int, Collection[Any]] = {}
-    asked: list[tuple[int, Any, bool]] = []
+    queries: list[tuple[int, Any, bool]] = []
     refused = False
     for place, operation in enumerate(problem.required):
         node = graph.node(problem.invoked[place], problem.returned[place])
         if operation.f == "read":
             reads[place] = read_elements(operation.result)
         elif operation.f == "contains":
-            asked.append((node, operation.value, bool(operation.result)))
+            queries.append((node, operation.value, bool(operation.result)))
         elif operation.f != "add" or operation.value in adds:
             return None
         else:
@@ -44,7 +44,7 @@ def has_set_order(problem: Problem) -> bool | None:
         adds[operation.value] = graph.node(operation.invoked, NEVER)
     if refused:
         return False
-    for node, element, found in asked:
+    for node, element, found in queries:
         if element in adds:
             source, target = (adds[element], node) if found else (node, adds[element])
             graph.before(source, target)

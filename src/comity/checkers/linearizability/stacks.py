@@ -24,45 +24,49 @@ import msgspec
 from comity.checkers.datatypes import Stack
 from comity.checkers.linearizability.item_lifetimes import (
     ItemLifetime,
-    Passages,
-    each_has_room,
-    in_time,
-    passages_of,
+    Lifetimes,
+    each_span_has_gap,
+    lifetimes_of,
+    meets_deadlines,
 )
 from comity.checkers.linearizability.problem import NEVER, Problem
 
 
-def has_stack_order(problem: Problem, told: Mapping[int, Any]) -> bool | None:
+def has_stack_order(problem: Problem, hints: Mapping[int, Any]) -> bool | None:
     """Return whether the stack history is linearizable, or None if values repeat or the result is
     inconclusive.
 
     `hints` maps the indices of indeterminate pops to their eventual results.
     """
-    passages = passages_of(problem, Stack.puts, Stack.takes, told)
-    if passages is None or passages is False:
-        return passages
-    if not passages.late or not passages.untaken:
-        return _fits(passages, passages.untaken)
-    needed = _needed_by(passages)
-    if not in_time(passages.late, sorted(deadline for deadline in needed if deadline < NEVER)):
+    lifetimes = lifetimes_of(problem, Stack.puts, Stack.takes, hints)
+    if lifetimes is None or lifetimes is False:
+        return lifetimes
+    if not lifetimes.indeterminate_takes or not lifetimes.untaken:
+        return _fits(lifetimes, lifetimes.untaken)
+    needed = _pop_deadlines(lifetimes)
+    if not meets_deadlines(
+        lifetimes.indeterminate_takes, sorted(deadline for deadline in needed if deadline < NEVER)
+    ):
         return False
     # Necessary under every assignment: no such value is popped before the first indeterminate pop starts.
-    if not _fits(passages, [_popped(value, passages.late[0]) for value in passages.untaken]):
+    if not _fits(
+        lifetimes, [_popped(value, lifetimes.indeterminate_takes[0]) for value in lifetimes.untaken]
+    ):
         return False
-    hints = dict(passages.hinted)
-    left = set(range(len(passages.untaken))) - set(hints.values())
+    hinted = dict(lifetimes.hinted)
+    left = set(range(len(lifetimes.untaken))) - set(hinted.values())
     for by_need in (False, True):
-        if hints or by_need:
-            given = {place: number for number, place in hints.items()}
-            free = [number for number in range(len(passages.late)) if number not in hints]
+        if hinted or by_need:
+            given = {place: number for number, place in hinted.items()}
+            free = [number for number in range(len(lifetimes.indeterminate_takes)) if number not in hinted]
             if by_need:
                 urgent = sorted(left, key=lambda place: (needed[place], place))
                 given.update(zip(urgent, free, strict=False))
             popped = [
-                _popped(value, passages.late[given[place]]) if place in given else value
-                for place, value in enumerate(passages.untaken)
+                _popped(value, lifetimes.indeterminate_takes[given[place]]) if place in given else value
+                for place, value in enumerate(lifetimes.untaken)
             ]
-            if _fits(passages, popped):
+            if _fits(lifetimes, popped):
                 return True
     return None
 
@@ -71,27 +75,29 @@ def _popped(value: ItemLifetime, invoked: int) -> ItemLifetime:
     return ItemLifetime(value.put_invoked, value.put_returned, max(invoked, value.put_invoked), NEVER)
 
 
-def _fits(passages: Passages, untaken: list[ItemLifetime]) -> bool:
-    values = [*passages.taken, *untaken]
-    room = each_has_room(passages.empty, (value.inside() for value in values)) if passages.empty else True
+def _fits(lifetimes: Lifetimes, untaken: list[ItemLifetime]) -> bool:
+    values = [*lifetimes.taken, *untaken]
+    room = (
+        each_span_has_gap(lifetimes.empty, (value.inside() for value in values)) if lifetimes.empty else True
+    )
     return room and _nests([value for value in values if value.put_returned < value.take_invoked])
 
 
-def _needed_by(passages: Passages) -> list[int]:
+def _pop_deadlines(lifetimes: Lifetimes) -> list[int]:
     """Return the pop deadline of each never-returned value: before any value below it is popped, and before
     the stack is next found empty.
     """
-    events = sorted({value.take_invoked for value in passages.taken})
+    events = sorted({value.take_invoked for value in lifetimes.taken})
     soonest = [NEVER] * (len(events) + 1)
-    below = sorted(passages.taken, key=lambda value: value.put_returned)
-    empty = sorted(passages.empty)
+    below = sorted(lifetimes.taken, key=lambda value: value.put_returned)
+    empty = sorted(lifetimes.empty)
     emptied = [NEVER] * (len(empty) + 1)
     for place in range(len(empty) - 1, -1, -1):
         emptied[place] = min(empty[place][1], emptied[place + 1])
-    needed = [NEVER] * len(passages.untaken)
+    needed = [NEVER] * len(lifetimes.untaken)
     known = 0
-    for number in sorted(range(len(needed)), key=lambda number: passages.untaken[number].put_invoked):
-        value = passages.untaken[number]
+    for number in sorted(range(len(needed)), key=lambda number: lifetimes.untaken[number].put_invoked):
+        value = lifetimes.untaken[number]
         while known < len(below) and below[known].put_returned < value.put_invoked:
             # A Fenwick tree of minima over the suffixes of `events`.
             place = len(events) - bisect_left(events, below[known].take_invoked)
@@ -108,7 +114,7 @@ def _needed_by(passages: Passages) -> list[int]:
     return needed
 
 
-class _Cover:
+class _CoverageTree:
     """A segment tree that counts, for each interval between relevant events, the values that must be on the
     stack.
     """
@@ -125,7 +131,7 @@ class _Cover:
         for node in range(self.size - 1, 0, -1):
             self.least[node] = min(self.least[2 * node], self.least[2 * node + 1])
 
-    def take_away(self, start: int, end: int) -> None:
+    def decrement(self, start: int, end: int) -> None:
         """Decrement the count of every interval in [start, end)."""
         least, added = self.least, self.added
         left, right = start + self.size, end + self.size
@@ -163,7 +169,7 @@ class _Cover:
         return end
 
 
-class _Earliest:
+class _MinTree:
     """A min segment tree of push invocation indices, keyed by the interval that starts at the push's
     completion.
     """
@@ -202,7 +208,7 @@ class _Earliest:
         return found
 
 
-class _Alive(msgspec.Struct, gc=False):
+class _NextRemaining(msgspec.Struct, gc=False):
     """A union-find with path halving that finds the next interval at which a remaining value starts
     or ends.
     """
@@ -234,18 +240,18 @@ def _nests(values: list[ItemLifetime]) -> bool:
         ends[end] += 1
         changes[start] += 1
         changes[end] -= 1
-    cover = _Cover(count)
+    cover = _CoverageTree(count)
     counts: list[int] = []
     inside = 0
     for change in changes[:count]:
         inside += change
         counts.append(inside)
     cover.build(counts)
-    pushes = _Earliest([NEVER if value is None else value.put_invoked for value in begins])
+    pushes = _MinTree([NEVER if value is None else value.put_invoked for value in begins])
     places = range(count + 1)
-    first = _Alive([p if p == count or begins[p] is not None else p + 1 for p in places])
+    first = _NextRemaining([p if p == count or begins[p] is not None else p + 1 for p in places])
     # The mirror image of `first`: position p is stored at count - p.
-    last = _Alive([p if p == count or ends[count - p] else p + 1 for p in places])
+    last = _NextRemaining([p if p == count or ends[count - p] else p + 1 for p in places])
     pending = [(0, count)]
     while pending:
         low, high = pending.pop()
@@ -268,7 +274,7 @@ def _nests(values: list[ItemLifetime]) -> bool:
             return False
         for place, value in below:
             done = stretch[value.take_invoked]
-            cover.take_away(place, done)
+            cover.decrement(place, done)
             pushes.remove(place)
             first.following[place] = place + 1
             begins[place] = None

@@ -47,7 +47,7 @@ def has_order(problem: Problem, events: int = NEVER) -> bool | None:
     return not isinstance(clusters, int) and _conflict(clusters.values()) is None
 
 
-def broken_by(problem: Problem) -> int:
+def failing_prefix_length(problem: Problem) -> int:
     """Return the length of a prefix, not necessarily the shortest, that fails. The problem must be
     non-linearizable.
     """

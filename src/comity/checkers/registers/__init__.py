@@ -15,15 +15,16 @@ import msgspec
 
 from comity.checkers.history import History, Operation
 from comity.checkers.models import ON_REQUEST, SINGLE_OBJECT
-from comity.checkers.registers.problem import INITIAL, Registers, applies, in_order
+from comity.checkers.registers.describe import describe_operation, value_of
+from comity.checkers.registers.problem import INITIAL, RegisterHistory, applies, in_order
 from comity.checkers.registers.regular import wrong_read
 from comity.checkers.registers.saturation import (
     Budget,
     Closure,
-    Limited,
+    LimitReached,
     Step,
     causality,
-    is_circular,
+    has_causal_cycle,
     pram_order,
 )
 from comity.checkers.registers.sequential import saturated, search
@@ -36,7 +37,6 @@ from comity.checkers.registers.sessions import (
 )
 from comity.checkers.registers.staleness import Staleness, bounds
 from comity.checkers.registers.timeline import timelines
-from comity.checkers.registers.words import value_of, who
 from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Edge, Limits, Status, Verdict
 
@@ -45,7 +45,7 @@ MODELS = SINGLE_OBJECT[1:]
 QUIESCENT = frozenset({"quiesce", "quiescent", "final"})
 """Names of nemesis events that mark quiescence: reads invoked afterwards are final reads."""
 
-__all__ = ["MODELS", "QUIESCENT", "Staleness", "applies", "check", "how_stale"]
+__all__ = ["MODELS", "QUIESCENT", "Staleness", "applies", "check", "measure_staleness"]
 
 
 def check(
@@ -59,7 +59,7 @@ def check(
     return _Check(history, semantics, limits, deadline_ns).run(models)
 
 
-def how_stale(
+def measure_staleness(
     history: History, semantics: Semantics, limits: Limits, deadline_ns: int | None = None
 ) -> Staleness | None:
     """Return bounds on the history's k-atomicity, or None if no k exists or a limit was reached.
@@ -68,7 +68,7 @@ def how_stale(
     """
     try:
         return bounds(history, semantics, Budget(limits, deadline_ns))
-    except Limited:
+    except LimitReached:
         return None
 
 
@@ -83,9 +83,9 @@ class _Check:
         self._causal: Closure | None = None
 
     @cached_property
-    def problem(self) -> Registers:
+    def problem(self) -> RegisterHistory:
         """Return the history indexed for the models that ignore real time."""
-        return Registers(self.history, self.semantics)
+        return RegisterHistory(self.history, self.semantics)
 
     def run(self, models: Sequence[str]) -> dict[str, Verdict]:
         verdicts: dict[str, Verdict] = {}
@@ -93,23 +93,23 @@ class _Check:
         unknown = ""
         if any(model not in ON_REQUEST for model in models):
             try:
-                broken = self.base()
-            except Limited as error:
+                broken = self.check_base()
+            except LimitReached as error:
                 unknown = str(error)
         # Check sequential consistency last: only it can take exponential time, so it gets the leftover
         # budget.
         for model in sorted(models, key="sequential".__eq__):
             if model in ON_REQUEST:
-                verdicts[model] = self.read_by_read(model)
+                verdicts[model] = self.check_regular(model)
                 continue
             if broken is not None:
                 verdicts[model] = _as_model(broken, model)
                 continue
             try:
                 if unknown:
-                    raise Limited(unknown)
+                    raise LimitReached(unknown)
                 verdicts[model] = self.model(model)
-            except Limited as error:
+            except LimitReached as error:
                 verdicts[model] = self.verdict(
                     model, Status.UNKNOWN, f"the {error} was reached before {model} was decided."
                 )
@@ -127,7 +127,7 @@ class _Check:
         if model == "eventual":
             return self.eventual()
         # The remaining models build bit sets of writes, so check the memory limit before allocating any.
-        budget.room_for_sets(len(problem.writes) if model == "pram" else len(problem), len(problem.writes))
+        budget.check_memory(len(problem.writes) if model == "pram" else len(problem), len(problem.writes))
         if model == "writes-follow-reads":
             return self.from_conflict(model, writes_follow_reads(problem, self.causal(), budget))
         if model == "causal-convergence":
@@ -147,7 +147,7 @@ class _Check:
 
     # -- the models
 
-    def base(self) -> Verdict | None:
+    def check_base(self) -> Verdict | None:
         """Check what all these models require: no thin-air reads and no causal cycle. Return a violation or
         None.
         """
@@ -162,8 +162,8 @@ class _Check:
                 operations,
                 anomaly="thin-air read",
             )
-        self.budget.spend()
-        if is_circular(self.problem):
+        self.budget.check_deadline()
+        if has_causal_cycle(self.problem):
             closure = causality(self.problem, self.budget)
             closure.close()
             return self.from_cycle("", closure.cycle, "causality cycle")
@@ -256,20 +256,20 @@ class _Check:
             anomaly="no sequential order",
         )
 
-    def read_by_read(self, model: str) -> Verdict:
+    def check_regular(self, model: str) -> Verdict:
         """Check regular or safe semantics, where real-time order alone determines what each read
         may return.
         """
         try:
             found = wrong_read(timelines(self.history, self.semantics), model == "safe", self.budget)
-        except Limited as error:
+        except LimitReached as error:
             return self.verdict(model, Status.UNKNOWN, f"the {error} was reached before {model} was decided.")
         if found is None:
             return self.verdict(model, Status.VALID)
         return self.verdict(
             model,
             Status.VIOLATION,
-            f"{found.words}.",
+            f"{found.explanation}.",
             found.operations,
             found.anomaly,
             key=found.operations[-1].key,
@@ -307,7 +307,7 @@ class _Check:
         return self.verdict(
             model,
             Status.VIOLATION,
-            f"{conflict.words}.",
+            f"{conflict.explanation}.",
             operations,
             conflict.anomaly,
             key=operations[-1].key,
@@ -320,8 +320,8 @@ class _Check:
         return self.verdict(
             model,
             Status.VIOLATION,
-            f"process {late.process} read {value_of(late)}, the initial value, although {who(early)} "
-            f"precedes the read: {self.words(steps)}.",
+            f"process {late.process} read {value_of(late)}, the initial value, although "
+            f"{describe_operation(early)} precedes the read: {self.describe_path(steps)}.",
             self.members(steps),
             "stale read",
             [
@@ -338,7 +338,7 @@ class _Check:
         return self.verdict(
             model,
             Status.VIOLATION,
-            f"these ordering constraints form a cycle: {self.words(cycle)}.",
+            f"these ordering constraints form a cycle: {self.describe_path(cycle)}.",
             self.members(cycle),
             anomaly,
             self.edges(cycle),
@@ -365,10 +365,11 @@ class _Check:
             for step in steps
         ]
 
-    def words(self, steps: Sequence[Step]) -> str:
+    def describe_path(self, steps: Sequence[Step]) -> str:
         """Describe a path of ordering constraints as text."""
         return "; ".join(
-            f"{who(edge.source)} before {who(edge.target)} ({edge.reason})" for edge in self.edges(steps)
+            f"{describe_operation(edge.source)} before {describe_operation(edge.target)} ({edge.reason})"
+            for edge in self.edges(steps)
         )
 
     def reason(self, step: Step) -> str:

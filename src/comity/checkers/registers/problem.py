@@ -19,7 +19,7 @@ INITIAL = -1
 """The writer position of a read that returned the initial value."""
 
 
-class ThinAir(NamedTuple):
+class ThinAirRead(NamedTuple):
     """A read of a value that no successful or indeterminate write produced."""
 
     read: Operation
@@ -27,7 +27,7 @@ class ThinAir(NamedTuple):
     """The failed write of that value, if any."""
 
 
-class Registers:
+class RegisterHistory:
     """A register history as parallel lists, indexed by position in invocation order.
 
     `writer` holds the position of the write that a read returned (or `INITIAL`), and a write's own position.
@@ -44,7 +44,7 @@ class Registers:
         self.positions: list[int] = []
         self.by_process: dict[Process, list[int]] = {}
         self.readers: dict[int, list[int]] = {}
-        self.thin_air: ThinAir | None = None
+        self.thin_air: ThinAirRead | None = None
         self.writes: list[int] = []
         self.deleted: dict[int, Operation] = {}
         self._fill(history, semantics)
@@ -68,7 +68,7 @@ class Registers:
             source = written.get((o.key, value))
             if source is None and value != initial:
                 if self.thin_air is None:
-                    self.thin_air = ThinAir(o, failed.get((o.key, value)))
+                    self.thin_air = ThinAirRead(o, failed.get((o.key, value)))
                 continue
             sources[o.index] = source
             if source is not None:
@@ -124,7 +124,7 @@ class Registers:
             masks[self.keys[place]] = masks.get(self.keys[place], 0) | self.bits[place]
         return masks
 
-    def bound(self, place: int) -> bool:
+    def is_acknowledged(self, place: int) -> bool:
         """Return True if the operation is ok, and so precedes the later operations of its process."""
         return self.operations[place].outcome is Outcome.OK
 

@@ -16,12 +16,12 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from comity.checkers.history import Operation
+from comity.checkers.registers.describe import describe_operation, value_of
 from comity.checkers.registers.problem import typed
 from comity.checkers.registers.saturation import Budget
 from comity.checkers.registers.timeline import BEFORE_ALL, NEVER, Timeline, returned
-from comity.checkers.registers.words import value_of, who
 
-SPEND_EVERY = 4096
+CLOCK_EVERY = 4096
 
 
 class WrongRead(NamedTuple):
@@ -29,20 +29,20 @@ class WrongRead(NamedTuple):
 
     operations: tuple[Operation, ...]
     anomaly: str
-    words: str
+    explanation: str
 
 
 def wrong_read(lines: Iterable[Timeline], safe: bool, budget: Budget) -> WrongRead | None:
     """Return a read that violates regular semantics, if any. With `safe`, skip reads that overlap a write."""
     for line in lines:
-        budget.spend()
+        budget.check_deadline()
         invocations = [write.invoked for write in line.writes]
         over = sorted((returned(write), write.index, write) for write in line.writes)
         ends = [end for end, _, _ in over]
         latest = list(accumulate((write for _, _, write in over), _later))
         for count, read in enumerate(line.reads):
-            if count % SPEND_EVERY == 0:
-                budget.spend()
+            if count % CLOCK_EVERY == 0:
+                budget.check_deadline()
             assert read.completed is not None
             ended = bisect_left(ends, read.invoked)
             if safe and bisect_left(invocations, read.completed) > ended:
@@ -74,18 +74,18 @@ def _wrong(line: Timeline, read: Operation, latest: Operation | None) -> WrongRe
         return WrongRead(
             (source, read),
             "future read",
-            f"process {read.process} read {value_of(read)} before {who(source)} was invoked",
+            f"process {read.process} read {value_of(read)} before {describe_operation(source)} was invoked",
         )
     end = BEFORE_ALL if source is None else returned(source)
     if latest is None or end == NEVER or latest.invoked < end:
         return None
-    told, between = "the initial value", "before the read began"
+    origin, between = "the initial value", "before the read began"
     if source is not None:
-        told = f"written by process {source.process}"
+        origin = f"written by process {source.process}"
         between = f"after that write and {between}"
     return WrongRead(
         (latest, read) if source is None else (source, latest, read),
         "stale read",
-        f"process {read.process} read {value_of(read)}, {told}, although {who(latest)} ran entirely "
-        f"{between}",
+        f"process {read.process} read {value_of(read)}, {origin}, although {describe_operation(latest)} "
+        f"ran entirely {between}",
     )

@@ -12,13 +12,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from comity.checkers.registers.problem import INITIAL, Registers
+from comity.checkers.registers.problem import INITIAL, RegisterHistory
 from comity.checkers.verdict import Limits
 
 BASE_BYTES = 64
 
 
-class Limited(Exception):
+class LimitReached(Exception):
     """A time, memory or state limit was reached; the message names it."""
 
 
@@ -30,15 +30,15 @@ class Budget:
         self._deadline_ns = deadline_ns
         self.memory_bytes = limits.memory_bytes
 
-    def spend(self) -> None:
+    def check_deadline(self) -> None:
         """Raise `LimitReached` if the deadline has passed."""
         if self._deadline_ns is not None and self._limits.clock_ns() >= self._deadline_ns:
-            raise Limited("time limit")
+            raise LimitReached("time limit")
 
-    def room_for_sets(self, sets: int, members: int) -> None:
+    def check_memory(self, sets: int, members: int) -> None:
         """Raise `LimitReached` if `sets` bit sets of `members` bits each would exceed the memory limit."""
         if sets * (members // 8 + BASE_BYTES) > self.memory_bytes:
-            raise Limited("memory limit")
+            raise LimitReached("memory limit")
 
 
 class Step(NamedTuple):
@@ -58,7 +58,7 @@ class Closure:
     `before` holds each operation's direct predecessors, and `past` the bit set of all writes that precede it.
     """
 
-    def __init__(self, problem: Registers, nodes: Sequence[int], budget: Budget) -> None:
+    def __init__(self, problem: RegisterHistory, nodes: Sequence[int], budget: Budget) -> None:
         self.problem = problem
         self.nodes = nodes
         self.budget = budget
@@ -72,7 +72,7 @@ class Closure:
 
     def close(self) -> bool:
         """Compute `past` for every operation. If the relation is cyclic, set `cycle` and return False."""
-        self.budget.spend()
+        self.budget.check_deadline()
         before = self.before
         waiting = {node: len(steps) for node, steps in before.items()}
         following: dict[int, list[int]] = {node: [] for node in self.nodes}
@@ -88,7 +88,7 @@ class Closure:
         if len(ready) < len(self.nodes):
             self.cycle = self._find_cycle({node for node in self.nodes if waiting[node]})
             return False
-        self.budget.room_for_sets(len(ready), len(self.problem.writes))
+        self.budget.check_memory(len(ready), len(self.problem.writes))
         bits = self.problem.bits
         past: dict[int, int] = {}
         for node in ready:
@@ -186,7 +186,7 @@ class Closure:
         return []
 
 
-def is_circular(problem: Registers) -> bool:
+def has_causal_cycle(problem: RegisterHistory) -> bool:
     """Return True if the causal order has a cycle. Needs no bit sets, so memory stays linear."""
     after = [-1] * len(problem)
     waiting = [0] * len(problem)
@@ -217,7 +217,7 @@ def is_circular(problem: Registers) -> bool:
     return done < len(problem)
 
 
-def causality(problem: Registers, budget: Budget, nodes: Sequence[int] | None = None) -> Closure:
+def causality(problem: RegisterHistory, budget: Budget, nodes: Sequence[int] | None = None) -> Closure:
     """Build the causal order (program order plus reads-from) on `nodes` or all operations, not yet closed."""
     chosen = range(len(problem)) if nodes is None else nodes
     closure = Closure(problem, chosen, budget)
@@ -229,7 +229,7 @@ def causality(problem: Registers, budget: Budget, nodes: Sequence[int] | None = 
     return closure
 
 
-def pram_order(problem: Registers, budget: Budget, reads: Sequence[int]) -> Closure:
+def pram_order(problem: RegisterHistory, budget: Budget, reads: Sequence[int]) -> Closure:
     """Build the PRAM order for one process: program order on all writes and its `reads`, plus their
     reads-from edges.
     """
@@ -243,7 +243,7 @@ def pram_order(problem: Registers, budget: Budget, reads: Sequence[int]) -> Clos
                 continue
             if last >= 0:
                 closure.add(last, node, "session")
-            if problem.bound(node):
+            if problem.is_acknowledged(node):
                 last = node
     for read in reads:
         if problem.writer[read] != INITIAL:

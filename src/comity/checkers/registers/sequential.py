@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from comity.checkers.registers.problem import INITIAL, Registers
-from comity.checkers.registers.saturation import Budget, Closure, Limited, Step, causality
+from comity.checkers.registers.problem import INITIAL, RegisterHistory
+from comity.checkers.registers.saturation import Budget, Closure, LimitReached, Step, causality
 
 CLOCK_EVERY = 1024
 
 
-def saturated(problem: Registers, budget: Budget) -> tuple[Closure, list[Step]]:
+def saturated(problem: RegisterHistory, budget: Budget) -> tuple[Closure, list[Step]]:
     """Derive the constraints that hold in every valid order, and return them with a cycle (empty if none).
 
     In addition to the rule of `Closure.saturate`, a read precedes every write to its key that follows the
@@ -30,7 +30,7 @@ def saturated(problem: Registers, budget: Budget) -> tuple[Closure, list[Step]]:
         if problem.writer[read] == INITIAL:
             for write in by_key.get(problem.keys[read], ()):
                 closure.add(read, write, "derived", read)
-    told: set[tuple[int, int]] = set()
+    derived: set[tuple[int, int]] = set()
     while True:
         if not closure.saturate(reads):
             return closure, closure.cycle
@@ -38,20 +38,20 @@ def saturated(problem: Registers, budget: Budget) -> tuple[Closure, list[Step]]:
         for write in problem.writes:
             # Only the immediately preceding writes to the same key matter; the rest follow by transitivity.
             for other in closure.latest(closure.past[write] & problem.key_masks[problem.keys[write]]):
-                if (other, write) in told:
+                if (other, write) in derived:
                     continue
-                told.add((other, write))
+                derived.add((other, write))
                 for read in problem.readers.get(other, ()):
                     closure.add(read, write, "derived", read)
                     added = True
-            budget.spend()
-            if len(told) * 150 > budget.memory_bytes:
-                raise Limited("memory limit")
+            budget.check_deadline()
+            if len(derived) * 150 > budget.memory_bytes:
+                raise LimitReached("memory limit")
         if not added:
             return closure, []
 
 
-def search(problem: Registers, closure: Closure, budget: Budget, states: int) -> list[int] | None:
+def search(problem: RegisterHistory, closure: Closure, budget: Budget, states: int) -> list[int] | None:
     """Return a legal total order as a list of positions, or None if there is none. Raises `LimitReached`."""
     count = len(problem)
     waiting = {node: len(steps) for node, steps in closure.before.items()}
@@ -122,7 +122,7 @@ def search(problem: Registers, closure: Closure, budget: Budget, states: int) ->
     while len(order) < count:
         tried += 1
         if tried % CLOCK_EVERY == 0:
-            budget.spend()
+            budget.check_deadline()
         key = (frozenset(ready), frozenset(holds.values()))
         stack.append((len(order), [] if key in failed else choices()))
         while not stack[-1][1]:
@@ -130,7 +130,7 @@ def search(problem: Registers, closure: Closure, budget: Budget, states: int) ->
             take_back(length)
             failed.add((frozenset(ready), frozenset(holds.values())))
             if len(failed) > states or len(failed) * 500 > budget.memory_bytes:
-                raise Limited("limit on cached states")
+                raise LimitReached("limit on cached states")
             if not stack:
                 return None
             take_back(stack[-1][0])

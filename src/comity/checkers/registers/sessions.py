@@ -18,10 +18,10 @@ from collections.abc import Hashable
 from typing import NamedTuple
 
 from comity.checkers.history import Process
-from comity.checkers.registers.problem import INITIAL, Registers
+from comity.checkers.registers.problem import INITIAL, RegisterHistory
 from comity.checkers.registers.saturation import Budget, Closure
 
-SPEND_EVERY = 4096
+CLOCK_EVERY = 4096
 
 
 class Conflict(NamedTuple):
@@ -29,18 +29,18 @@ class Conflict(NamedTuple):
 
     operations: tuple[int, ...]
     anomaly: str
-    words: str
+    explanation: str
 
 
-def read_your_writes(problem: Registers, budget: Budget) -> Conflict | None:
+def read_your_writes(problem: RegisterHistory, budget: Budget) -> Conflict | None:
     """Return a conflict if a read misses an earlier write of its own process."""
     for process, chain in problem.by_process.items():
         newest: dict[Hashable, int] = {}
-        budget.spend()
+        budget.check_deadline()
         for place in chain:
             key = problem.keys[place]
             if problem.is_write[place]:
-                if problem.bound(place):
+                if problem.is_acknowledged(place):
                     newest[key] = place
                 continue
             own = newest.get(key)
@@ -54,7 +54,7 @@ def read_your_writes(problem: Registers, budget: Budget) -> Conflict | None:
                     f"process {process} read the initial value after its own {_write(problem, own)}",
                 )
             theirs = problem.operations[source].process
-            older = problem.positions[source] < problem.positions[own] and problem.bound(source)
+            older = problem.positions[source] < problem.positions[own] and problem.is_acknowledged(source)
             if theirs == process and older:
                 return Conflict(
                     (source, own, place),
@@ -65,10 +65,10 @@ def read_your_writes(problem: Registers, budget: Budget) -> Conflict | None:
     return None
 
 
-def monotonic_reads(problem: Registers, budget: Budget) -> Conflict | None:
+def monotonic_reads(problem: RegisterHistory, budget: Budget) -> Conflict | None:
     """Return a conflict if a process reads an older value of a key after a newer one."""
     for process, chain in problem.by_process.items():
-        budget.spend()
+        budget.check_deadline()
         current: dict[Hashable, tuple[int, int]] = {}
         left: dict[int, int] = {}
         furthest: dict[tuple[Hashable, Process], tuple[int, int]] = {}
@@ -82,11 +82,11 @@ def monotonic_reads(problem: Registers, budget: Budget) -> Conflict | None:
             current[key] = (source, place)
             if source == INITIAL:
                 if before is not None and before[0] != INITIAL:
-                    return _back(problem, process, before[1], place, "the initial value")
+                    return _non_monotonic_read(problem, process, before[1], place, "the initial value")
                 continue
             if source in left:
                 between = before[1] if before is not None else place
-                return _back(
+                return _non_monotonic_read(
                     problem,
                     process,
                     between,
@@ -98,15 +98,17 @@ def monotonic_reads(problem: Registers, budget: Budget) -> Conflict | None:
             newer = furthest.get((key, author))
             position = problem.positions[source]
             # An indeterminate write may take effect after its process's later writes.
-            if newer is not None and position < newer[0] and problem.bound(source):
-                return _back(problem, process, newer[1], place, f"an older write of process {author}", source)
+            if newer is not None and position < newer[0] and problem.is_acknowledged(source):
+                return _non_monotonic_read(
+                    problem, process, newer[1], place, f"an older write of process {author}", source
+                )
             if newer is None or position > newer[0]:
                 furthest[key, author] = (position, place)
     return None
 
 
-def _back(
-    problem: Registers, process: Process, newer: int, older: int, what: str, more: int = -1
+def _non_monotonic_read(
+    problem: RegisterHistory, process: Process, newer: int, older: int, what: str, more: int = -1
 ) -> Conflict:
     sources = [problem.writer[newer], problem.writer[older]]
     places = [*(s for s in sources if s != INITIAL), newer, older, *([more] if more >= 0 else [])]
@@ -120,13 +122,13 @@ def _back(
 class _Chains:
     """The ok writes of each process to each key, with their positions in program order."""
 
-    def __init__(self, problem: Registers) -> None:
+    def __init__(self, problem: RegisterHistory) -> None:
         self.positions: dict[tuple[Process, Hashable], list[int]] = {}
         self.places: dict[tuple[Process, Hashable], list[int]] = {}
         self.authors: dict[Hashable, list[Process]] = {}
         for process, chain in problem.by_process.items():
             for place in chain:
-                if problem.is_write[place] and problem.bound(place):
+                if problem.is_write[place] and problem.is_acknowledged(place):
                     key = problem.keys[place]
                     if (process, key) not in self.positions:
                         self.authors.setdefault(key, []).append(process)
@@ -134,11 +136,11 @@ class _Chains:
                     self.places.setdefault((process, key), []).append(place)
 
 
-def monotonic_writes(problem: Registers, budget: Budget) -> Conflict | None:
+def monotonic_writes(problem: RegisterHistory, budget: Budget) -> Conflict | None:
     """Return a conflict if a process observes the writes of some session out of order."""
     chains = _Chains(problem)
     for process, chain in problem.by_process.items():
-        budget.spend()
+        budget.check_deadline()
         frontier: dict[Process, tuple[int, int]] = {}
         newest: dict[tuple[Process, Hashable], tuple[int, int]] = {}
         for place in chain:
@@ -156,7 +158,7 @@ def monotonic_writes(problem: Registers, budget: Budget) -> Conflict | None:
             author = problem.operations[source].process
             position = problem.positions[source]
             known = newest.get((author, key))
-            bound = problem.bound(source)
+            bound = problem.is_acknowledged(source)
             if known is not None and position < known[0] and bound:
                 return _out_of_order(problem, process, author, known[1], place, problem.writer[known[1]])
             seen = frontier.get(author)
@@ -174,7 +176,7 @@ def monotonic_writes(problem: Registers, budget: Budget) -> Conflict | None:
 
 
 def _out_of_order(
-    problem: Registers, process: Process, author: Process, newer: int, older: int, missed: int
+    problem: RegisterHistory, process: Process, author: Process, newer: int, older: int, missed: int
 ) -> Conflict:
     sources = [problem.writer[newer], problem.writer[older], missed]
     places = [*(source for source in sources if source != INITIAL), newer, older]
@@ -186,12 +188,12 @@ def _out_of_order(
     )
 
 
-def writes_follow_reads(problem: Registers, causal: Closure, budget: Budget) -> Conflict | None:
+def writes_follow_reads(problem: RegisterHistory, causal: Closure, budget: Budget) -> Conflict | None:
     """Return a conflict if a process observes a write but misses a write that its author had read.
 
     `causal` is the closed causal order, which determines the order of traversal.
     """
-    budget.room_for_sets(3 * len(problem), len(problem.writes))
+    budget.check_memory(3 * len(problem), len(problem.writes))
     follows: dict[int, int] = {}
     had_read: dict[int, int] = {-1: 0}
     # The subset of `had_read` that is superseded by a dependent write to the same key.
@@ -199,8 +201,8 @@ def writes_follow_reads(problem: Registers, causal: Closure, budget: Budget) -> 
     later_writes = _later_masks(problem)
     seen: dict[Process, tuple[int, int, int]] = {}
     for count, place in enumerate(causal.past):  # Topological order of causality.
-        if count % SPEND_EVERY == 0:
-            budget.spend()
+        if count % CLOCK_EVERY == 0:
+            budget.check_deadline()
         known, old = had_read[problem.session[place]], replaced[problem.session[place]]
         had_read[place], replaced[place] = known, old
         key, source = problem.keys[place], problem.writer[place]
@@ -217,7 +219,9 @@ def writes_follow_reads(problem: Registers, causal: Closure, budget: Budget) -> 
                 on_key = problem.writes_in((required | shown) & problem.key_masks[key])
                 missed = next(problem.bits[w] for w in on_key if follows[w] & problem.bits[source])
         if missed:
-            return _unfollowed(problem, process, place, problem.writes_in(missed & -missed)[0], follows)
+            return _missed_dependency(
+                problem, process, place, problem.writes_in(missed & -missed)[0], follows
+            )
         if source != INITIAL:
             had_read[place] = known | problem.bits[source] | follows[source]
             older = replaced[source] | (follows[source] & problem.key_masks[key])
@@ -226,7 +230,7 @@ def writes_follow_reads(problem: Registers, causal: Closure, budget: Budget) -> 
     return None
 
 
-def _later_masks(problem: Registers) -> dict[int, int]:
+def _later_masks(problem: RegisterHistory) -> dict[int, int]:
     """Map each write to the bit set of its session's later writes to the same key."""
     masks: dict[int, int] = {}
     for chain in problem.by_process.values():
@@ -234,13 +238,13 @@ def _later_masks(problem: Registers) -> dict[int, int]:
         for place in reversed(chain):
             if problem.is_write[place]:
                 key = problem.keys[place]
-                masks[place] = later.get(key, 0) if problem.bound(place) else 0
+                masks[place] = later.get(key, 0) if problem.is_acknowledged(place) else 0
                 later[key] = later.get(key, 0) | problem.bits[place]
     return masks
 
 
-def _unfollowed(
-    problem: Registers, process: Process, read: int, missed: int, follows: dict[int, int]
+def _missed_dependency(
+    problem: RegisterHistory, process: Process, read: int, missed: int, follows: dict[int, int]
 ) -> Conflict:
     """Build a writes-follow-reads conflict, including the earlier read that made `missed` a dependency."""
     witness = read
@@ -262,12 +266,12 @@ def _unfollowed(
     )
 
 
-def _write(problem: Registers, place: int) -> str:
+def _write(problem: RegisterHistory, place: int) -> str:
     o = problem.operations[place]
     return f"write of {'' if o.key is None else f'{o.key}='}{o.value!r}"
 
 
-def _read(problem: Registers, place: int) -> str:
+def _read(problem: RegisterHistory, place: int) -> str:
     o = problem.operations[place]
     where = "" if o.key is None else f"{o.key}="
     return f"read {where}{'nothing' if o.result is None else repr(o.result)}"

@@ -29,9 +29,9 @@ from comity.checkers.registers.saturation import Budget
 from comity.checkers.registers.timeline import BEFORE_ALL, NEVER, Timeline, returned, timelines
 from comity.checkers.semantics import Semantics
 
-SEARCHED = 40
+MAX_SEARCHED_CLUSTERS = 40
 """Largest region, in clusters, that is searched exhaustively."""
-STEPS = 20_000
+MAX_SEARCH_STEPS = 20_000
 """Total number of write placements allowed across all exhaustive searches."""
 
 
@@ -46,9 +46,9 @@ class Cluster(msgspec.Struct, gc=False):
     """A write and the reads that returned its value."""
 
     begun: int
-    over: int
+    first_completion: int
     """The earliest completion of the write or any of its reads."""
-    asked: int = BEFORE_ALL
+    last_read_invoked: int = BEFORE_ALL
     """The latest invocation of a read, or `BEFORE_ALL` if the write was never read."""
 
 
@@ -63,18 +63,18 @@ def bounds(history: History, semantics: Semantics, budget: Budget) -> Staleness 
         if clusters is None:
             return None
         for region in _regions(clusters):
-            budget.spend()
-            low = at_least(region)
+            budget.check_deadline()
+            low = lower_bound(region)
             if low > 1:  # Otherwise no zones conflict, and the region is linearizable.
-                regions.append((at_most(region), low, region))
-    regions.sort(key=lambda told: -told[0])
+                regions.append((upper_bound(region), low, region))
+    regions.sort(key=lambda entry: -entry[0])
     least = max((low for _, low, _ in regions), default=1)
     most = 1
-    steps = STEPS
+    steps = MAX_SEARCH_STEPS
     for highest, lowest, region in regions:
         low, high = lowest, highest
-        if high > least and steps > 0 and len(region) <= SEARCHED:
-            budget.spend()
+        if high > least and steps > 0 and len(region) <= MAX_SEARCHED_CLUSTERS:
+            budget.check_deadline()
             search = _Search(region, steps)
             low, high = search.narrow(max(low, least), high)
             steps = search.steps
@@ -99,9 +99,9 @@ def clusters_of(line: Timeline) -> list[Cluster] | None:
         if read.completed < cluster.begun:
             return None
         if source is not None:
-            cluster.over = min(cluster.over, read.completed)
-        cluster.asked = max(cluster.asked, read.invoked)
-    return [initial, *(cluster for cluster in by_write.values() if cluster.over != NEVER)]
+            cluster.first_completion = min(cluster.first_completion, read.completed)
+        cluster.last_read_invoked = max(cluster.last_read_invoked, read.invoked)
+    return [initial, *(cluster for cluster in by_write.values() if cluster.first_completion != NEVER)]
 
 
 def _regions(clusters: Sequence[Cluster]) -> Iterator[list[Cluster]]:
@@ -114,87 +114,101 @@ def _regions(clusters: Sequence[Cluster]) -> Iterator[list[Cluster]]:
                 yield region
             region = []
         region.append(cluster)
-        end = max(end, cluster.over, cluster.asked)
+        end = max(end, cluster.first_completion, cluster.last_read_invoked)
     if len(region) > 1:
         yield region
 
 
-def at_least(region: Sequence[Cluster]) -> int:
+def lower_bound(region: Sequence[Cluster]) -> int:
     """Return a lower bound on k for clusters sorted by invocation.
 
     It is 1 exactly if they are linearizable (Gibbons & Korach 1997; see
     `comity.checkers.linearizability.zones`).
     """
-    return max(1, 1 + _lie_between(region), _want_to_be_last(region))
+    return max(1, 1 + _max_intervening_writes(region), _max_mutually_stale(region))
 
 
-def _lie_between(region: Sequence[Cluster]) -> int:
+def _max_intervening_writes(region: Sequence[Cluster]) -> int:
     """Return the largest number of writes that lie, in real time, entirely between some write and its last
     read.
     """
     begun = [cluster.begun for cluster in region]
     events = [(cluster.begun, 0, cluster.begun, 0) for cluster in region]
-    events += [(cluster.over, 1, cluster.begun, 0) for cluster in region]
-    events += [(c.asked, 2, c.over, c.asked) for c in region if c.asked > c.over]
+    events += [(cluster.first_completion, 1, cluster.begun, 0) for cluster in region]
+    events += [
+        (c.last_read_invoked, 2, c.first_completion, c.last_read_invoked)
+        for c in region
+        if c.last_read_invoked > c.first_completion
+    ]
     events.sort()
     running: list[int] = []
     most = 0
-    for _, kind, which, asked in events:
+    for _, kind, which, last_read in events:
         if kind == 0:
             running.append(which)
         elif kind == 1:
             del running[bisect_left(running, which)]
         else:
-            after = bisect_left(begun, asked) - bisect_right(begun, which)
+            after = bisect_left(begun, last_read) - bisect_right(begun, which)
             most = max(most, after - (len(running) - bisect_right(running, which)))
     return most
 
 
-def _want_to_be_last(region: Sequence[Cluster]) -> int:
+def _max_mutually_stale(region: Sequence[Cluster]) -> int:
     """Return the size of the largest set of clusters that each have a read starting after all their writes
     took effect.
 
     Whichever of these writes is ordered first, the others fall between it and its read.
     """
-    events = [(cluster.over, 1, cluster.over, cluster.asked) for cluster in region]
-    events += [(c.asked, 0, c.over, c.asked) for c in region if c.asked > c.over]
+    events = [
+        (cluster.first_completion, 1, cluster.first_completion, cluster.last_read_invoked)
+        for cluster in region
+    ]
+    events += [
+        (c.last_read_invoked, 0, c.first_completion, c.last_read_invoked)
+        for c in region
+        if c.last_read_invoked > c.first_completion
+    ]
     events.sort()
     waiting: list[int] = []
     most = 1
-    for _, kind, over, asked in events:
+    for _, kind, over, last_read in events:
         if kind == 0:
             del waiting[bisect_left(waiting, over)]
             continue
-        most = max(most, 1 + bisect_left(waiting, asked))
-        if asked > over:
+        most = max(most, 1 + bisect_left(waiting, last_read))
+        if last_read > over:
             insort(waiting, over)
     return most
 
 
-def at_most(region: Sequence[Cluster]) -> int:
+def upper_bound(region: Sequence[Cluster]) -> int:
     """Return an upper bound on k: the best of a few heuristic write orders. `region` is sorted by
     invocation.
     """
-    by_over = sorted(region, key=attrgetter("over"))
-    best = staleness_of(by_over, by_over)
+    by_completion = sorted(region, key=attrgetter("first_completion"))
+    best = staleness_of(by_completion, by_completion)
     if best > 1:
-        best = min(best, staleness_of(region, by_over))
+        best = min(best, staleness_of(region, by_completion))
     if best > 1:
         for urgency in (_own_urgency, _inherited_urgency):
-            best = min(best, staleness_of(_last_first(region, by_over, urgency(by_over)), by_over))
+            best = min(
+                best,
+                staleness_of(_order_backwards(region, by_completion, urgency(by_completion)), by_completion),
+            )
     return best
 
 
-def staleness_of(order: Sequence[Cluster], by_over: Sequence[Cluster]) -> int:
-    """Return the k of a write order that respects real time. `by_over` has the same clusters by first
+def staleness_of(order: Sequence[Cluster], by_completion: Sequence[Cluster]) -> int:
+    """Return the k of a write order that respects real time. `by_completion` has the same clusters by first
     completion.
     """
     place = {id(cluster): number for number, cluster in enumerate(order)}
-    overs = [cluster.over for cluster in by_over]
-    last = list(accumulate((place[id(cluster)] for cluster in by_over), max))
+    completions = [cluster.first_completion for cluster in by_completion]
+    last = list(accumulate((place[id(cluster)] for cluster in by_completion), max))
     worst = 0
     for number, cluster in enumerate(order):
-        ended = bisect_left(overs, cluster.asked)
+        ended = bisect_left(completions, cluster.last_read_invoked)
         if ended:
             worst = max(worst, last[ended - 1] - number)
     return worst + 1
@@ -204,22 +218,24 @@ Urgency = dict[int, int]
 """Maps a cluster's `id` to its priority, an event index, when an order is built back to front."""
 
 
-def _own_urgency(by_over: Sequence[Cluster]) -> Urgency:
-    return {id(cluster): cluster.asked for cluster in by_over}
+def _own_urgency(by_completion: Sequence[Cluster]) -> Urgency:
+    return {id(cluster): cluster.last_read_invoked for cluster in by_completion}
 
 
-def _inherited_urgency(by_over: Sequence[Cluster]) -> Urgency:
+def _inherited_urgency(by_completion: Sequence[Cluster]) -> Urgency:
     """Give each cluster the latest read invocation among itself and the clusters that must precede it."""
-    overs = [cluster.over for cluster in by_over]
-    most = list(accumulate((cluster.asked for cluster in by_over), max))
+    completions = [cluster.first_completion for cluster in by_completion]
+    most = list(accumulate((cluster.last_read_invoked for cluster in by_completion), max))
     found = {}
-    for cluster in by_over:
-        ended = bisect_left(overs, cluster.begun)
-        found[id(cluster)] = max(cluster.asked, most[ended - 1] if ended else BEFORE_ALL)
+    for cluster in by_completion:
+        ended = bisect_left(completions, cluster.begun)
+        found[id(cluster)] = max(cluster.last_read_invoked, most[ended - 1] if ended else BEFORE_ALL)
     return found
 
 
-def _last_first(region: Sequence[Cluster], by_over: Sequence[Cluster], urgency: Urgency) -> list[Cluster]:
+def _order_backwards(
+    region: Sequence[Cluster], by_completion: Sequence[Cluster], urgency: Urgency
+) -> list[Cluster]:
     """Build a write order greedily, back to front.
 
     Among the writes with no remaining successor, pick the most urgent one that is already stale. Otherwise
@@ -229,14 +245,14 @@ def _last_first(region: Sequence[Cluster], by_over: Sequence[Cluster], urgency: 
     late: list[tuple[int, int, Cluster]] = []
     urgent: list[tuple[int, int, Cluster]] = []
     backwards: list[Cluster] = []
-    begun_last, ending = len(region) - 1, len(by_over) - 1
+    begun_last, ending = len(region) - 1, len(by_completion) - 1
     horizon = NEVER
     while len(backwards) < len(region):
         while id(region[begun_last]) in placed:
             begun_last -= 1
-        while ending >= 0 and by_over[ending].over >= region[begun_last].begun:
-            cluster = by_over[ending]
-            heapq.heappush(late, (-cluster.over, ending, cluster))
+        while ending >= 0 and by_completion[ending].first_completion >= region[begun_last].begun:
+            cluster = by_completion[ending]
+            heapq.heappush(late, (-cluster.first_completion, ending, cluster))
             heapq.heappush(urgent, (-urgency[id(cluster)], ending, cluster))
             ending -= 1
         while urgent and id(urgent[0][2]) in placed:
@@ -246,7 +262,7 @@ def _last_first(region: Sequence[Cluster], by_over: Sequence[Cluster], urgency: 
         chosen = urgent[0][2] if urgent and -urgent[0][0] > horizon else late[0][2]
         placed.add(id(chosen))
         backwards.append(chosen)
-        horizon = min(horizon, chosen.over)
+        horizon = min(horizon, chosen.first_completion)
     return backwards[::-1]
 
 
@@ -260,13 +276,14 @@ class _Search:
         self.steps = steps
         self.whole = (1 << len(region)) - 1
         self.followers = [
-            sum(1 << n for n, other in enumerate(region) if other.begun > cluster.over) for cluster in region
+            sum(1 << n for n, other in enumerate(region) if other.begun > cluster.first_completion)
+            for cluster in region
         ]
         self.stale = [
             sum(
                 1 << n
                 for n, other in enumerate(region)
-                if other.asked > cluster.over and other is not cluster
+                if other.last_read_invoked > cluster.first_completion and other is not cluster
             )
             for cluster in region
         ]
@@ -287,7 +304,7 @@ class _Search:
     def _fits(self, k: int) -> bool | None:
         """Return whether some write order achieves `k`, or None if the step budget runs out."""
         failed: set[Any] = set()
-        order = sorted(range(len(self.region)), key=lambda n: -self.region[n].over)
+        order = sorted(range(len(self.region)), key=lambda n: -self.region[n].first_completion)
 
         def extend(left: int, due: tuple[int, ...]) -> bool | None:
             """Try to order the clusters in the bit set `left`. Those in `due[i]` must be among the next i

@@ -12,21 +12,21 @@ from comity.checkers.analysis import Analysis
 from comity.checkers.datatypes import TRANSACTION_TYPES
 from comity.checkers.history import History, Operation, Outcome, Table, canonical, thaw
 from comity.checkers.models import SINGLE_OBJECT, TRANSACTIONAL, weaker_than
+from comity.checkers.report.descriptions import ANOMALY_MEANINGS, MODEL_MEANINGS, headline
 from comity.checkers.report.page import PAGE
-from comity.checkers.report.words import ANOMALY_MEANINGS, MODEL_MEANINGS, headline
 from comity.checkers.verdict import Status, Verdict
 
-OPERATIONS = 200_000
+MAX_OPERATIONS = 200_000
 """Maximum operations drawn. For a longer history, those around the first finding are chosen."""
 VALUE_CHARACTERS = 120
-ELEMENTS = 24
+MAX_ELEMENTS = 24
 """Maximum collection elements printed: the first four, plus the last ones, which distinguish versions."""
-MICRO_OPERATIONS = 40
-VERDICTS = 30
-WITNESS = 5_000
+MAX_MICRO_OPERATIONS = 40
+MAX_VERDICTS = 30
+MAX_WITNESS_OPERATIONS = 5_000
 """Maximum operations highlighted per witness or partial order, counted from the end, where the failure is."""
-CYCLE = 40
-FAULTS = 10_000
+MAX_CYCLE_EDGES = 40
+MAX_FAULTS = 10_000
 DATA_MARK: Final = "/*DATA*/"
 
 _LETTERS: Final = {Outcome.OK: "o", Outcome.FAIL: "f", Outcome.INFO: "i"}
@@ -73,9 +73,10 @@ def page_data(name: str, history: History, analysis: Analysis) -> dict[str, Any]
         "total": len(history),
         "operations": _columns(shown, processes, began_ns, None if len(shown) == len(history) else shown),
         "verdicts": verdicts,
-        "more_verdicts": max(0, len(analysis.verdicts) - VERDICTS),
+        "more_verdicts": max(0, len(analysis.verdicts) - MAX_VERDICTS),
         "faults": [
-            [place, event.f, _microseconds(event.time, began_ns)] for place, event in history.faults[:FAULTS]
+            [place, event.f, _microseconds(event.time, began_ns)]
+            for place, event in history.faults[:MAX_FAULTS]
         ],
     }
 
@@ -94,15 +95,15 @@ def _next_weaker(model: str, names: Sequence[str]) -> list[str]:
 
 def _shown(history: History, verdicts: Sequence[dict[str, Any]]) -> Sequence[Operation]:
     operations = history.operations
-    if len(operations) <= OPERATIONS:
+    if len(operations) <= MAX_OPERATIONS:
         return operations
     named = {
         index for verdict in verdicts for part in ("witness", "order", "stuck") for index in verdict[part]
     }
     named |= {index for verdict in verdicts for step in verdict["cycle"] for index in step[:2]}
     middle = verdicts[0]["witness"][-1] if verdicts and verdicts[0]["witness"] else 0
-    first = min(max(0, middle - OPERATIONS // 2), len(operations) - OPERATIONS)
-    named.update(range(first, first + OPERATIONS))
+    first = min(max(0, middle - MAX_OPERATIONS // 2), len(operations) - MAX_OPERATIONS)
+    named.update(range(first, first + MAX_OPERATIONS))
     return [operations[index] for index in sorted(named)]
 
 
@@ -141,9 +142,9 @@ def _columns(
         "index": None if numbered is None else [o.index for o in numbered],
         "row": [rows[o.process] for o in operations],
         "f": [names.setdefault(o.f, len(names)) for o in operations],
-        "key": [-1 if o.key is None else keys.setdefault(_word(o.key), len(keys)) for o in operations],
-        "asked": [_asked(o) for o in operations],
-        "answer": [_answer(o) for o in operations],
+        "key": [-1 if o.key is None else keys.setdefault(_quoted_text(o.key), len(keys)) for o in operations],
+        "asked": [_argument_text(o) for o in operations],
+        "answer": [_result_text(o) for o in operations],
         "outcomes": "".join([_LETTERS[o.outcome] for o in operations]),
         "invoked": [o.invoked for o in operations],
         "completed": [-1 if o.completed is None else o.completed for o in operations],
@@ -156,22 +157,26 @@ def _columns(
     return columns
 
 
-def _asked(o: Operation) -> Any:
+def _argument_text(o: Operation) -> Any:
     if o.f == "txn" and _is_transaction(o.value):
         done = o.result if o.outcome is Outcome.OK and _is_transaction(o.result) else o.value
-        steps = [_micro_operation(step, o.outcome) for step in done[:MICRO_OPERATIONS]]
-        return steps if len(done) <= MICRO_OPERATIONS else [*steps, f"… {len(done) - MICRO_OPERATIONS} more"]
+        steps = [_micro_operation(step, o.outcome) for step in done[:MAX_MICRO_OPERATIONS]]
+        return (
+            steps
+            if len(done) <= MAX_MICRO_OPERATIONS
+            else [*steps, f"… {len(done) - MAX_MICRO_OPERATIONS} more"]
+        )
     if o.value is None or (o.f in _READS and o.outcome is Outcome.OK):
         return 0  # Some formats repeat the value read in the invocation.
-    return _word(o.value)
+    return _quoted_text(o.value)
 
 
-def _answer(o: Operation) -> Any:
+def _result_text(o: Operation) -> Any:
     if o.outcome is not Outcome.OK or (o.f == "txn" and _is_transaction(o.value)):
         return 0
     if o.f in _READS:
-        return _word(o.result)
-    return 0 if o.result is None or o.result == o.value else _word(o.result)
+        return _quoted_text(o.result)
+    return 0 if o.result is None or o.result == o.value else _quoted_text(o.result)
 
 
 def _is_transaction(value: Any) -> bool:
@@ -182,7 +187,7 @@ def _micro_operation(step: tuple[Any, Any, Any], outcome: Outcome) -> str:
     """Format a micro-operation: `r x [1 2]`, `append x 3`, or `r x ?` if the value read is unknown."""
     f, key, value = step
     unknown = value is None and f in _READS and outcome is not Outcome.OK
-    return f"{f} {_word(key)} {'?' if unknown else _word(value)}"
+    return f"{f} {_quoted_text(key)} {'?' if unknown else _quoted_text(value)}"
 
 
 # -- findings
@@ -190,13 +195,13 @@ def _micro_operation(step: tuple[Any, Any, Any], outcome: Outcome) -> str:
 
 def _verdicts(analysis: Analysis) -> list[dict[str, Any]]:
     """Return the findings for the page, merging those that several models share."""
-    told: dict[tuple[str, str, str], dict[str, Any]] = {}
-    for verdict in _precise_first(analysis.verdicts)[:VERDICTS]:
+    unique: dict[tuple[str, str, str], dict[str, Any]] = {}
+    for verdict in _precise_first(analysis.verdicts)[:MAX_VERDICTS]:
         found = _verdict(verdict)
         identity = (found["status"], found["anomaly"], found["explanation"])
-        known = told.setdefault(identity, found)
+        known = unique.setdefault(identity, found)
         known["models"] = list(dict.fromkeys([*known["models"], *found["models"]]))
-    return list(told.values())
+    return list(unique.values())
 
 
 def _precise_first(verdicts: Sequence[Verdict]) -> list[Verdict]:
@@ -224,11 +229,11 @@ def _verdict(verdict: Verdict) -> dict[str, Any]:
         "meaning": ANOMALY_MEANINGS.get(verdict.anomaly, ""),
         "key": "" if verdict.key is None else _text(verdict.key),
         "explanation": _shortened(verdict.explanation, 4000),
-        "witness": [o.index for o in verdict.witness[-WITNESS:]],
+        "witness": [o.index for o in verdict.witness[-MAX_WITNESS_OPERATIONS:]],
         "witness_operations": len(verdict.witness),
-        "order": [o.index for o in verdict.linearization[-WITNESS:]],
-        "order_begins": max(0, len(verdict.linearization) - WITNESS) + 1,
-        "stuck": [o.index for o in verdict.stuck[-WITNESS:]],
+        "order": [o.index for o in verdict.linearization[-MAX_WITNESS_OPERATIONS:]],
+        "order_begins": max(0, len(verdict.linearization) - MAX_WITNESS_OPERATIONS) + 1,
+        "stuck": [o.index for o in verdict.stuck[-MAX_WITNESS_OPERATIONS:]],
         "cycle": [
             [
                 e.source.index,
@@ -237,7 +242,7 @@ def _verdict(verdict: Verdict) -> dict[str, Any]:
                 "" if e.key is None else _text(e.key),
                 _shortened(e.reason, 300),
             ]
-            for e in verdict.cycle[:CYCLE]
+            for e in verdict.cycle[:MAX_CYCLE_EDGES]
         ],
         "cycle_steps": len(verdict.cycle),
     }
@@ -251,7 +256,7 @@ def _text(value: Any) -> str:
     return _shortened(_written(value), VALUE_CHARACTERS)
 
 
-def _word(value: Any) -> str:
+def _quoted_text(value: Any) -> str:
     """Format a value like `_text`, but quote a string that contains whitespace."""
     spaced = isinstance(value, str) and any(c.isspace() for c in value)
     return _shortened(json.dumps(value, ensure_ascii=False) if spaced else _written(value), VALUE_CHARACTERS)
@@ -263,8 +268,8 @@ def _written(value: Any) -> str:
     if isinstance(value, str):
         return value or '""'
     if isinstance(value, Table):
-        pairs = [f"{_inner(key)}: {_inner(item)}" for key, item in value[:ELEMENTS]]
-        return "{" + ", ".join(pairs + ["…"] * (len(value) > ELEMENTS)) + "}"
+        pairs = [f"{_inner(key)}: {_inner(item)}" for key, item in value[:MAX_ELEMENTS]]
+        return "{" + ", ".join(pairs + ["…"] * (len(value) > MAX_ELEMENTS)) + "}"
     if isinstance(value, frozenset):
         return "{" + " ".join(_some(sorted(value, key=canonical))) + "}"
     if isinstance(value, tuple | list):
@@ -273,9 +278,9 @@ def _written(value: Any) -> str:
 
 
 def _some(values: Sequence[Any]) -> list[str]:
-    if len(values) <= ELEMENTS:
+    if len(values) <= MAX_ELEMENTS:
         return [_inner(value) for value in values]
-    return [_inner(v) for v in values[:4]] + ["…"] + [_inner(v) for v in values[4 - ELEMENTS :]]
+    return [_inner(v) for v in values[:4]] + ["…"] + [_inner(v) for v in values[4 - MAX_ELEMENTS :]]
 
 
 def _inner(value: Any) -> str:

@@ -42,7 +42,7 @@ for(let i=0;i<N;i++)rows[O.row[i]].push(i);
 const S=new Float64Array(N),E=new Float64Array(N),NEXT=new Int32Array(N).fill(-1);
 for(const row of rows)for(let j=1;j<row.length;j++)NEXT[row[j-1]]=row[j];
 let byTime=false,axisEnd=1;
-function lay(){
+function computeExtents(){
  const last=D.events,times=byTime?O.begun.reduce((m,t,i)=>Math.max(m,t,O.ended[i]),0):0;
  axisEnd=Math.max(1,byTime?times*1.01:last);
  for(const row of rows){
@@ -52,7 +52,7 @@ function lay(){
    let s=byTime?O.begun[i]:O.invoked[i],e=byTime?O.ended[i]:O.completed[i];
    if(O.outcomes[i]==="i"||e<0)e=next===undefined?axisEnd:byTime?O.begun[next]:O.invoked[next];
    s=Math.max(s,before);e=Math.max(e,s);S[i]=s;E[i]=before=e}}}
-lay();
+computeExtents();
 function search(row,isPast){let a=0,b=row.length;while(a<b){const m=a+b>>1;isPast(row[m])?b=m:a=m+1}return a}
 
 // Summary text ------------------------------------------------------------------------------------------------
@@ -139,8 +139,8 @@ function lattice(){
   say({height:0,width:"26px",borderRadius:0,border:0,borderTop:"2px dashed var(--bad)",verticalAlign:"3px"},"boundary of satisfied models");
  // Beside the lattice, list the strongest models that hold and the weakest that do not.
  const list=el("models");list.textContent="";
- const told=D.models.filter(([n,own,weaker])=>strongest.has(n)||own!=="valid"&&weaker.every(w=>status.get(w)!==own));
- for(const [n,own,,meaning] of told.reverse().sort((a,b)=>strongest.has(b[0])-strongest.has(a[0])).slice(0,5)){
+ const frontier=D.models.filter(([n,own,weaker])=>strongest.has(n)||own!=="valid"&&weaker.every(w=>status.get(w)!==own));
+ for(const [n,own,,meaning] of frontier.reverse().sort((a,b)=>strongest.has(b[0])-strongest.has(a[0])).slice(0,5)){
   make("dt",own,(own==="violation"?"not ":own==="unknown"?"undecided: ":"")+n,list);make("dd","",meaning,list)}
  if(D.models.some(m=>m[1]==="unknown"))say({background:"var(--maybe-soft)",border:"1.5px dashed var(--maybe)"},"undecided");
 }
@@ -152,12 +152,12 @@ D.verdicts.forEach((v,n)=>{
  const b=make("button","verdict "+v.status,undefined,el("verdicts"));b.type="button";b.dataset.verdict=n;
  make("b","",v.anomaly||(v.status==="violation"?"no valid order":"a limit was reached"),b);
  make("span","not",(v.key?" · key "+v.key:"")+" · "+NOT[v.status]+v.models.join(", "+NOT[v.status]),b);
- const told=v.meaning||(v.order.length?number(v.order_begins-1+v.order.length)+" of "+many(v.witness_operations,"operation")+
-  " can be ordered; no other operation can follow":v.explanation.split("\n")[0]);make("span","meaning",told.length>200?told.slice(0,200)+"…":told,b);
+ const summary=v.meaning||(v.order.length?number(v.order_begins-1+v.order.length)+" of "+many(v.witness_operations,"operation")+
+  " can be ordered; no other operation can follow":v.explanation.split("\n")[0]);make("span","meaning",summary.length>200?summary.slice(0,200)+"…":summary,b);
  b.onclick=()=>choose(v)});
 // Show the first findings, and the rest on request.
-const SOME=6,others=[...el("verdicts").children].slice(SOME);
-if(others.length>2&&D.verdicts.indexOf(FIRST)<SOME){
+const MAX_SHOWN=6,others=[...el("verdicts").children].slice(MAX_SHOWN);
+if(others.length>2&&D.verdicts.indexOf(FIRST)<MAX_SHOWN){
  for(const b of others)b.hidden=true;
  el("others").hidden=false;el("others").textContent="show "+others.length+" more";
  el("others").onclick=()=>{for(const b of others)b.hidden=false;el("others").hidden=true}}

@@ -51,7 +51,7 @@ def show(
     holds = ", ".join(analysis.strongest) or "none of those requested"
     colour = COLOURS[analysis.status]
     if analysis.staleness is not None and analysis.staleness.at_most > 1:
-        console.print(f"\nstaleness: {_how_stale(analysis.staleness)}")
+        console.print(f"\nstaleness: {_describe_staleness(analysis.staleness)}")
     console.print(f"\n[{colour} bold]{analysis.status.value}[/]: strongest model satisfied: [bold]{holds}[/]")
     console.print(_next_step(analysis, page), style="dim")
 
@@ -79,12 +79,13 @@ def _line(o: Operation) -> str:
     return f"#{o.index} process {o.process}: {o.f}{where}{value}{result}{end}"
 
 
-def _how_stale(told: Staleness) -> str:
-    if told.at_least == told.at_most:
-        return f"k = {told.at_most} (at best, every read returns one of the last {told.at_most} writes)"
+def _describe_staleness(staleness: Staleness) -> str:
+    low, high = staleness.at_least, staleness.at_most
+    if low == high:
+        return f"k = {high} (at best, every read returns one of the last {high} writes)"
     return (
-        f"k is {told.at_least} to {told.at_most} (every read returns one of the last {told.at_most} "
-        f"writes, but not always one of the last {told.at_least - 1})"
+        f"k is {low} to {high} (every read returns one of the last {high} "
+        f"writes, but not always one of the last {low - 1})"
     )
 
 

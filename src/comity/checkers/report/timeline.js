@@ -102,8 +102,8 @@ function paint(){
   for(let j=search(mine,i=>E[i]>=from);j<mine.length&&S[mine[j]]<=to;j++){
    const i=mine[j],x=X(S[i]);if(x-drawn<2&&X(E[i])-drawn<3&&!stuck.has(i))continue;
    bar(i,y);drawn=x}}
- if(hits){let told=0;for(const i of hits){const v=rowAt.get(O.row[i]);if(v===undefined||v<first||v>=last||E[i]<from||S[i]>to)continue;
-  if(++told>3000)break;bar(i,TOP+v*ROW-scrolled+(ROW-BAR)/2)}}
+ if(hits){let hitsDrawn=0;for(const i of hits){const v=rowAt.get(O.row[i]);if(v===undefined||v<first||v>=last||E[i]<from||S[i]>to)continue;
+  if(++hitsDrawn>3000)break;bar(i,TOP+v*ROW-scrolled+(ROW-BAR)/2)}}
  lineOfOrder();arrows();
  g.fillStyle=colour("paper");g.fillRect(0,TOP,LEFT-1,height);g.fillStyle=colour("line");g.fillRect(LEFT-1,0,1,height);
  for(let v=first;v<last;v++){
@@ -192,7 +192,7 @@ function paintMap(){
  m.strokeStyle=colour("accent");m.lineWidth=1.5;m.strokeRect(a+.75,.75,Math.max(3,b-a-1.5),h-1.5)}
 
 // Find the operation under the pointer: the row by division, the operation by binary search.
-function under(x,y){
+function operationAt(x,y){
  if(x<LEFT||y<TOP)return -1;
  const r=shownRows[Math.floor((y-TOP+scrolled)/ROW)];if(r===undefined)return -1;
  const p=position(x),slack=6*(to-from)/(width-LEFT),away=i=>p<S[i]?S[i]-p:p>E[i]?p-E[i]:0;
@@ -224,21 +224,21 @@ function placeOf(i){const box=view.getBoundingClientRect(),a=Math.max(LEFT,X(S[i
  return {x:box.left+(a+b)/2,y:box.top+middleOf(i)}}
 function tipAt(i){const p=placeOf(i);tip(i,p.x,p.y)}
 
-function bring(i){
+function scrollToRow(i){
  if(!rowAt.has(O.row[i]))arrange(false);
  const y=rowAt.get(O.row[i])*ROW;if(y<scrolled||y>scrolled+height-TOP-ROW*1.5)scrollTo(y-(height-TOP)/2)}
 function reveal(i){
- bring(i);const middle=(S[i]+Math.min(E[i],S[i]+(to-from)))/2;
+ scrollToRow(i);const middle=(S[i]+Math.min(E[i],S[i]+(to-from)))/2;
  if(S[i]<from||Math.min(E[i],S[i]+(to-from)/2)>to){const size=Math.min(to-from,Math.max(40*(E[i]-S[i]),byTime?2000:60));show(middle-size/2,middle+size/2)}
  draw()}
 function focus(){
  const mine=chosen?chosen.cycle.length?places(chosen.cycle.map(e=>e[0])):stuck.size?[...[...stuck].slice(0,6),...order.slice(-8)]:witness.slice(-30):[];
- if(!byTime&&axisEnd<=60&&shownRows.length<=13){whole();return}
+ if(!byTime&&axisEnd<=60&&shownRows.length<=13){showAll();return}
  if(!mine.length){const size=Math.min(axisEnd,byTime?axisEnd:400);show(-size*.02,size*1.02);return}
  const ends=mine.map(i=>O.outcomes[i]==="o"?E[i]:Math.min(E[i],S[i]+(byTime?1000:6)));
  let a=Math.min(...mine.map(i=>S[i])),b=Math.max(...ends);const pad=(b-a)*.06+(byTime?1:.6);
  show(a-pad,b+pad);const tops=mine.map(i=>rowAt.get(O.row[i])??0);scrollTo(Math.min(...tops)*ROW-ROW);draw()}
-function whole(){show(-axisEnd*.01,axisEnd*1.01)}
+function showAll(){show(-axisEnd*.01,axisEnd*1.01)}
 function zoom(factor,share=.5){const size=to-from,p=from+share*size,next=Math.min(Math.max(size*factor,byTime?2:3),axisEnd*1.06+2);show(p-share*next,p-share*next+next)}
 function step(by){
  if(!witness.length)return;
@@ -247,7 +247,7 @@ function step(by){
 
 let drag=null;
 view.onpointerdown=e=>{drag={x:e.clientX,y:e.clientY,from,to,scrolled,moved:false};view.setPointerCapture(e.pointerId)};
-view.onpointerup=e=>{if(drag&&!drag.moved){const box=view.getBoundingClientRect();picked=under(e.clientX-box.left,e.clientY-box.top);draw()}
+view.onpointerup=e=>{if(drag&&!drag.moved){const box=view.getBoundingClientRect();picked=operationAt(e.clientX-box.left,e.clientY-box.top);draw()}
  drag=null;view.classList.remove("dragged")};
 view.onpointercancel=()=>{drag=null;view.classList.remove("dragged")};
 view.onpointermove=e=>{
@@ -255,7 +255,7 @@ view.onpointermove=e=>{
   if(Math.abs(e.clientX-drag.x)+Math.abs(e.clientY-drag.y)>3)drag.moved=true;if(!drag.moved)return;
   view.classList.add("dragged");hideTip();const move=(drag.x-e.clientX)*(drag.to-drag.from)/(width-LEFT);
   scrollTo(drag.scrolled+drag.y-e.clientY);show(drag.from+move,drag.to+move);return}
- const box=view.getBoundingClientRect(),i=under(e.clientX-box.left,e.clientY-box.top);
+ const box=view.getBoundingClientRect(),i=operationAt(e.clientX-box.left,e.clientY-box.top);
  if(i!==hover){hover=i;draw()}
  i<0?hideTip():tip(i,e.clientX,e.clientY)};
 view.onpointerleave=()=>{if(hover>=0){hover=-1;draw()}hideTip()};
@@ -269,15 +269,15 @@ view.onkeydown=e=>{
  if(e.ctrlKey||e.metaKey||e.altKey)return;
  const by=(to-from)*.15,act={ArrowLeft:()=>show(from-by,to-by),ArrowRight:()=>show(from+by,to+by),
   ArrowUp:()=>{scrollTo(scrolled-ROW);draw()},ArrowDown:()=>{scrollTo(scrolled+ROW);draw()},
-  "+":()=>zoom(.6),"=":()=>zoom(.6),"-":()=>zoom(1.6),"0":whole,Home:whole,w:focus,n:()=>step(1),p:()=>step(-1),
+  "+":()=>zoom(.6),"=":()=>zoom(.6),"-":()=>zoom(1.6),"0":showAll,Home:showAll,w:focus,n:()=>step(1),p:()=>step(-1),
   Escape:()=>{picked=-1;hideTip();draw()}}[e.key];
  if(act){e.preventDefault();act()}};
 const pan=e=>{const p=(e.clientX-map.getBoundingClientRect().left-LEFT)/(width-LEFT)*axisEnd,half=(to-from)/2;show(p-half,p+half)};
 map.onpointerdown=e=>{map.setPointerCapture(e.pointerId);pan(e);map.onpointermove=pan};
 map.onpointerup=map.onpointercancel=()=>map.onpointermove=null;
-el("focus").onclick=focus;el("whole").onclick=whole;el("in").onclick=()=>zoom(.5);el("out").onclick=()=>zoom(2);
+el("focus").onclick=focus;el("whole").onclick=showAll;el("in").onclick=()=>zoom(.5);el("out").onclick=()=>zoom(2);
 el("only").onclick=()=>{arrange(el("only").getAttribute("aria-pressed")!=="true");draw()};
-el("clock").onclick=()=>{byTime=!byTime;el("clock").setAttribute("aria-pressed",byTime);lay();linearize();density=null;focus()};
+el("clock").onclick=()=>{byTime=!byTime;el("clock").setAttribute("aria-pressed",byTime);computeExtents();linearize();density=null;focus()};
 let nextHit=0;
 el("find").oninput=e=>{
  const needle=e.target.value.trim().toLowerCase();nextHit=0;hits=null;

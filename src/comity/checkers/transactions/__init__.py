@@ -17,9 +17,15 @@ from comity.checkers.history import History, Operation
 from comity.checkers.models import TRANSACTIONAL, violated_by, weaker_than
 from comity.checkers.semantics import Semantics
 from comity.checkers.transactions.append import append_facts
-from comity.checkers.transactions.cycles import Cycle, find_cycles, has_cycle, has_single, has_spaced
-from comity.checkers.transactions.decision import SHOWN_BY, decide
-from comity.checkers.transactions.facts import Facts, Finding, dirty_writes, fractured, overtaken
+from comity.checkers.transactions.cycles import Cycle, find_cycles, has_cycle, has_g_nonadjacent, has_g_single
+from comity.checkers.transactions.decision import MILDEST_ANOMALY, decide
+from comity.checkers.transactions.facts import (
+    Facts,
+    Finding,
+    dirty_writes,
+    find_fractured_read,
+    find_g_cursor,
+)
 from comity.checkers.transactions.graph import NAMES, PROCESS, REAL_TIME, RW, WR, WW, Graph
 from comity.checkers.transactions.orders import LimitReached, Step
 from comity.checkers.transactions.register import RegisterFacts, register_facts
@@ -27,7 +33,7 @@ from comity.checkers.verdict import Edge, Limits, Status, Verdict
 
 __all__ = ["BREAKS", "Findings", "breaks", "check"]
 
-DETAILED = 20
+MAX_FINDINGS_PER_ANOMALY = 20
 """Maximum number of findings reported per anomaly type."""
 
 BREAKS: dict[str, tuple[str, ...]] = {
@@ -111,7 +117,7 @@ class _Check:
         self.broken: set[str] = set()
         self.undecided = ""
 
-    def spend(self) -> None:
+    def check_deadline(self) -> None:
         """Raise `_TimeUp` if the deadline has passed."""
         if self.deadline_ns is not None and self.limits.clock_ns() >= self.deadline_ns:
             raise _TimeUp("time")
@@ -127,13 +133,13 @@ class _Check:
         statuses: dict[str, Status] = {}
         edges = 0
         try:
-            self.spend()
+            self.check_deadline()
             self._direct(facts)
             graph = facts.graph()
             edges = sum(map(len, graph.out))
-            self.spend()
+            self.check_deadline()
             self._cycles(facts, graph)
-            self.spend()
+            self.check_deadline()
             self._decide(facts, graph, statuses)
         except (_TimeUp, OverflowError) as error:
             self.undecided = "time limit" if isinstance(error, _TimeUp) else str(error)
@@ -157,16 +163,16 @@ class _Check:
         """Report the non-cycle anomalies."""
         findings = list(facts.findings)
         if not any(finding.anomaly == "lost-update" for finding in findings):
-            found = overtaken(facts)
+            found = find_g_cursor(facts)
             findings.extend([found] if found is not None else [])
-        found = fractured(facts, False)
+        found = find_fractured_read(facts, False)
         if found is not None:
-            worse = fractured(facts, True)
+            worse = find_fractured_read(facts, True)
             findings.extend([found] if worse is None else [worse, found])
         counts: dict[str, int] = {}
         for finding in findings:
             counts[finding.anomaly] = counts.get(finding.anomaly, 0) + 1
-            if counts[finding.anomaly] <= DETAILED:
+            if counts[finding.anomaly] <= MAX_FINDINGS_PER_ANOMALY:
                 self.anomalies.append(self._from_finding(finding))
 
     def _from_finding(self, finding: Finding) -> Verdict:
@@ -178,7 +184,7 @@ class _Check:
             data_type=self.data_type,
             key=finding.key,
             operations=len(self.history),
-            explanation=f"{finding.anomaly}: {finding.words}.",
+            explanation=f"{finding.anomaly}: {finding.explanation}.",
             witness=_by_invocation([t.operation for t in finding.transactions]),
             anomaly=finding.anomaly,
         )
@@ -186,12 +192,12 @@ class _Check:
     def _cycles(self, facts: Facts, graph: Graph) -> None:
         names = {verdict.anomaly for verdict in self.anomalies}
         for name, cycle in find_cycles(graph):
-            for shown in dict.fromkeys((name, *_special(name, cycle, graph))):
+            for shown in dict.fromkeys((name, *_specific_names(name, cycle, graph))):
                 self.broken.update(BREAKS[shown])
                 if shown not in names:
                     names.add(shown)
                     self.anomalies.append(self._from_cycle(shown, cycle, facts, graph))
-            self.spend()
+            self.check_deadline()
         if "G0" in names and not any(v.model == "read-uncommitted" for v in self.anomalies):
             sure = dirty_writes(facts)
             for name, cycle in find_cycles(sure):
@@ -203,7 +209,7 @@ class _Check:
         for place, kind in enumerate(cycle.kinds):
             source, target = places[place], places[(place + 1) % len(places)]
             edges.append(_edge(facts, graph, source, target, kind))
-        words = "; ".join(edge.reason for edge in edges)
+        explanation = "; ".join(edge.reason for edge in edges)
         dirty = name == "G0" and all(
             facts.all[place].known and edge.key not in facts.torn
             for place, edge in zip(places, edges, strict=True)
@@ -214,7 +220,7 @@ class _Check:
             data_type=self.data_type,
             key=next((edge.key for edge in edges if edge.key is not None), None),
             operations=len(self.history),
-            explanation=f"{name}: these dependencies form a cycle: {words}.",
+            explanation=f"{name}: these dependencies form a cycle: {explanation}.",
             witness=_by_invocation([facts.all[place].operation for place in places]),
             anomaly=name,
             cycle=tuple(edges),
@@ -230,7 +236,7 @@ class _Check:
         certain = not isinstance(facts, RegisterFacts) and all(len(t) < 2 for t in facts.tail.values())
         if not left or certain or not (self.anomalies or isinstance(facts, RegisterFacts)):
             return
-        decision = decide(facts, graph, frozenset(left), self.spend)
+        decision = decide(facts, graph, frozenset(left), self.check_deadline)
         self.undecided = decision.limit
         statuses.update(dict.fromkeys(decision.valid, Status.VALID))
         for model, steps in decision.cycles.items():
@@ -242,16 +248,18 @@ class _Check:
         """Build the verdict for a model that no version order satisfies, showing the cycle of one
         such order.
         """
-        name = SHOWN_BY[model]
+        name = MILDEST_ANOMALY[model]
         edges = tuple(_edge(facts, graph, *step) for step in steps)
-        words = "; ".join(edge.reason for edge in edges)
+        explanation = "; ".join(edge.reason for edge in edges)
         return Verdict(
             status=Status.VIOLATION,
             model=model,
             data_type=self.data_type,
             key=next((edge.key for edge in edges if edge.key is not None), None),
             operations=len(self.history),
-            explanation=f"{name}: no version order satisfies {model}. One order has this cycle: {words}.",
+            explanation=(
+                f"{name}: no version order satisfies {model}. One order has this cycle: {explanation}."
+            ),
             witness=_by_invocation([facts.all[place].operation for step in steps for place in step[:2]]),
             anomaly=name,
             cycle=edges,
@@ -267,10 +275,10 @@ def _broken_models(facts: Facts, graph: Graph) -> frozenset[str]:
         if has_cycle(graph, WW | WR):
             broken.add("read-committed")
         tests: tuple[tuple[str, Callable[[], bool]], ...] = (
-            ("parallel-snapshot-isolation", lambda: has_single(graph, 0)),
-            ("snapshot-isolation", lambda: has_spaced(graph, 0)),
-            ("strong-session-snapshot-isolation", lambda: has_spaced(graph, PROCESS)),
-            ("strong-snapshot-isolation", lambda: has_spaced(graph, PROCESS | REAL_TIME)),
+            ("parallel-snapshot-isolation", lambda: has_g_single(graph, 0)),
+            ("snapshot-isolation", lambda: has_g_nonadjacent(graph, 0)),
+            ("strong-session-snapshot-isolation", lambda: has_g_nonadjacent(graph, PROCESS)),
+            ("strong-snapshot-isolation", lambda: has_g_nonadjacent(graph, PROCESS | REAL_TIME)),
             ("repeatable-read", lambda: has_cycle(graph, _ALL)),
             ("strong-session-serializable", lambda: has_cycle(graph, _ALL | PROCESS)),
             ("strict-serializable", lambda: True),
@@ -287,7 +295,7 @@ def breaks(verdict: Verdict) -> tuple[str, ...]:
     return models if verdict.model in models else (verdict.model,)
 
 
-def _special(name: str, cycle: Cycle, graph: Graph) -> list[str]:
+def _specific_names(name: str, cycle: Cycle, graph: Graph) -> list[str]:
     """Return the more specific name of a cycle, write-skew or long-fork, if one applies."""
     if name == "G-nonadjacent":
         turns = 0 if cycle.kinds[0] == WR else 1
@@ -320,24 +328,24 @@ def _edge(
     if why is not None:
         key = why.key
     if kind == PROCESS:
-        words = f"process {before.operation.process} ran {before.name} before {after.name}"
+        explanation = f"process {before.operation.process} ran {before.name} before {after.name}"
     elif kind == REAL_TIME:
-        words = f"{before.name} had completed before {after.name} was invoked"
+        explanation = f"{before.name} had completed before {after.name} was invoked"
     elif chosen and kind == WW:
-        words = f"{before.name}'s version of {key!r} comes before {after.name}'s (ww, in this order)"
+        explanation = f"{before.name}'s version of {key!r} comes before {after.name}'s (ww, in this order)"
     elif chosen:
-        words = f"{before.name} read {key!r} before {after.name}'s version of it (rw, in this order)"
+        explanation = f"{before.name} read {key!r} before {after.name}'s version of it (rw, in this order)"
     elif why is None:
-        words = f"{before.name} comes before {after.name} ({NAMES[kind]})"
+        explanation = f"{before.name} comes before {after.name} ({NAMES[kind]})"
     elif kind == WW:
-        words = f"{after.name} wrote {why.after!r} to {key!r} after {before.name}'s {why.before!r} (ww)"
+        explanation = f"{after.name} wrote {why.after!r} to {key!r} after {before.name}'s {why.before!r} (ww)"
     elif kind == WR:
-        words = f"{after.name} read {why.after!r} from {key!r}, which {before.name} wrote (wr)"
+        explanation = f"{after.name} read {why.after!r} from {key!r}, which {before.name} wrote (wr)"
     else:
-        words = (
+        explanation = (
             f"{before.name} read {key!r} as {show(why.before)} before {after.name} wrote {why.after!r} (rw)"
         )
-    return Edge(before.operation, after.operation, NAMES[kind], words, key)
+    return Edge(before.operation, after.operation, NAMES[kind], explanation, key)
 
 
 def _by_invocation(operations: list[Operation]) -> tuple[Operation, ...]:

@@ -131,11 +131,11 @@ class _Appends:
                 aborted = author or aborted
                 continue
             if aborted is not None:
-                words = (
+                explanation = (
                     f"{author.name} appended {element!r} to {key!r} after an element appended by "
                     f"{aborted.name}, which aborted"
                 )
-                facts.findings.append(Finding("dirty-update", (aborted, author, reader), words, key))
+                facts.findings.append(Finding("dirty-update", (aborted, author, reader), explanation, key))
                 aborted = None
             order.append(element)
         facts.order[key] = list(dict.fromkeys(order))
@@ -153,17 +153,19 @@ class _Appends:
             elements = _elements(transaction, value)
             others = elements[: len(elements) - len(mine)] if mine else elements
             if mine and (len(elements) < len(mine) or elements[len(others) :] != mine):
-                words = f"{transaction.name} read {key!r} as {list(elements)[-8:]} after it had appended "
-                words += f"{list(mine)[-8:]}"
-                facts.findings.append(Finding("internal", (transaction,), words, key))
+                explanation = (
+                    f"{transaction.name} read {key!r} as {list(elements)[-8:]} after it had appended "
+                )
+                explanation += f"{list(mine)[-8:]}"
+                facts.findings.append(Finding("internal", (transaction,), explanation, key))
                 continue
             before = seen.get(key)
             if before is not None and before != others:
-                words = (
+                explanation = (
                     f"{transaction.name} read {key!r} as {list(elements)[-8:]}, but its earlier reads and "
                 )
-                words += f"appends imply {[*before, *mine][-8:]}"
-                facts.findings.append(Finding("internal", (transaction,), words, key, ("read-atomic",)))
+                explanation += f"appends imply {[*before, *mine][-8:]}"
+                facts.findings.append(Finding("internal", (transaction,), explanation, key, ("read-atomic",)))
             seen[key] = others
             self._external(transaction, key, others, elements, None if mine else step)
 
@@ -190,27 +192,29 @@ class _Appends:
             return
         if not agrees:
             reader = self.by_longest[key]
-            words = (
+            explanation = (
                 f"{transaction.name} read {key!r} as {list(elements)[-8:]} and {reader.name} read it "
                 f"as {list(longest)[-8:]}: neither is a prefix of the other"
             )
-            facts.findings.append(Finding("incompatible-order", (transaction, reader), words, key))
+            facts.findings.append(Finding("incompatible-order", (transaction, reader), explanation, key))
         if len(set(elements)) != len(elements):
-            words = f"{transaction.name} read an element of {key!r} twice: {list(elements)[-8:]}"
-            facts.findings.append(Finding("duplicate-elements", (transaction,), words, key))
+            explanation = f"{transaction.name} read an element of {key!r} twice: {list(elements)[-8:]}"
+            facts.findings.append(Finding("duplicate-elements", (transaction,), explanation, key))
         version = others[-1] if others else None
         for element in others:
             author = self.author.get((key, element))
             if author is None:
-                words = f"{transaction.name} read {element!r} from {key!r}, which was never appended"
-                facts.findings.append(Finding("garbage-read", (transaction,), words, key))
+                explanation = f"{transaction.name} read {element!r} from {key!r}, which was never appended"
+                facts.findings.append(Finding("garbage-read", (transaction,), explanation, key))
             elif author is transaction:
-                words = f"{transaction.name} read {element!r} from {key!r} before appending it"
-                facts.findings.append(Finding("future-read", (transaction,), words, key))
+                explanation = f"{transaction.name} read {element!r} from {key!r} before appending it"
+                facts.findings.append(Finding("future-read", (transaction,), explanation, key))
             elif author.operation.outcome is Outcome.FAIL:
-                words = f"{transaction.name} read {element!r} from {key!r}, which {author.name} appended "
-                words += "before aborting"
-                facts.findings.append(Finding("G1a", (author, transaction), words, key))
+                explanation = (
+                    f"{transaction.name} read {element!r} from {key!r}, which {author.name} appended "
+                )
+                explanation += "before aborting"
+                facts.findings.append(Finding("G1a", (author, transaction), explanation, key))
         if step is None:
             return
         while version is not None:
@@ -275,10 +279,12 @@ class _Appends:
                 place = self.place_of.get((key, value), len(self.place_of) + 1)
                 before = last.get(key)
                 if before is not None and place < before[1]:
-                    words = f"{transaction.name} appended {before[0]!r} to {key!r} and then {value!r}, but "
-                    words += f"{self.by_longest[key].name} read the second without the first before it"
-                    who = (transaction, self.by_longest[key])
-                    facts.findings.append(Finding("incompatible-order", who, words, key))
+                    explanation = (
+                        f"{transaction.name} appended {before[0]!r} to {key!r} and then {value!r}, but "
+                    )
+                    explanation += f"{self.by_longest[key].name} read the second without the first before it"
+                    involved = (transaction, self.by_longest[key])
+                    facts.findings.append(Finding("incompatible-order", involved, explanation, key))
                 last[key] = (value, place)
 
     def _intermediate(self) -> None:
@@ -293,11 +299,11 @@ class _Appends:
             last = facts.last_write[author, read.key]
             if last != read.version:
                 reader, writer = facts.all[read.transaction], facts.all[author]
-                words = (
+                explanation = (
                     f"{reader.name} read {read.key!r} ending in {read.version!r}, an intermediate "
                     f"state: {writer.name} then appended {last!r}"
                 )
-                facts.findings.append(Finding("G1b", (writer, reader), words, read.key))
+                facts.findings.append(Finding("G1b", (writer, reader), explanation, read.key))
 
 
 def _elements(transaction: Transaction, value: Any) -> tuple[Any, ...]:

@@ -23,9 +23,9 @@ from comity.checkers.transactions.graph import (
 )
 
 SUFFIXES = {0: "", PROCESS: "-process", PROCESS | REAL_TIME: "-realtime"}
-NAMED = ("G0", "G1c", "G-single", "G-nonadjacent", "G2-item")
+CYCLE_CLASSES = ("G0", "G1c", "G-single", "G-nonadjacent", "G2-item")
 """The cycle classes, most severe first."""
-TRIES = 200
+MAX_START_EDGES = 200
 """Maximum starting edges tried per component when looking for a shortest cycle."""
 
 
@@ -45,7 +45,7 @@ def find_cycles(graph: Graph) -> Iterator[tuple[str, Cycle]]:
     seen: set[str] = set()
     for order, suffix in SUFFIXES.items():
         for component in graph.components(WW | WR | RW | order, (n for c in suspects for n in c)):
-            missing = {name for name in NAMED if name + suffix not in seen}
+            missing = {name for name in CYCLE_CLASSES if name + suffix not in seen}
             for name, cycle in _of_component(graph, component, order, missing):
                 if name + suffix not in seen and _is_new(name, order, cycle):
                     seen.add(name + suffix)
@@ -100,7 +100,7 @@ def _through(graph: Graph, part: list[int], kinds: int, needed: int, order: int)
     """
     inside = set(part)
     best: Cycle | None = None
-    for source, target in _edges(graph, part, order or needed)[:TRIES]:
+    for source, target in _edges(graph, part, order or needed)[:MAX_START_EDGES]:
 
         def following(node: int) -> list[int]:
             return [n for n, kind in graph.out[node].items() if kind & kinds and n in inside]
@@ -124,10 +124,10 @@ def _first(kind: int, graph: Graph, source: int, target: int) -> int:
 def _cycle(graph: Graph, path: list[int], closing: list[int], kinds: int) -> Cycle:
     """Close `path` into a cycle with a final edge of the kind in `closing`."""
     inner = [graph.kind_of(source, target, kinds) for source, target in pairwise(path)]
-    return _without_moments(graph, path, [*inner, *closing])
+    return _without_barriers(graph, path, [*inner, *closing])
 
 
-def _without_moments(graph: Graph, places: list[int], kinds: list[int]) -> Cycle:
+def _without_barriers(graph: Graph, places: list[int], kinds: list[int]) -> Cycle:
     """Build a `Cycle` from nodes and their outgoing edge kinds, dropping the real-time barrier nodes."""
     kept = [(place, kind) for place, kind in zip(places, kinds, strict=True) if place < graph.transactions]
     return Cycle(tuple([place for place, _ in kept]), tuple([kind for _, kind in kept]))
@@ -193,7 +193,7 @@ def _nonadjacent(graph: Graph, component: list[int], base: int, order: int) -> C
             return found
 
         arrivals = [node for node in part if node % 2]
-        for start in arrivals[:TRIES]:
+        for start in arrivals[:MAX_START_EDGES]:
             path = shortest_path(within((start, 0)), lambda n, start=start: n == (start, 2), within)  # type: ignore[misc]
             if path is None:
                 continue
@@ -204,7 +204,7 @@ def _nonadjacent(graph: Graph, component: list[int], base: int, order: int) -> C
             ]
             if not _needs(kinds, order):
                 continue
-            walk = _without_moments(graph, places[:-1], kinds)
+            walk = _without_barriers(graph, places[:-1], kinds)
             if _simple(walk):
                 return walk
             crossing = crossing or walk
@@ -243,10 +243,10 @@ def _adjacent(graph: Graph, component: list[int], kinds: int, order: int) -> Cyc
         inner = [graph.kind_of(a, b, kinds) for a, b in pairwise(path)]
         if not _needs(inner, order):
             continue
-        cycle = _without_moments(graph, [middle, *path], [RW, *inner, RW])
+        cycle = _without_barriers(graph, [middle, *path], [RW, *inner, RW])
         if best is None or len(cycle.places) < len(best.places):
             best = cycle
-        if len(best.places) == 2 or tries > TRIES:
+        if len(best.places) == 2 or tries > MAX_START_EDGES:
             break
     return best
 
@@ -256,7 +256,7 @@ def has_cycle(graph: Graph, kinds: int) -> bool:
     return not graph.acyclic(kinds)
 
 
-def has_single(graph: Graph, order: int) -> bool:
+def has_g_single(graph: Graph, order: int) -> bool:
     """Return True if there is a cycle with at most one rw edge."""
     base = WW | WR | order
     if has_cycle(graph, base):
@@ -264,7 +264,7 @@ def has_single(graph: Graph, order: int) -> bool:
     return any(_single(graph, part, base, 0) is not None for part in graph.components(base | RW))
 
 
-def has_spaced(graph: Graph, order: int) -> bool:
+def has_g_nonadjacent(graph: Graph, order: int) -> bool:
     """Return True if there is a cycle without two adjacent rw edges, which snapshot isolation forbids.
 
     Andrea Cerone and Alexey Gotsman, "Analysing Snapshot Isolation", J. ACM 2018, theorem 4.1.

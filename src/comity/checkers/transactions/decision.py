@@ -15,11 +15,11 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from comity.checkers.models import TRANSACTIONAL, violated_by, weaker_than
-from comity.checkers.transactions.facts import Facts, unbroken
+from comity.checkers.transactions.facts import Facts, atomic_read_orders
 from comity.checkers.transactions.graph import PROCESS, REAL_TIME, RW, WR, WW, Graph
-from comity.checkers.transactions.orders import LimitReached, Orders, Step, of_updates
-from comity.checkers.transactions.topology import Topology, topological_order
-from comity.checkers.transactions.visibility import Visibility
+from comity.checkers.transactions.orders import LimitReached, Step, VersionOrderSearch, with_updaters_only
+from comity.checkers.transactions.topology import TopologicalOrder, topological_order
+from comity.checkers.transactions.visibility import VisibilitySearch
 
 _DATA = WW | WR
 _ORDERS = PROCESS | REAL_TIME
@@ -39,7 +39,7 @@ SNAPSHOTS = {
 }
 """Maps each snapshot model to the edge kinds that, together with non-adjacent rw edges, must be acyclic."""
 
-SHOWN_BY = {
+MILDEST_ANOMALY = {
     "strict-serializable": "G2-item-realtime",
     "strong-session-serializable": "G2-item-process",
     "serializable": "G2-item",
@@ -69,7 +69,7 @@ class Decision(NamedTuple):
     """The limit that left the remaining models undecided, or ""."""
 
 
-def decide(facts: Facts, graph: Graph, left: frozenset[str], spend: Callable[[], None]) -> Decision:
+def decide(facts: Facts, graph: Graph, left: frozenset[str], check_deadline: Callable[[], None]) -> Decision:
     """Decide the models in `left`, which the certain dependencies and findings do not already violate."""
     valid: set[str] = set()
     violated: set[str] = set()
@@ -79,7 +79,7 @@ def decide(facts: Facts, graph: Graph, left: frozenset[str], spend: Callable[[],
         if model not in left or model in valid or model in violated:
             continue
         try:
-            steps = _refutation(model, facts, graph, spend)
+            steps = _refutation(model, facts, graph, check_deadline)
         except LimitReached as reached:
             limit = f"limit: {reached}"
             continue
@@ -102,18 +102,24 @@ def _repeatable(model: str) -> list[str]:
     )
 
 
-def _refutation(model: str, facts: Facts, graph: Graph, spend: Callable[[], None]) -> list[Step] | None:
+def _refutation(
+    model: str, facts: Facts, graph: Graph, check_deadline: Callable[[], None]
+) -> list[Step] | None:
     """Return a cycle that refutes `model`, or None if the model holds."""
     if model in SERIAL:
-        if facts.ends_unread:
+        if facts.tails_unread:
             return None
-        return Orders(facts, graph, facts.groups(), SERIAL[model], spend).refutation()
+        return VersionOrderSearch(facts, graph, facts.groups(), SERIAL[model], check_deadline).refutation()
     if model in SNAPSHOTS:
-        return Orders(facts, graph, facts.groups(), SNAPSHOTS[model], spend, split=True).refutation()
+        return VersionOrderSearch(
+            facts, graph, facts.groups(), SNAPSHOTS[model], check_deadline, split=True
+        ).refutation()
     if model == "parallel-snapshot-isolation":
-        return Visibility(facts, graph, facts.groups(), spend).refutation()
+        return VisibilitySearch(facts, graph, facts.groups(), check_deadline).refutation()
     if model == "cursor-stability":
-        return Orders(facts, graph, of_updates(facts.groups()), _DATA, spend).refutation()
+        return VersionOrderSearch(
+            facts, graph, with_updaters_only(facts.groups()), _DATA, check_deadline
+        ).refutation()
     if model in {"read-atomic", "monotonic-atomic-view"}:
         return _fractured(facts, graph, model == "monotonic-atomic-view")
     return None
@@ -126,8 +132,8 @@ def _fractured(facts: Facts, graph: Graph, in_order: bool) -> list[Step] | None:
     after = [[target for target, kind in out.items() if kind & _DATA] for out in graph.out]
     order = topological_order(after, range(len(after)))
     assert order is not None, "G1c is found before"
-    topology = Topology(after, order)
-    for key, earlier, later in unbroken(facts, in_order):
+    topology = TopologicalOrder(after, order)
+    for key, earlier, later in atomic_read_orders(facts, in_order):
         path = topology.add(earlier, later)
         if path is not None:
             nodes = [*path, path[0]]

@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from comity.checkers.datatypes.base import show
-from comity.checkers.transactions.graph import PROCESS, REAL_TIME, RW, WR, WW, Graph, Why
+from comity.checkers.transactions.graph import PROCESS, REAL_TIME, RW, WR, WW, Evidence, Graph
 from comity.checkers.transactions.problem import READ, Transaction, Transactions
 
 
@@ -16,7 +16,7 @@ class Finding(NamedTuple):
 
     anomaly: str
     transactions: tuple[Transaction, ...]
-    words: str
+    explanation: str
     key: Hashable = None
     breaks: tuple[str, ...] = ()
     """The weakest models that forbid this finding, if they differ from the default for its anomaly."""
@@ -33,13 +33,13 @@ class ExternalRead(NamedTuple):
     """The index of the read among the transaction's micro-operations."""
 
 
-CROWD = 16
+MAX_REAL_TIME_EDGES = 16
 """Maximum real-time edges into a transaction before a barrier node replaces them."""
 ROOT = -1
 """The pseudo-writer of the version that precedes all unordered versions."""
 
 
-class Group(NamedTuple):
+class VersionGroup(NamedTuple):
     """The unordered versions of one key: their writers, and the readers of each writer's version."""
 
     key: Hashable
@@ -67,10 +67,10 @@ class Facts:
         self.torn: set[Hashable] = set()
         """Keys whose reads fit no single version order."""
 
-    ends_unread = True
+    tails_unread = True
     """True if no version of unknown order was read."""
 
-    def groups(self) -> list[Group]:
+    def groups(self) -> list[VersionGroup]:
         """Return the groups of versions whose order is unknown, one per key."""
         found = []
         readers: dict[Hashable, list[int]] = {}
@@ -85,10 +85,10 @@ class Facts:
             writers = list(dict.fromkeys(self.writer[key, value] for value in tail))
             writers = [writer for writer in writers if writer != last]
             if len(writers) > 1:
-                found.append(Group(key, writers, {ROOT: list(dict.fromkeys(readers.get(key, ())))}))
+                found.append(VersionGroup(key, writers, {ROOT: list(dict.fromkeys(readers.get(key, ())))}))
         return found
 
-    def sure_writes(self) -> Iterator[tuple[int, int]]:
+    def certain_overwrites(self) -> Iterator[tuple[int, int]]:
         """Yield (earlier, later) for pairs of ok transactions where the later one certainly overwrote the
         earlier.
         """
@@ -115,27 +115,29 @@ class Facts:
             for place, value in enumerate(order):
                 position[key, value] = place
             for before, after in pairwise(order):
-                graph.add(self.writer[key, before], self.writer[key, after], WW, Why(key, before, after))
+                graph.add(self.writer[key, before], self.writer[key, after], WW, Evidence(key, before, after))
             last = order[-1] if order else None
             for value in self.tail.get(key, ()):
                 if last is not None:
-                    graph.add(self.writer[key, last], self.writer[key, value], WW, Why(key, last, value))
+                    graph.add(self.writer[key, last], self.writer[key, value], WW, Evidence(key, last, value))
         for read in self.reads:
             key, version = read.key, read.version
             order = self.order.get(key, [])
             if version is not None:
                 if (key, version) not in self.writer:
                     continue
-                graph.add(self.writer[key, version], read.transaction, WR, Why(key, version, version))
+                graph.add(self.writer[key, version], read.transaction, WR, Evidence(key, version, version))
             next_place = 0 if version is None else position.get((key, version), -2) + 1
             if next_place < 0:
                 continue
             if next_place < len(order):
                 following = order[next_place]
-                graph.add(read.transaction, self.writer[key, following], RW, Why(key, version, following))
+                graph.add(
+                    read.transaction, self.writer[key, following], RW, Evidence(key, version, following)
+                )
             else:
                 for value in self.tail.get(key, ()):
-                    graph.add(read.transaction, self.writer[key, value], RW, Why(key, version, value))
+                    graph.add(read.transaction, self.writer[key, value], RW, Evidence(key, version, value))
 
 
 def writes_after(transaction: Transaction, key: Hashable, step: int) -> bool:
@@ -158,24 +160,23 @@ def lost_updates(facts: Facts) -> list[Finding]:
     found = []
     for (key, version), places in updaters.items():
         if len(places) > 1:
-            who = tuple(facts.all[place] for place in places[:4])
-            words = (
-                f"{' and '.join(t.name for t in who)} read {key!r} at the same version ({show(version)}) and "
-            )
-            words += "then wrote it, so an update was lost"
-            found.append(Finding("lost-update", who, words, key))
+            involved = tuple(facts.all[place] for place in places[:4])
+            names = " and ".join(t.name for t in involved)
+            explanation = f"{names} read {key!r} at the same version ({show(version)}) and "
+            explanation += "then wrote it, so an update was lost"
+            found.append(Finding("lost-update", involved, explanation, key))
     return found
 
 
 def dirty_writes(facts: Facts) -> Graph:
     """Build the graph of certain ww edges between transactions known to have committed."""
     graph = Graph(len(facts.all))
-    for before, after in facts.sure_writes():
+    for before, after in facts.certain_overwrites():
         graph.add(before, after, WW)
     return graph
 
 
-def overtaken(facts: Facts) -> Finding | None:
+def find_g_cursor(facts: Facts) -> Finding | None:
     """Find a G-cursor anomaly (Adya 1999, section 4.3): another write between a transaction's read and write
     of a key.
 
@@ -193,15 +194,15 @@ def overtaken(facts: Facts) -> Finding | None:
         for value in between[:64]:
             writer = facts.writer[key, value]
             if writer != place:
-                words = (
+                explanation = (
                     f"{facts.all[place].name} read {key!r} as {show(read.version)} and wrote {own!r}, but "
                 )
-                words += f"{facts.all[writer].name} had written {value!r} in between"
-                return Finding("lost-update", (facts.all[writer], facts.all[place]), words, key)
+                explanation += f"{facts.all[writer].name} had written {value!r} in between"
+                return Finding("lost-update", (facts.all[writer], facts.all[place]), explanation, key)
     return None
 
 
-def fractured(facts: Facts, in_order: bool) -> Finding | None:
+def find_fractured_read(facts: Facts, in_order: bool) -> Finding | None:
     """Find a fractured read: a transaction saw one write of another transaction but missed a second.
 
     See Bailis 2014, "Scalable Atomic Visibility with RAMP Transactions". With `in_order`, the miss must come
@@ -221,20 +222,20 @@ def fractured(facts: Facts, in_order: bool) -> Finding | None:
                     continue
                 if _older(facts, position, missed, written):
                     reader, writer = facts.all[place], facts.all[author]
-                    words = (
+                    explanation = (
                         f"{reader.name} read {seen.key!r} as {writer.name} wrote it, but {missed.key!r} as "
                         f"it was before {writer.name} wrote {written!r}"
                     )
                     return Finding(
                         "vanishing-transaction" if in_order else "fractured-read",
                         (writer, reader),
-                        words,
+                        explanation,
                         missed.key,
                     )
     return None
 
 
-def unbroken(facts: Facts, in_order: bool) -> Iterator[tuple[Hashable, int, int]]:
+def atomic_read_orders(facts: Facts, in_order: bool) -> Iterator[tuple[Hashable, int, int]]:
     """Yield (key, earlier writer, later writer) for each version order that is required to avoid a fractured
     read.
     """
@@ -299,11 +300,11 @@ def add_orders(graph: Graph, transactions: Sequence[Transaction]) -> None:
     before: dict[int, tuple[int, ...]] = {}
     for _, ended, place in events:
         if not ended:
-            if len(frontier) > CROWD:
-                moment = graph.add_moment()
+            if len(frontier) > MAX_REAL_TIME_EDGES:
+                barrier = graph.add_barrier()
                 for earlier in sorted(frontier):
-                    graph.add(earlier, moment, REAL_TIME)
-                frontier = {moment}
+                    graph.add(earlier, barrier, REAL_TIME)
+                frontier = {barrier}
             before[place] = tuple(sorted(frontier))
             for earlier in before[place]:
                 graph.add(earlier, place, REAL_TIME)

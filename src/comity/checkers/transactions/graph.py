@@ -15,7 +15,7 @@ WW, WR, RW, PROCESS, REAL_TIME = 1, 2, 4, 8, 16
 NAMES = {WW: "ww", WR: "wr", RW: "rw", PROCESS: "process", REAL_TIME: "real-time"}
 
 
-class Why(NamedTuple):
+class Evidence(NamedTuple):
     """The evidence for a dependency edge: its key, and the versions at its source and target."""
 
     key: Hashable
@@ -31,15 +31,15 @@ class Graph:
         self.transactions = nodes
         """Number of transaction nodes, which come first. The remaining nodes are real-time barriers."""
         self.out: list[dict[int, int]] = [{} for _ in range(nodes)]
-        self.why: dict[tuple[int, int, int], Why] = {}
+        self.why: dict[tuple[int, int, int], Evidence] = {}
 
-    def add_moment(self) -> int:
+    def add_barrier(self) -> int:
         """Add a real-time barrier node and return its index."""
         self.out.append({})
         self.nodes += 1
         return self.nodes - 1
 
-    def add(self, source: int, target: int, kind: int, why: Why | None = None) -> None:
+    def add(self, source: int, target: int, kind: int, why: Evidence | None = None) -> None:
         """Add an edge of the given kind, ignoring self-loops."""
         if source == target:
             return

@@ -18,11 +18,11 @@ from collections.abc import Callable, Hashable, Iterable
 from itertools import pairwise
 from typing import NamedTuple
 
-from comity.checkers.transactions.facts import ROOT, Facts, Group
+from comity.checkers.transactions.facts import ROOT, Facts, VersionGroup
 from comity.checkers.transactions.graph import RW, WW, Graph
-from comity.checkers.transactions.topology import Topology, topological_order
+from comity.checkers.transactions.topology import TopologicalOrder, topological_order
 
-CHOICES = 100_000
+MAX_BACKJUMPS = 100_000
 """Maximum number of backjumps before the search gives up."""
 CLOCK_EVERY = 64
 
@@ -60,7 +60,7 @@ class _Choice(NamedTuple):
     pair: _Pair
 
 
-class Orders:
+class VersionOrderSearch:
     """The version-order search for one isolation level.
 
     `kinds` selects the edges that count. `split` gives each transaction separate start and commit nodes, in
@@ -71,16 +71,16 @@ class Orders:
         self,
         facts: Facts,
         graph: Graph,
-        groups: list[Group],
+        groups: list[VersionGroup],
         kinds: int,
-        spend: Callable[[], None],
+        check_deadline: Callable[[], None],
         split: bool = False,
-        choices: int = CHOICES,
+        choices: int = MAX_BACKJUMPS,
     ) -> None:
         self.graph = graph
         self.groups = groups
         self.kinds = kinds
-        self.spend = spend
+        self.check_deadline = check_deadline
         self.split = split
         self.choices = choices
         self.count = len(facts.all)
@@ -128,13 +128,13 @@ class Orders:
         after, ranks = self._base()
         order = topological_order(after, ranks)
         assert order is not None, "cycles of what is certain are found before"
-        self.topology = Topology(after, order)
+        self.topology = TopologicalOrder(after, order)
         rounds = 0
         while True:
             rounds += 1
             if rounds % CLOCK_EVERY == 1:
-                self.spend()
-            consistent = self._settle() if self.dirty else self._choose()
+                self.check_deadline()
+            consistent = self._propagate() if self.dirty else self._choose()
             if consistent is None:
                 return None
             if not consistent:
@@ -164,12 +164,12 @@ class Orders:
 
     # -- conflicts with the current topological order
 
-    def _settle(self) -> bool:
+    def _propagate(self) -> bool:
         """Propagate the forced choices in all dirty groups. Return False on an unresolvable contradiction."""
         groups, self.dirty = sorted(self.dirty), set()
         for done, index in enumerate(groups):
             if done % CLOCK_EVERY == 0:
-                self.spend()
+                self.check_deadline()
             for pair in self._conflicts(index):
                 if pair in self.waiting or not self._violated(pair):
                     continue
@@ -240,7 +240,7 @@ class Orders:
                 self._closed_by(path, pair)
                 for edge in self.topology.added[count:]:
                     self.keys[edge] = self.groups[pair.group].key
-                self.topology.take_back(count)
+                self.topology.rollback(count)
                 return self._reason(path)
         return None
 
@@ -253,7 +253,7 @@ class Orders:
         """Return the decision levels that the edges of `path` depend on."""
         return NOTHING.union(*(self.levels.get(edge, NOTHING) for edge in pairwise(path)))
 
-    def _take(self, pair: _Pair, count: int, levels: frozenset[int]) -> None:
+    def _keep_edges(self, pair: _Pair, count: int, levels: frozenset[int]) -> None:
         """Keep the edges added after the first `count`, recording that they depend on decision `levels`."""
         key = self.groups[pair.group].key
         for edge in self.topology.added[count:]:
@@ -295,8 +295,8 @@ class Orders:
         count = len(self.topology.added)
         against = self._attempt(pair)
         if against is not None:
-            return self._contradiction(reason | against)
-        self._take(pair, count, reason)
+            return self._backjump(reason | against)
+        self._keep_edges(pair, count, reason)
         return True
 
     def _choose(self) -> bool | None:
@@ -320,7 +320,7 @@ class Orders:
             reason = self._attempt(pair)
             if reason is None:
                 self.made.append(_Choice(count, pair))
-                self._take(pair, count, frozenset([len(self.made)]))
+                self._keep_edges(pair, count, frozenset([len(self.made)]))
             elif not self._force(_Pair(pair.group, pair.second, pair.first), reason):
                 return False
         self._moved()
@@ -332,7 +332,7 @@ class Orders:
     def _late(self, pair: _Pair) -> int:
         return max(self._rank(pair.first), self._rank(pair.second))
 
-    def _contradiction(self, reason: frozenset[int]) -> bool:
+    def _backjump(self, reason: frozenset[int]) -> bool:
         """Backjump to the latest decision in `reason` and reverse it. Return False if no decision is left to
         reverse.
         """
@@ -341,7 +341,7 @@ class Orders:
             if self.contradictions > self.choices:
                 raise LimitReached("choices of an order of versions")
             if self.contradictions % CLOCK_EVERY == 0:
-                self.spend()
+                self.check_deadline()
             level = max(reason)
             count, pair = self.made[level - 1]
             del self.made[level - 1 :]
@@ -350,7 +350,7 @@ class Orders:
             other = _Pair(pair.group, pair.second, pair.first)
             against = self._attempt(other)
             if against is None:
-                self._take(other, count, reason)
+                self._keep_edges(other, count, reason)
                 self._moved()
                 return True
             reason |= against
@@ -359,7 +359,7 @@ class Orders:
     def _undo(self, count: int) -> None:
         for edge in self.topology.added[count:]:
             self.levels.pop(edge, None)
-        self.topology.take_back(count)
+        self.topology.rollback(count)
         while self.touched and self.touched[-1][0] >= count:
             self.dirty.add(self.touched.pop()[1])
 
@@ -394,11 +394,11 @@ class Orders:
         return known or WW
 
 
-def of_updates(groups: Iterable[Group]) -> list[Group]:
+def with_updaters_only(groups: Iterable[VersionGroup]) -> list[VersionGroup]:
     """Restrict the groups for cursor stability: keep only the readers that also write the key."""
     found = []
     for group in groups:
         writers = set(group.writers)
         readers = {version: [r for r in those if r in writers] for version, those in group.readers.items()}
-        found.append(Group(group.key, group.writers, readers))
+        found.append(VersionGroup(group.key, group.writers, readers))
     return found

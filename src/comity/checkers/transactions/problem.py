@@ -79,8 +79,8 @@ class Transactions:
 
 def _steps(operation: Operation, writes: str) -> tuple[MicroOperation, ...]:
     known = operation.outcome is Outcome.OK
-    asked, told = operation.value, operation.result
-    steps = told if known and told is not None else asked
+    invoked, completed = operation.value, operation.result
+    steps = completed if known and completed is not None else invoked
     if not isinstance(steps, tuple):
         raise _unsuitable(operation, "a transaction must be a list of [f, key, value]")
     for step in steps:

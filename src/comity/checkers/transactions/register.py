@@ -12,8 +12,8 @@ from typing import Any
 
 from comity.checkers.datatypes.base import show
 from comity.checkers.history import History, Outcome
-from comity.checkers.transactions.facts import ROOT, ExternalRead, Facts, Finding, Group, lost_updates
-from comity.checkers.transactions.graph import RW, WR, WW, Graph, Why
+from comity.checkers.transactions.facts import ROOT, ExternalRead, Facts, Finding, VersionGroup, lost_updates
+from comity.checkers.transactions.graph import RW, WR, WW, Evidence, Graph
 from comity.checkers.transactions.problem import READ, WRITE, Transaction, Transactions, unsuitable
 
 EDGE_LIMIT = 10_000
@@ -36,7 +36,7 @@ class RegisterFacts(Facts):
     def add_versions(self, graph: Graph) -> None:
         for (key, version), places in self.after.items():
             for place in places:
-                why = Why(key, version, self.last_write[place, key])
+                why = Evidence(key, version, self.last_write[place, key])
                 graph.add(self.writer[key, version], place, WW, why)
         crowded = self._crowded()
         for read in self.reads:
@@ -46,10 +46,10 @@ class RegisterFacts(Facts):
             else:
                 if (key, version) not in self.writer:
                     continue
-                graph.add(self.writer[key, version], read.transaction, WR, Why(key, version, version))
+                graph.add(self.writer[key, version], read.transaction, WR, Evidence(key, version, version))
                 nexts = self.after.get((key, version), [])
             for place in nexts:
-                why = Why(key, version, self.last_write[place, key])
+                why = Evidence(key, version, self.last_write[place, key])
                 graph.add(read.transaction, place, RW, why)
 
     def _crowded(self) -> set[Hashable]:
@@ -63,20 +63,20 @@ class RegisterFacts(Facts):
                 readers[read.key] = readers.get(read.key, 0) + 1
         return {key for key, count in readers.items() if count * len(self.first.get(key, ())) > EDGE_LIMIT}
 
-    ends_unread = False
+    tails_unread = False
 
-    def groups(self) -> list[Group]:
+    def groups(self) -> list[VersionGroup]:
         readers: dict[Hashable, dict[int, list[int]]] = {}
         for read in self.reads:
             version = ROOT if read.version is None else self.writer.get((read.key, read.version))
             if version is not None:
                 readers.setdefault(read.key, {}).setdefault(version, []).append(read.transaction)
         return [
-            Group(key, [self.writer[key, value] for value in versions], readers.get(key, {}))
+            VersionGroup(key, [self.writer[key, value] for value in versions], readers.get(key, {}))
             for key, versions in self.versions.items()
         ]
 
-    def sure_writes(self) -> Iterator[tuple[int, int]]:
+    def certain_overwrites(self) -> Iterator[tuple[int, int]]:
         for (key, version), places in self.after.items():
             before = self.writer[key, version]
             if self.all[before].known:
@@ -136,20 +136,22 @@ class _Writes:
                 continue
             if key in own:
                 if own[key] != value:
-                    words = f"{transaction.name} read {key!r} as {show(value)} after it had written "
-                    words += show(own[key])
-                    facts.findings.append(Finding("internal", (transaction,), words, key))
+                    explanation = f"{transaction.name} read {key!r} as {show(value)} after it had written "
+                    explanation += show(own[key])
+                    facts.findings.append(Finding("internal", (transaction,), explanation, key))
                 continue
             if key in seen and seen[key] != value:
-                words = f"{transaction.name} read {key!r} as {show(seen[key])} and then as {show(value)}"
-                facts.findings.append(Finding("internal", (transaction,), words, key, ("read-atomic",)))
+                explanation = (
+                    f"{transaction.name} read {key!r} as {show(seen[key])} and then as {show(value)}"
+                )
+                facts.findings.append(Finding("internal", (transaction,), explanation, key, ("read-atomic",)))
             seen[key] = value
             if value is None or value == self.initial:
                 facts.reads.append(ExternalRead(transaction.place, key, None, step))
                 continue
             if (key, value) in mine:
-                words = f"{transaction.name} read {value!r} from {key!r} before writing it"
-                facts.findings.append(Finding("future-read", (transaction,), words, key))
+                explanation = f"{transaction.name} read {value!r} from {key!r} before writing it"
+                facts.findings.append(Finding("future-read", (transaction,), explanation, key))
                 continue
             self._external(transaction, key, value, step)
 
@@ -157,20 +159,22 @@ class _Writes:
         facts = self.facts
         author = self.author.get((key, value))
         if author is None:
-            words = f"{transaction.name} read {value!r} from {key!r}, which was never written"
-            facts.findings.append(Finding("garbage-read", (transaction,), words, key))
+            explanation = f"{transaction.name} read {value!r} from {key!r}, which was never written"
+            facts.findings.append(Finding("garbage-read", (transaction,), explanation, key))
             return
         if author.operation.outcome is Outcome.FAIL:
-            words = (
+            explanation = (
                 f"{transaction.name} read {value!r} from {key!r}, which {author.name} wrote before aborting"
             )
-            facts.findings.append(Finding("G1a", (author, transaction), words, key))
+            facts.findings.append(Finding("G1a", (author, transaction), explanation, key))
             return
         last = facts.last_write[author.place, key]
         if last != value:
-            words = f"{transaction.name} read {value!r} from {key!r}, which {author.name} later overwrote "
-            words += f"with {last!r}"
-            facts.findings.append(Finding("G1b", (author, transaction), words, key))
+            explanation = (
+                f"{transaction.name} read {value!r} from {key!r}, which {author.name} later overwrote "
+            )
+            explanation += f"with {last!r}"
+            facts.findings.append(Finding("G1b", (author, transaction), explanation, key))
             self.intermediate.add((transaction.place, step))
         facts.reads.append(ExternalRead(transaction.place, key, last, step))
 
@@ -204,8 +208,10 @@ class _Writes:
                 node = (facts.writer[node[1], facts.follows[node]], node[1])
             if node in walk:
                 key = node[1]
-                who = tuple(facts.all[place] for place, _ in list(walk)[walk[node] :])
-                words = f"the versions of {key!r} form a cycle: "
-                words += ", ".join(f"{t.name} wrote {facts.last_write[t.place, key]!r}" for t in who)
-                facts.findings.append(Finding("cyclic-versions", who, words, key))
+                involved = tuple(facts.all[place] for place, _ in list(walk)[walk[node] :])
+                explanation = f"the versions of {key!r} form a cycle: "
+                explanation += ", ".join(
+                    f"{t.name} wrote {facts.last_write[t.place, key]!r}" for t in involved
+                )
+                facts.findings.append(Finding("cyclic-versions", involved, explanation, key))
             done.update(walk)

@@ -10,7 +10,7 @@ import heapq
 from collections.abc import Sequence
 
 
-class Topology:
+class TopologicalOrder:
     """A topological order of the nodes 0 to n - 1.
 
     `after` holds each node's successors, `place` its position in the order, and `added` the edges added since
@@ -86,7 +86,7 @@ class Topology:
             self.at[free] = node
         self.moved.extend(nodes)
 
-    def take_back(self, count: int) -> None:
+    def rollback(self, count: int) -> None:
         """Remove the newest added edges until `count` remain. The order stays valid."""
         while len(self.added) > count:
             source, target = self.added.pop()

@@ -12,14 +12,14 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from comity.checkers.transactions.facts import ROOT, Facts, Group
+from comity.checkers.transactions.facts import ROOT, Facts, VersionGroup
 from comity.checkers.transactions.graph import RW, WR, WW, Graph, components, shortest_path
 from comity.checkers.transactions.orders import LimitReached, Step
-from comity.checkers.transactions.topology import Topology, topological_order
+from comity.checkers.transactions.topology import TopologicalOrder, topological_order
 
-GUESSES = 4_000
+MAX_GUESSES = 4_000
 """Maximum number of version orders tried."""
-WIDTH = 4096
+BITSET_WIDTH = 4096
 """Number of target nodes per bit set in `reachable_pairs`."""
 
 Nodes = tuple[int, int]
@@ -36,20 +36,20 @@ class _Violation(NamedTuple):
     guesses: list[Nodes]
 
 
-class Visibility:
+class VisibilitySearch:
     """The search for a version order without a G-single cycle."""
 
     def __init__(
         self,
         facts: Facts,
         graph: Graph,
-        groups: list[Group],
-        spend: Callable[[], None],
-        guesses: int = GUESSES,
+        groups: list[VersionGroup],
+        check_deadline: Callable[[], None],
+        guesses: int = MAX_GUESSES,
     ) -> None:
         self.graph = graph
         self.groups = groups
-        self.spend = spend
+        self.check_deadline = check_deadline
         self.left = guesses
         self.count = len(facts.all)
         after = [[t for t, kind in out.items() if kind & (WW | WR)] for out in graph.out]
@@ -58,7 +58,7 @@ class Visibility:
         ]
         order = topological_order(after, ranks + [0] * (len(after) - len(ranks)))
         assert order is not None, "G1c is found before"
-        self.topology = Topology(after, order)
+        self.topology = TopologicalOrder(after, order)
         self.key_of: dict[Nodes, Hashable] = {}
         self.first: list[Step] | None = None
 
@@ -75,7 +75,7 @@ class Visibility:
                 return None
             if self.first is None:
                 self.first = self._steps(violation)
-            ways.append((len(self.topology.added), _ways(violation.guesses)))
+            ways.append((len(self.topology.added), _repairs(violation.guesses)))
             while not self._advance(ways):
                 ways.pop()
                 if not ways:
@@ -84,11 +84,11 @@ class Visibility:
     def _advance(self, ways: list[tuple[int, list[list[Nodes]]]]) -> bool:
         """Apply the next untried repair of the latest violation. Return False if none is left."""
         count, untried = ways[-1]
-        self.topology.take_back(count)
+        self.topology.rollback(count)
         while untried:
             if all(self.topology.add(source, target) is None for source, target in untried.pop()):
                 return True
-            self.topology.take_back(count)
+            self.topology.rollback(count)
         return False
 
     def _violation(self) -> _Violation | None:
@@ -96,7 +96,7 @@ class Visibility:
         self.left -= 1
         if self.left < 0:
             raise LimitReached("orders of versions that were tried")
-        self.spend()
+        self.check_deadline()
         guessed, missed = self._guess()
         after = self.topology.after
         more: dict[int, list[int]] = {}
@@ -127,14 +127,16 @@ class Visibility:
         unseen: dict[int, list[int]],
     ) -> _Violation | None:
         inside = set(part)
-        asked = [(writer, reader) for reader in part for writer in unseen.get(reader, ()) if writer in inside]
+        queries = [
+            (writer, reader) for reader in part for writer in unseen.get(reader, ()) if writer in inside
+        ]
         order = sorted(part, key=self.topology.place.__getitem__)
         best: _Violation | None = None
 
         def within(node: int) -> list[int]:
             return [n for n in depends(node) if n in inside]
 
-        for writer, reader in reached(order, within, asked)[:200]:
+        for writer, reader in reachable_pairs(order, within, queries)[:200]:
             path = shortest_path([writer], lambda node, reader=reader: node == reader, within)  # type: ignore[misc]
             assert path is not None
             guesses = [edge for edge in pairwise(path) if edge in guessed]
@@ -175,7 +177,7 @@ class Visibility:
         return steps
 
 
-def _ways(guesses: list[Nodes]) -> list[list[Nodes]]:
+def _repairs(guesses: list[Nodes]) -> list[list[Nodes]]:
     """Return the possible repairs, best last: each keeps a prefix of `guesses` and reverses the
     next guess.
     """
@@ -186,14 +188,14 @@ def _ways(guesses: list[Nodes]) -> list[list[Nodes]]:
     return ways[::-1]
 
 
-def reached(
-    order: Sequence[int], following: Callable[[int], Iterable[int]], asked: Sequence[Nodes]
+def reachable_pairs(
+    order: Sequence[int], following: Callable[[int], Iterable[int]], queries: Sequence[Nodes]
 ) -> list[Nodes]:
     """Return the (source, target) pairs in `queries` that are connected by a path. `order` is topological."""
-    wanted = list(dict.fromkeys(target for _, target in asked))
+    wanted = list(dict.fromkeys(target for _, target in queries))
     found: list[Nodes] = []
-    for begin in range(0, len(wanted), WIDTH):
-        bit = {target: 1 << number for number, target in enumerate(wanted[begin : begin + WIDTH])}
+    for begin in range(0, len(wanted), BITSET_WIDTH):
+        bit = {target: 1 << number for number, target in enumerate(wanted[begin : begin + BITSET_WIDTH])}
         leads: dict[int, int] = {}
         for node in reversed(order):
             bits = bit.get(node, 0)
@@ -201,6 +203,6 @@ def reached(
                 bits |= leads[target]
             leads[node] = bits
         found += [
-            (source, target) for source, target in asked if target in bit and leads[source] & bit[target]
+            (source, target) for source, target in queries if target in bit and leads[source] & bit[target]
         ]
     return found

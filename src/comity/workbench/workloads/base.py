@@ -16,7 +16,7 @@ from comity.workbench.settings import Settings, Unusable, require_among
 
 FINAL = "final"
 """The name of the nemesis event that marks the start of the final requests."""
-FINDINGS = 10
+MAX_FINDINGS = 10
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -136,12 +136,12 @@ class Workload(ABC):
             )
             for anomaly, words, witness in findings
         )
-        return Judgement(tuple(islice(verdicts, FINDINGS)), figures)
+        return Judgement(tuple(islice(verdicts, MAX_FINDINGS)), figures)
 
     def analysed(self, history: History, data_type: str) -> Judgement:
         """Check the history with `comity.checkers` against the selected consistency model."""
         analysis = analyse(history, data_type, models=[self.settings.model or self.models[0]])
-        return Judgement(analysis.verdicts[:FINDINGS], analysis=analysis)
+        return Judgement(analysis.verdicts[:MAX_FINDINGS], analysis=analysis)
 
 
 def succeeded(history: History, f: str) -> list[Operation]:

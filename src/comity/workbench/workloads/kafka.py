@@ -29,8 +29,8 @@ from comity.workbench.workloads.base import (
     succeeded,
 )
 
-SENDS_A_KEY = 32
-BUSY_KEYS = 3
+SENDS_PER_KEY = 32
+ACTIVE_KEYS = 3
 Offset = Annotated[int, msgspec.Meta(ge=0, lt=2**63 - 1)]
 
 
@@ -41,29 +41,29 @@ class Kafka(Workload):
 
     def __init__(self, settings: Settings) -> None:
         super().__init__(settings)
-        self.keys = [str(key) for key in range(BUSY_KEYS)]
+        self.keys = [str(key) for key in range(ACTIVE_KEYS)]
 
     def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
-            keys = self.keys[-BUSY_KEYS:]
+            keys = self.keys[-ACTIVE_KEYS:]
             body = {"type": "list_committed_offsets", "keys": keys}
             committed = yield Request(body, value=keys, result=field("offsets", dict[str, int]))
             offsets = {key: max(0, (committed or {}).get(key, 0)) for key in keys}
             for _ in range(stream.between(4, 12)):
                 if stream.chance(0.6):
                     yield self._send(stream.pick(keys))
-                elif reached := _moved_on(offsets, (yield _poll(offsets))):
+                elif reached := _advance_offsets(offsets, (yield _poll(offsets))):
                     yield Request({"type": "commit_offsets", "offsets": reached}, value=reached)
 
     def _send(self, key: str) -> Request:
         number = next(self.numbers)
-        if number % SENDS_A_KEY == 0:
+        if number % SENDS_PER_KEY == 0:
             self.keys.append(str(len(self.keys)))
         return Request({"type": "send", "key": key, "msg": number}, key, number, field("offset", Offset))
 
     def final(self, node: str) -> Script:
         offsets = dict.fromkeys(self.keys, 0)
-        while _moved_on(offsets, (yield _poll(offsets))):
+        while _advance_offsets(offsets, (yield _poll(offsets))):
             pass
 
     def judge(self, history: History) -> Judgement:
@@ -75,7 +75,7 @@ def _poll(offsets: dict[str, int]) -> Request:
     return Request({"type": "poll", "offsets": dict(offsets)}, None, dict(offsets), field("msgs", shape))
 
 
-def _moved_on(offsets: dict[str, int], polled: dict[str, Any] | None) -> dict[str, int]:
+def _advance_offsets(offsets: dict[str, int], polled: dict[str, Any] | None) -> dict[str, int]:
     """Advance `offsets` past the polled messages, and return the last offset of each key that had
     new ones.
     """
@@ -99,58 +99,61 @@ def _findings(history: History) -> Iterator[Finding]:
     logs: dict[str, dict[int, tuple[int, Operation]]] = defaultdict(dict)
     places: dict[int, tuple[int, Operation]] = {}
     for key, offset, message, each in _entries(succeeded(history, "send") + succeeded(history, "poll")):
-        told = f"{node_of(each)} has message {message} at offset {offset} of key {key!r:.50}"
+        detail = f"{node_of(each)} has message {message} at offset {offset} of key {key!r:.50}"
         if (key, message) not in sends or not may_see(each, sends[key, message]):
-            yield "made-up", f"{told}, but it was rejected or never sent.", (each,)
+            yield "made-up", f"{detail}, but it was rejected or never sent.", (each,)
         other, first = logs[key].setdefault(offset, (message, each))
         if other != message:
-            yield "shared-offset", f"{told}, where {node_of(first)} has message {other}.", (first, each)
+            yield "shared-offset", f"{detail}, where {node_of(first)} has message {other}.", (first, each)
         other, first = places.setdefault(message, (offset, each))
         if other != offset:
-            yield "duplicate", f"{told}, and {node_of(first)} has it at offset {other}.", (first, each)
+            yield "duplicate", f"{detail}, and {node_of(first)} has it at offset {other}.", (first, each)
     for poll in succeeded(history, "poll"):
-        yield from _of_poll(poll, logs)
-    yield from _of_sends(history)
-    yield from _of_commits(history)
+        yield from _check_poll(poll, logs)
+    yield from _check_sends(history)
+    yield from _check_commits(history)
 
 
-def _of_poll(poll: Operation, logs: dict[str, dict[int, tuple[int, Operation]]]) -> Iterator[Finding]:
-    asked = dict(poll.value)
+def _check_poll(poll: Operation, logs: dict[str, dict[int, tuple[int, Operation]]]) -> Iterator[Finding]:
+    requested = dict(poll.value)
     for key, pairs in poll.result:
-        if not pairs or key not in asked:
+        if not pairs or key not in requested:
             continue
         offsets = [offset for offset, _ in pairs]
-        told = (
-            f"{node_of(poll)} answered a poll of key {key!r} from {asked[key]} with offsets {offsets!s:.200}"
+        detail = (
+            f"{node_of(poll)} answered a poll of key {key!r} from {requested[key]} "
+            f"with offsets {offsets!s:.200}"
         )
-        if any(one >= other for one, other in pairwise([asked[key] - 1, *offsets])):
-            yield "poll-out-of-order", f"{told}.", (poll,)
-        elif skipped := {each for each in logs[key] if asked[key] <= each < offsets[-1]}.difference(offsets):
-            yield "skipped", f"{told}, skipping {min(skipped)}.", (logs[key][min(skipped)][1], poll)
+        if any(one >= other for one, other in pairwise([requested[key] - 1, *offsets])):
+            yield "poll-out-of-order", f"{detail}.", (poll,)
+        elif skipped := {each for each in logs[key] if requested[key] <= each < offsets[-1]}.difference(
+            offsets
+        ):
+            yield "skipped", f"{detail}, skipping {min(skipped)}.", (logs[key][min(skipped)][1], poll)
 
 
-def _of_sends(history: History) -> Iterator[Finding]:
+def _check_sends(history: History) -> Iterator[Finding]:
     polls = finals(history, "poll")
     kept = {message for _, _, message, _ in _entries(polls)}
     last_polls = {node_of(poll): poll for poll in polls}
     ends = [poll for poll in last_polls.values() if not any(pairs for _, pairs in poll.result)]
     latest: dict[tuple[object, str], Operation] = {}
     for send in succeeded(history, "send"):
-        told = f"{node_of(send)} gave message {send.value} offset {send.result} of key {send.key!r}"
+        detail = f"{node_of(send)} gave message {send.value} offset {send.result} of key {send.key!r}"
         if (before := latest.get((send.process, send.key))) and before.result > send.result:
-            yield "send-out-of-order", f"{told}, after {before.result} for the same client.", (before, send)
+            yield "send-out-of-order", f"{detail}, after {before.result} for the same client.", (before, send)
         latest[send.process, send.key] = send
         if ends and send.value not in kept:
-            yield "lost", f"{told}, but no final poll returned it.", (send, ends[0])
+            yield "lost", f"{detail}, but no final poll returned it.", (send, ends[0])
     kept |= {send.value for send in succeeded(history, "send")}
     for key, offset, message, poll in _entries(succeeded(history, "poll") if ends else []):
         if message not in kept:
             kept.add(message)
-            told = f"{node_of(poll)} returned message {message} at offset {offset} of key {key!r:.50}"
-            yield "lost", f"{told}, but no final poll returned it.", (poll, ends[0])
+            detail = f"{node_of(poll)} returned message {message} at offset {offset} of key {key!r:.50}"
+            yield "lost", f"{detail}, but no final poll returned it.", (poll, ends[0])
 
 
-def _of_commits(history: History) -> Iterator[Finding]:
+def _check_commits(history: History) -> Iterator[Finding]:
     """Find committed offsets ahead of every commit, which would make a consumer miss messages. Stale ones are
     fine.
     """
@@ -162,5 +165,5 @@ def _of_commits(history: History) -> Iterator[Finding]:
     for listing in succeeded(history, "list_committed_offsets"):
         for key, offset in listing.result:
             if offset > max((at + 1 for at, commit in commits[key] if may_see(listing, commit)), default=0):
-                told = f"{node_of(listing)} has key {key!r:.50} committed up to {offset}"
-                yield "commit-ahead", f"{told}, beyond any offset that a client committed.", (listing,)
+                detail = f"{node_of(listing)} has key {key!r:.50} committed up to {offset}"
+                yield "commit-ahead", f"{detail}, beyond any offset that a client committed.", (listing,)

@@ -14,7 +14,7 @@ from comity.workbench.workloads.base import (
     field,
 )
 
-OPERATIONS_A_KEY = 40
+OPERATIONS_PER_KEY = 40
 """Requests before the two active keys advance by one. Short per-key histories keep the exponential search
 cheap.
 """
@@ -33,7 +33,7 @@ class KeyValue(Workload):
     def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
             new = next(self.numbers)
-            key = new // OPERATIONS_A_KEY + stream.below(2)
+            key = new // OPERATIONS_PER_KEY + stream.below(2)
             if stream.chance(0.5):
                 if stream.chance(0.2):
                     key = stream.below(key + 1)  # Reading an old key reveals data that a fault has lost.

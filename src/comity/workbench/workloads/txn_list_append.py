@@ -19,8 +19,8 @@ from comity.workbench.workloads.base import (
     field,
 )
 
-STEPS_A_KEY = 32
-BUSY_KEYS = 4
+STEPS_PER_KEY = 32
+ACTIVE_KEYS = 4
 Step = tuple[str, int, Any]
 
 
@@ -38,12 +38,12 @@ class ListAppend(Workload):
 
     def _step(self, stream: SeededRng) -> Step:
         number = next(self.numbers)
-        key = number // STEPS_A_KEY + stream.below(BUSY_KEYS)
+        key = number // STEPS_PER_KEY + stream.below(ACTIVE_KEYS)
         return (self.write, key, number) if stream.chance(0.5) else ("r", key, None)
 
-    def _completed(self, asked: list[Step], body: Body) -> list[Step]:
+    def _completed(self, requested: list[Step], body: Body) -> list[Step]:
         steps: list[Step] = field("txn", list[Step])(body)
-        if [(f, key, None if f == "r" else value) for f, key, value in steps] != asked:
+        if [(f, key, None if f == "r" else value) for f, key, value in steps] != requested:
             raise ValueError("txn must repeat the steps of the request, with only the reads filled in")
         for f, _, value in steps:
             msgspec.convert(value, self.read_shape if f == "r" else int)

@@ -25,7 +25,7 @@ from comity.checkers import (
     registers,
     write_history,
 )
-from comity.checkers.registers.staleness import at_least, at_most, clusters_of
+from comity.checkers.registers.staleness import clusters_of, lower_bound, upper_bound
 from comity.checkers.registers.timeline import timelines
 from comity.cli.main import main
 
@@ -33,7 +33,7 @@ ON_REQUEST = ("regular", "safe")
 
 
 def told(history: History) -> registers.Staleness | None:
-    return registers.how_stale(history, Semantics(), Limits())
+    return registers.measure_staleness(history, Semantics(), Limits())
 
 
 def stale_history(seed: int, writes: int, reads: int) -> History:
@@ -84,8 +84,10 @@ def agree(history: History, name: object) -> None:
             clusters = clusters_of(line)
             assert clusters is not None
             # Without a search the bounds are bounds: over all keys the truth lies between the worst of them.
-            assert at_least(clusters) <= k, name
-        most = max((at_most(clusters_of(line) or []) for line in timelines(history, Semantics())), default=1)
+            assert lower_bound(clusters) <= k, name
+        most = max(
+            (upper_bound(clusters_of(line) or []) for line in timelines(history, Semantics())), default=1
+        )
         assert most >= k, name
 
 
@@ -184,7 +186,7 @@ def test_the_command_tells_regular_safe_and_how_stale(tmp_path: Path) -> None:
 
 def test_after_a_deadline_nothing_is_claimed() -> None:
     limits = Limits(clock_ns=lambda: 10)
-    assert registers.how_stale(TWO_BACK, Semantics(), limits, 5) is None
+    assert registers.measure_staleness(TWO_BACK, Semantics(), limits, 5) is None
     verdicts = registers.check(TWO_BACK, ON_REQUEST, Semantics(), limits, 5)
     assert {verdict.status for verdict in verdicts.values()} == {Status.UNKNOWN}
 

@@ -11,11 +11,11 @@ from __future__ import annotations
 from comity.checkers.analysis import Analysis
 from comity.checkers.history import History
 from comity.checkers.report.picture.drawing import draw
-from comity.checkers.report.picture.shown import MOST_OPERATIONS, Shown, telling
+from comity.checkers.report.picture.selection import MAX_OPERATIONS, Selection, primary_violation
 from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Verdict
 
-__all__ = ["MOST_OPERATIONS", "picture", "telling"]
+__all__ = ["MAX_OPERATIONS", "picture", "primary_violation"]
 
 
 def picture(
@@ -33,6 +33,6 @@ def picture(
     linearization of a valid history. At most `MAX_OPERATIONS` operations around the violation are drawn, and
     the picture notes any omission.
     """
-    shown = verdict or (telling(found) if isinstance(found, Analysis) else found)
+    shown = verdict or (primary_violation(found) if isinstance(found, Analysis) else found)
     analysis = found if isinstance(found, Analysis) else None
-    return draw(Shown(history, analysis, shown, title, semantics or Semantics()))
+    return draw(Selection(history, analysis, shown, title, semantics or Semantics()))

@@ -13,9 +13,9 @@ from typing import NamedTuple
 CHIP_HEIGHT = 18.0
 CHIP_CHARACTER = 7.0
 SAMPLES = 24
-FRACTIONS = (0.5, 0.28, 0.72, 0.12, 0.88)
+ANCHOR_POSITIONS = (0.5, 0.28, 0.72, 0.12, 0.88)
 """Candidate end points of an arrow, as fractions of a box's width."""
-ALONG = (0.5, 0.4, 0.6, 0.3, 0.7, 0.22, 0.78)
+LABEL_POSITIONS = (0.5, 0.4, 0.6, 0.3, 0.7, 0.22, 0.78)
 """Candidate label positions, as fractions of the way along an arrow."""
 SWING = 40.0
 """Control-point offset, in pixels, of an arrow between two boxes in the same row."""
@@ -35,7 +35,7 @@ class Box(NamedTuple):
     right: float
     bottom: float
 
-    def meets(self, other: Box, room: float = 0.0) -> bool:
+    def overlaps(self, other: Box, room: float = 0.0) -> bool:
         """Return True if the boxes overlap or are less than `room` apart."""
         return (
             self.left < other.right + room
@@ -44,7 +44,7 @@ class Box(NamedTuple):
             and other.top < self.bottom + room
         )
 
-    def holds(self, x: float, y: float, room: float = 0.0) -> bool:
+    def contains(self, x: float, y: float, room: float = 0.0) -> bool:
         """Return True if the point is inside the box or less than `room` from it."""
         return self.left - room < x < self.right + room and self.top - room < y < self.bottom + room
 
@@ -57,7 +57,7 @@ class Arrow(NamedTuple):
     label: str
 
 
-class Way(NamedTuple):
+class RoutedArrow(NamedTuple):
     """A routed arrow: the SVG paths of its line and head, and the box of its label."""
 
     arrow: Arrow
@@ -76,11 +76,11 @@ class _Curve(NamedTuple):
     sides: tuple[tuple[int, bool, float], tuple[int, bool, float]]
 
 
-def route(arrows: Sequence[Arrow], boxes: Mapping[int, Box]) -> list[Way]:
+def route(arrows: Sequence[Arrow], boxes: Mapping[int, Box]) -> list[RoutedArrow]:
     """Route every arrow between two distinct boxes, giving the shortest arrows first choice."""
     drawn: list[_Curve] = []
     chips: list[Box] = []
-    ways: dict[Arrow, Way] = {}
+    ways: dict[Arrow, RoutedArrow] = {}
     for arrow in sorted(arrows, key=lambda arrow: _length(boxes[arrow.source], boxes[arrow.target])):
         if arrow.source == arrow.target:
             continue
@@ -88,7 +88,7 @@ def route(arrows: Sequence[Arrow], boxes: Mapping[int, Box]) -> list[Way]:
         least = math.inf
         for curve in _curves(arrow, boxes):
             base = _cost(curve, arrow, boxes, drawn, chips)
-            for rank, along in enumerate(ALONG):
+            for rank, along in enumerate(LABEL_POSITIONS):
                 if base >= least:
                     break
                 chip = _chip(curve, along, arrow.label)
@@ -99,7 +99,7 @@ def route(arrows: Sequence[Arrow], boxes: Mapping[int, Box]) -> list[Way]:
         curve, chip = best
         drawn.append(curve)
         chips.append(chip)
-        ways[arrow] = Way(arrow, _path(curve), _head(curve), chip)
+        ways[arrow] = RoutedArrow(arrow, _path(curve), _head(curve), chip)
     return [ways[arrow] for arrow in arrows if arrow in ways]
 
 
@@ -110,7 +110,7 @@ def _length(source: Box, target: Box) -> float:
 def _curves(arrow: Arrow, boxes: Mapping[int, Box]) -> list[_Curve]:
     source, target = boxes[arrow.source], boxes[arrow.target]
     curves = []
-    for start, end in itertools.product(FRACTIONS, FRACTIONS):
+    for start, end in itertools.product(ANCHOR_POSITIONS, ANCHOR_POSITIONS):
         x1 = source.left + start * (source.right - source.left)
         x2 = target.left + end * (target.right - target.left)
         if source.top == target.top:
@@ -152,9 +152,9 @@ def _cost(
     inner = curve.points[1:-1]
     for name, box in boxes.items():
         room = 2.0 if name not in {arrow.source, arrow.target} else 0.0
-        cost += 5 * sum(box.holds(x, y, room) for x, y in inner)
+        cost += 5 * sum(box.contains(x, y, room) for x, y in inner)
     for chip in chips:
-        cost += 10 * sum(chip.holds(x, y, 2) for x, y in inner)
+        cost += 10 * sum(chip.contains(x, y, 2) for x, y in inner)
     for other in drawn:
         cost += 3 * sum(
             abs(x - u) < 5 and abs(y - v) < 5 for x, y in curve.points for u, v in other.points[::2]
@@ -176,9 +176,9 @@ def _chip(curve: _Curve, along: float, label: str) -> Box:
 
 
 def _chip_cost(chip: Box, boxes: Mapping[int, Box], drawn: Sequence[_Curve], chips: Sequence[Box]) -> float:
-    cost = 60.0 * sum(chip.meets(box, 2) for box in boxes.values())
-    cost += 90.0 * sum(chip.meets(other, 3) for other in chips)
-    cost += 8.0 * sum(chip.holds(x, y, 2) for other in drawn for x, y in other.points)
+    cost = 60.0 * sum(chip.overlaps(box, 2) for box in boxes.values())
+    cost += 90.0 * sum(chip.overlaps(other, 3) for other in chips)
+    cost += 8.0 * sum(chip.contains(x, y, 2) for other in drawn for x, y in other.points)
     return cost
 
 

@@ -7,19 +7,19 @@ import json
 from collections.abc import Iterator
 
 from comity.checkers.history import Operation, Outcome, thaw
-from comity.checkers.report.picture.arrows import CHIP_HEIGHT, Arrow, Way, chip_width, route
+from comity.checkers.report.picture.arrows import CHIP_HEIGHT, Arrow, RoutedArrow, chip_width, route
 from comity.checkers.report.picture.labels import PADDING, READS, name_of, shortened, width_of
 from comity.checkers.report.picture.layout import (
     FAULT_CHARACTERS,
-    GAVE_UP,
-    LEAST_WIDTH,
     LINE,
     MARGIN,
+    MIN_WIDTH,
+    NO_REPLY_LABEL,
     Bar,
     Layout,
     is_open,
 )
-from comity.checkers.report.picture.shown import Shown
+from comity.checkers.report.picture.selection import Selection
 from comity.checkers.report.picture.style import DARK, STYLE
 from comity.checkers.verdict import Edge
 from comity.svg import Markup, circle, document, element, path, rect, text
@@ -27,7 +27,7 @@ from comity.svg import Markup, circle, document, element, path, rect, text
 TOP = 64.0
 PILLS = 30.0
 
-WORDS_OF_KINDS = {
+EDGE_CAPTIONS = {
     "ww": "B overwrites A",
     "wr": "B reads what A wrote",
     "rw": "B overwrites what A read",
@@ -38,13 +38,13 @@ WORDS_OF_KINDS = {
 """The legend text for each kind of edge from A to B."""
 
 
-def draw(shown: Shown) -> str:
+def draw(shown: Selection) -> str:
     """Return the complete SVG document."""
     return _Drawing(shown).svg()
 
 
 class _Drawing:
-    def __init__(self, shown: Shown) -> None:
+    def __init__(self, shown: Selection) -> None:
         self.shown = shown
         self.pills = self._pill_rows()
         self.layout = Layout(shown, self._header_width(), TOP + self._header_height())
@@ -52,7 +52,7 @@ class _Drawing:
         self.width = self.layout.width
 
     def svg(self) -> str:
-        ways = self._ways()
+        ways = self._route_arrows()
         legend, height = self._legend(max([self.layout.bottom, *(way.chip.bottom for way in ways)]) + 34)
         parts = [
             text(MARGIN, 38, self.shown.title, "title"),
@@ -83,7 +83,7 @@ class _Drawing:
                 for other, other_colour in itertools.takewhile(lambda pill: pill[1], pills[place + 1 :]):
                     needed += width_of(other, bold=True) + 30 if other_colour else 0
                 x += 14 if rows[-1] else 0
-            if x + needed > LEAST_WIDTH - MARGIN and rows[-1]:
+            if x + needed > MIN_WIDTH - MARGIN and rows[-1]:
                 rows.append([])
                 x = MARGIN
             rows[-1].append((words, colour, x, wide))
@@ -91,7 +91,7 @@ class _Drawing:
         return rows
 
     def _header_height(self) -> float:
-        return PILLS * len(self.pills) + (20 if self.shown.left_out() else 0)
+        return PILLS * len(self.pills) + (20 if self.shown.omission_note() else 0)
 
     def _header_width(self) -> float:
         widest = max((x + wide + MARGIN for row in self.pills for _, _, x, wide in row), default=0.0)
@@ -107,8 +107,8 @@ class _Drawing:
                 else:
                     yield text(x, y + 6.5, words, "dim")
             y += PILLS
-        if self.shown.left_out():
-            yield text(MARGIN, y + 4, self.shown.left_out(), "dim")
+        if self.shown.omission_note():
+            yield text(MARGIN, y + 4, self.shown.omission_note(), "dim")
 
     def _lanes(self) -> Iterator[Markup]:
         right = self.width - MARGIN
@@ -145,13 +145,13 @@ class _Drawing:
         if bar.tick is not None:
             parts += [
                 path(f"M{bar.tick:.1f} {box.top + 5:.1f}V{box.bottom - 5:.1f}", class_="gaveup"),
-                text(bar.tick + 7, (box.top + box.bottom) / 2 + 4, GAVE_UP, "dim"),
+                text(bar.tick + 7, (box.top + box.bottom) / 2 + 4, NO_REPLY_LABEL, "dim"),
             ]
         parts += [
             text(middle, first + LINE * number, line, "label", anchor)
             for number, line in enumerate(bar.lines)
         ]
-        return element("g", *parts, element("title", _whole(o)), class_=classes)
+        return element("g", *parts, element("title", _tooltip(o)), class_=classes)
 
     def _badges(self) -> Iterator[Markup]:
         points = self._points()
@@ -191,7 +191,7 @@ class _Drawing:
             points[index] = x
         return points
 
-    def _ways(self) -> list[Way]:
+    def _route_arrows(self) -> list[RoutedArrow]:
         """Route the arrows of the dependency cycle."""
         wanted = [
             Arrow(edge.source.index, edge.target.index, _kind_of(edge))
@@ -210,7 +210,7 @@ class _Drawing:
             text(right - 46, y + 4, "time", "dim", "end"),
         ]
         x, room = MARGIN, right - 90
-        for sign, words, indent in self._signs():
+        for sign, words, indent in self._legend_entries():
             wide = indent + width_of(words)
             if x > MARGIN and x + wide > room:
                 x, y, room = MARGIN, y + 26, right
@@ -219,7 +219,7 @@ class _Drawing:
             x += wide + 22
         return parts, y + 26
 
-    def _signs(self) -> Iterator[tuple[list[Markup], str, float]]:
+    def _legend_entries(self) -> Iterator[tuple[list[Markup], str, float]]:
         """Yield (symbol, caption, caption offset) for each legend entry."""
         order, violation = self.shown.order, self.shown.violation
         if order:
@@ -240,7 +240,7 @@ class _Drawing:
             arrow = [path("M0 0H19", class_="arrow"), path("M26 0l-9 -4.5v9z", class_="head")]
             yield arrow, "A → B: A must precede B", 34
         for kind in dict.fromkeys(map(_kind_of, self.shown.cycle)):
-            yield _chip(0, -9, kind), WORDS_OF_KINDS.get(kind, "A comes first"), chip_width(kind) + 8
+            yield _chip(0, -9, kind), EDGE_CAPTIONS.get(kind, "A comes first"), chip_width(kind) + 8
 
 
 def _badge(x: float, y: float, number: int) -> list[Markup]:
@@ -274,10 +274,12 @@ def _kind_of(edge: Edge) -> str:
     return edge.kind
 
 
-def _whole(o: Operation) -> str:
+def _tooltip(o: Operation) -> str:
     """Return the tooltip text of an operation."""
     said = "" if o.outcome is not Outcome.OK else f" → {json.dumps(thaw(o.result), default=str)}"
     end = "" if o.completed is None else f" to {o.completed}"
-    asked = json.dumps([thaw(o.key), thaw(o.value)], default=str)
-    words = f"#{o.index} {name_of(o.process)}: {o.f} {asked}{said}, {o.outcome.value}, event {o.invoked}{end}"
+    arguments = json.dumps([thaw(o.key), thaw(o.value)], default=str)
+    words = (
+        f"#{o.index} {name_of(o.process)}: {o.f} {arguments}{said}, {o.outcome.value}, event {o.invoked}{end}"
+    )
     return shortened(words, 400)

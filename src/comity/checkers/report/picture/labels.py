@@ -13,12 +13,12 @@ CHARACTER = 7.85
 PADDING = 12.0
 LINE_CHARACTERS = 26
 NARROW_CHARACTERS = 16
-MOST_LINES = 3
+MAX_LINES = 3
 VALUE_CHARACTERS = 20
 NAME_CHARACTERS = 16
 READS = frozenset({"read", "get", "r", "GET"})
 
-_EMPTY_HANDED = READS | {"dequeue", "pop", "poll"}
+_SHOWS_NIL_RESULT = READS | {"dequeue", "pop", "poll"}
 """Operations for which a nil result is meaningful and so is shown."""
 _NARROW = frozenset("ijl.,:;'|!()[]- ftr")
 _WIDE = frozenset("mwMW@→")
@@ -32,7 +32,7 @@ def label_of(o: Operation, narrow: bool) -> list[str]:
         return _lines([_step(step, ok) for step in steps] or ["txn"], narrow)
     first = shortened(o.f, NAME_CHARACTERS) + ("" if o.key is None else f" {_value(o.key)}")
     words = [] if o.value is None else [_value(o.value)]
-    says = o.f in _EMPTY_HANDED if o.result is None else o.result != o.value
+    says = o.f in _SHOWS_NIL_RESULT if o.result is None else o.result != o.value
     if ok and says:
         words.append(f"→ {_value(o.result)}")
     said = " ".join(words)
@@ -41,7 +41,7 @@ def label_of(o: Operation, narrow: bool) -> list[str]:
     return [f"{first} {said}".rstrip()]
 
 
-def room_of(o: Operation, narrow: bool) -> float:
+def bar_width(o: Operation, narrow: bool) -> float:
     """Return the minimum width of a bar that fits the operation's label."""
     return CHARACTER * max(map(_columns_of, label_of(o, narrow))) + 2 * PADDING
 
@@ -75,8 +75,8 @@ def _is_step(step: Any) -> bool:
 
 def _step(step: Any, ok: bool) -> str:
     f, key, value = step
-    asked = value is None and not ok
-    return f"{shortened(str(f), NAME_CHARACTERS)} {_value(key)}" + ("" if asked else f" {_value(value)}")
+    unknown = value is None and not ok
+    return f"{shortened(str(f), NAME_CHARACTERS)} {_value(key)}" + ("" if unknown else f" {_value(value)}")
 
 
 def _lines(pieces: list[str], narrow: bool) -> list[str]:
@@ -88,8 +88,8 @@ def _lines(pieces: list[str], narrow: bool) -> list[str]:
             lines[-1] += "  " + piece
         else:
             lines.append(piece)
-    if len(lines) > MOST_LINES:
-        lines = [*lines[: MOST_LINES - 1], "…"]
+    if len(lines) > MAX_LINES:
+        lines = [*lines[: MAX_LINES - 1], "…"]
     return lines
 
 

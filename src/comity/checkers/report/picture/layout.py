@@ -12,18 +12,18 @@ import msgspec
 
 from comity.checkers.history import Event, Operation, Outcome, Process
 from comity.checkers.report.picture.arrows import Box
-from comity.checkers.report.picture.labels import label_of, name_of, room_of, shortened, width_of
-from comity.checkers.report.picture.shown import Shown
+from comity.checkers.report.picture.labels import bar_width, label_of, name_of, shortened, width_of
+from comity.checkers.report.picture.selection import Selection
 
 FAULT_CHARACTERS = 24
-MOST_PERMUTED = 5
+MAX_PERMUTED_LANES = 5
 """Maximum number of processes in a cycle for which all lane orders are tried."""
-GAVE_UP = "no reply"
-LEAP = 8
+NO_REPLY_LABEL = "no reply"
+MAX_EVENT_GAP = 8
 """A break line is drawn where the indices of two adjacent drawn events differ by more than this."""
 
-LEAST_WIDTH = 720.0
-MOST_WIDTH = 900.0
+MIN_WIDTH = 720.0
+MAX_UNWRAPPED_WIDTH = 900.0
 """If the picture would be wider than this, labels are wrapped."""
 MARGIN = 24.0
 STEP = 24.0
@@ -51,15 +51,15 @@ class Layout:
     `left` is where the lanes start, `width` is the total width, and `bottom` is the end of the last lane.
     """
 
-    def __init__(self, shown: Shown, header_width: float, header_bottom: float) -> None:
+    def __init__(self, shown: Selection, header_width: float, header_bottom: float) -> None:
         self.shown = shown
-        self.least_width = max(LEAST_WIDTH, header_width)
+        self.min_width = max(MIN_WIDTH, header_width)
         self.top = header_bottom
         self.bars: dict[int, Bar] = {}
         self.names: list[tuple[str, float]] = []
         self.fault_x: list[tuple[float, Event]] = []
         self.breaks: list[float] = []
-        self.width = LEAST_WIDTH
+        self.width = MIN_WIDTH
         self.left = MARGIN
         self.bottom = 0.0
         self.narrow = False
@@ -71,7 +71,7 @@ class Layout:
         names = [*map(name_of, processes), *(["faults"] if self.shown.faults else [])]
         self.left = MARGIN + max((width_of(name) for name in names), default=0.0) + 18
         x, right = self._columns()
-        if right + MARGIN > MOST_WIDTH:
+        if right + MARGIN > MAX_UNWRAPPED_WIDTH:
             self.narrow = True
             x, right = self._columns()
         x, right = self._stretched(x, right)
@@ -97,7 +97,7 @@ class Layout:
         self.breaks = [
             (x[place] + x[later]) / 2
             for place, later in itertools.pairwise(sorted(x))
-            if later - place > LEAP
+            if later - place > MAX_EVENT_GAP
         ]
 
     def _gaps(self, rows: list[list[Operation]]) -> list[float]:
@@ -123,7 +123,7 @@ class Layout:
             if edge.source.index in drawn and edge.target.index in drawn
         ]
         block = list(dict.fromkeys(o.process for pair in ends for o in pair))
-        if not 2 < len(block) <= MOST_PERMUTED:
+        if not 2 < len(block) <= MAX_PERMUTED_LANES:
             return processes
         first = min(processes.index(process) for process in block)
         above = processes[:first]
@@ -166,7 +166,7 @@ class Layout:
             places.add(o.invoked)
             if o.completed is not None:
                 places.add(o.completed)
-                needs.setdefault(o.completed, []).append((o.invoked, room_of(o, self.narrow)))
+                needs.setdefault(o.completed, []).append((o.invoked, bar_width(o, self.narrow)))
         for (before, event), (after, _) in itertools.pairwise(self.shown.faults):
             needs.setdefault(after, []).append((before, width_of(shortened(event.f, FAULT_CHARACTERS)) + 14))
         x: dict[int, float] = {}
@@ -177,9 +177,9 @@ class Layout:
         right = at + STEP
         for o in self.shown.operations:
             if is_open(o):
-                said = 0.0 if o.completed is None else width_of(GAVE_UP) + 8
+                said = 0.0 if o.completed is None else width_of(NO_REPLY_LABEL) + 8
                 right = max(right, x[o.completed or o.invoked] + said + STEP)
-                right = max(right, x[o.invoked] + room_of(o, self.narrow) + STEP)
+                right = max(right, x[o.invoked] + bar_width(o, self.narrow) + STEP)
         if self.shown.faults:
             place, event = self.shown.faults[-1]
             right = max(right, x[place] + width_of(shortened(event.f, FAULT_CHARACTERS)) + 14)
@@ -187,7 +187,7 @@ class Layout:
 
     def _stretched(self, x: dict[int, float], right: float) -> tuple[dict[int, float], float]:
         """Stretch the coordinates to fill the minimum picture width."""
-        room = self.least_width - MARGIN - self.left
+        room = self.min_width - MARGIN - self.left
         if right - self.left < room:
             stretch = room / (right - self.left)
             x = {place: self.left + (at - self.left) * stretch for place, at in x.items()}

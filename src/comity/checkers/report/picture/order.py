@@ -10,7 +10,7 @@ from comity.checkers.history import History, Operation
 from comity.checkers.linearizability import split_by_object
 from comity.checkers.linearizability.problem import NEVER, Problem, problem_of
 
-MOST_STEPS = 20_000
+MAX_STEPS = 20_000
 """Search steps allowed per object before the picture is drawn without a linearization."""
 
 
@@ -48,7 +48,7 @@ def _order_of_object(problem: Problem) -> list[Operation] | None:
         nonlocal steps
         if placed & needed == needed:
             return True
-        if (placed, state) in failed or steps > MOST_STEPS:
+        if (placed, state) in failed or steps > MAX_STEPS:
             return False
         left = [place for place in by_return if not placed >> place & 1]
         horizon = returned[left[0]]

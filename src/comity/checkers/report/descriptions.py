@@ -12,7 +12,7 @@ from comity.checkers.analysis import Analysis
 from comity.checkers.models import weaker_than
 from comity.checkers.verdict import Status
 
-NAMED = 3
+MAX_LISTED_MODELS = 3
 """Maximum number of models listed in a headline before "N more"."""
 
 Tone = Literal["valid", "violation", "unknown", ""]
@@ -87,7 +87,7 @@ _CAPITALS: Final = {"pram": "PRAM"}
 _HYPHENS: Final = {"read-your-writes", "writes-follow-reads"}
 
 
-def spoken(model: str) -> str:
+def display_name(model: str) -> str:
     """Return a model's name as written in prose."""
     if model in _HYPHENS:
         return model
@@ -130,7 +130,7 @@ def _weakest(analysis: Analysis, status: Status) -> list[str]:
 
 
 def _listed(models: Sequence[str], word: str) -> str:
-    names = [spoken(model) for model in models[:NAMED]]
-    if len(models) > NAMED:
-        names.append(f"{len(models) - NAMED} more")
+    names = [display_name(model) for model in models[:MAX_LISTED_MODELS]]
+    if len(models) > MAX_LISTED_MODELS:
+        names.append(f"{len(models) - MAX_LISTED_MODELS} more")
     return names[0] if len(names) == 1 else f"{', '.join(names[:-1])} {word} {names[-1]}"

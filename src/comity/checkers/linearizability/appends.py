@@ -23,11 +23,11 @@ from itertools import islice, pairwise, takewhile
 from typing import Any
 
 from comity.checkers.datatypes import Action
-from comity.checkers.linearizability.ledger import Ledger
+from comity.checkers.linearizability.lookahead import Lookahead
 from comity.checkers.linearizability.problem import Problem
 
 
-def texts_of(problem: Problem, ledger: Ledger) -> Texts | None:
+def append_pruner_of(problem: Problem, lookahead: Lookahead) -> AppendPruner | None:
     """Build the append pruner, or return None if there are other operations, no appends, or ambiguous
     prefixes.
     """
@@ -45,10 +45,10 @@ def texts_of(problem: Problem, ledger: Ledger) -> Texts | None:
         return None
     if any(following.startswith(text) for text, following in pairwise(sorted(different))):
         return None
-    return Texts(problem.actions, ledger, written, appended)
+    return AppendPruner(problem.actions, lookahead, written, appended)
 
 
-class Texts:
+class AppendPruner:
     """Prunes the search on one key, using the append orders that its reads reveal.
 
     `unseen[i]` is True if the string that operation i writes or appends is never read. `placeholder` is the
@@ -56,16 +56,16 @@ class Texts:
     """
 
     def __init__(
-        self, actions: list[Action], ledger: Ledger, written: set[str | None], appended: Counter[str]
+        self, actions: list[Action], lookahead: Lookahead, written: set[str | None], appended: Counter[str]
     ) -> None:
-        self._ledger = ledger
+        self._lookahead = lookahead
         self._lengths = sorted({len(text) for text in (*written, *appended) if text is not None})
         self._known = {*written, *appended}
         found = {
             action.view.value for action in actions if action.view is not None and not action.view.writes
         }
         self._read = sorted(text for text in found if isinstance(text, str) and text)
-        self.nobodys = (self._read[-1] if self._read else "") + "."
+        self.placeholder = (self._read[-1] if self._read else "") + "."
         self._begun_by: dict[str, list[str | None]] = {}
         self._from_nothing: list[str] = []
         seen: set[str] = set()
@@ -107,23 +107,23 @@ class Texts:
         first = bisect_left(self._read, state)
         return takewhile(lambda text: text.startswith(state), islice(self._read, first, None))
 
-    def blank(self, state: Any) -> bool:
+    def is_unobservable(self, state: Any) -> bool:
         """Return True if no remaining read returns `state` or an extension of it."""
-        needed = self._ledger.is_needed
+        needed = self._lookahead.is_needed
         return not needed(state) and not any(map(needed, self._growing(state)))
 
-    def aim(self, state: Any) -> str | None:
+    def target(self, state: Any) -> str | None:
         """Return a string that a remaining read needs and that can only be reached by extending `state`, if
         any.
         """
-        needed, made = self._ledger.is_needed, self._ledger.is_made
+        needed, made = self._lookahead.is_needed, self._lookahead.is_made
         for text in self._growing(state):
             if needed(text) and not any(map(made, self._begun_by[text])):
                 return text
         return None
 
-    def leads_astray(self, place: int, aim: str | None, state: Any) -> bool:
+    def is_dead_end(self, place: int, aim: str | None, state: Any) -> bool:
         """Return True if the search must fail after the operation at `place` produces `state`."""
         if aim is not None and not aim.startswith(state or ""):
             return True
-        return self._has_place[place] and self.blank(state)
+        return self._has_place[place] and self.is_unobservable(state)

@@ -12,12 +12,12 @@ from selectors import DefaultSelector, SelectorKey
 from tempfile import TemporaryDirectory
 
 from comity.workbench import report
-from comity.workbench.bench import Bench
-from comity.workbench.messages import Misbehaved, line_of, printable
+from comity.workbench.harness import Harness
+from comity.workbench.messages import NodeError, encode_line, printable
 from comity.workbench.network import CLOCK, GRAIN_NS
 from comity.workbench.processes import TAIL_BYTES, Log, Process
-from comity.workbench.programs import Program, command_of, words_of
-from comity.workbench.result import Result, judged
+from comity.workbench.programs import Program, argv_of, command_of
+from comity.workbench.result import Result, build_result
 from comity.workbench.settings import NEVER, Settings, Unusable, require_among
 from comity.workbench.workloads import WORKLOADS
 from comity.workbench.workloads.base import Workload
@@ -43,7 +43,7 @@ def run(
     if isinstance(workload, str):
         require_among("workload", workload, WORKLOADS)
         workload = WORKLOADS[workload]
-    bench = Bench(settings, workload(settings))
+    harness = Harness(settings, workload(settings))
     with TemporaryDirectory(prefix="comity-workbench-") as scratch:
         home = Path(folder or Path(scratch, "run"))
         if home.exists() and (not home.is_dir() or any(home.iterdir())):
@@ -53,28 +53,30 @@ def run(
             require_among("node", node, settings.names)
             commands[node] = command_of(other, Path(scratch, node))
         failure = None
-        with closing(Shell(bench, commands, home)) as shell:
+        with closing(Driver(harness, commands, home)) as driver:
             try:
-                shell.by_real_clock() if settings.clock == "real" else shell.by_virtual_clock()
-            except Misbehaved as error:
+                driver.run_real_time() if settings.clock == "real" else driver.run_virtual_time()
+            except NodeError as error:
                 failure = error
-    logs = {node: printable(log.tail, TAIL_BYTES) for node, log in shell.logs.items()}
-    result = judged(" ".join(words_of(program)), bench, failure, logs)
+    logs = {node: printable(log.tail, TAIL_BYTES) for node, log in driver.logs.items()}
+    result = build_result(" ".join(argv_of(program)), harness, failure, logs)
     if folder:
         report.write(result, home)
     return result
 
 
-class Shell:
+class Driver:
     """Manages the node processes of one run. Each node has its own working directory, which
     survives kills.
     """
 
-    def __init__(self, bench: Bench, commands: Mapping[str, list[str]], folder: Path) -> None:
-        self.bench, self.commands, self.folder = bench, commands, folder
+    def __init__(self, harness: Harness, commands: Mapping[str, list[str]], folder: Path) -> None:
+        self.harness, self.commands, self.folder = harness, commands, folder
         for node in commands:
             (folder / node).mkdir(parents=True)
-        self.logs = {node: Log(folder / f"{node}.log", bench.settings.bounds.log_bytes) for node in commands}
+        self.logs = {
+            node: Log(folder / f"{node}.log", harness.settings.bounds.log_bytes) for node in commands
+        }
         self.selector = DefaultSelector()
         self.processes: dict[str, Process] = {}
 
@@ -86,81 +88,81 @@ class Shell:
         for log in self.logs.values():
             log.close()
 
-    def by_real_clock(self) -> None:
+    def run_real_time(self) -> None:
         """Run in real time. Each iteration batches all of a node's messages into one write and one read."""
-        bench, began_ns = self.bench, time.monotonic_ns()
-        while not bench.done:
-            self._obey()
+        harness, began_ns = self.harness, time.monotonic_ns()
+        while not harness.done:
+            self._run_process_commands()
             for node, process in self.processes.items():
-                if inbox := bench.network.inboxes[node]:
+                if inbox := harness.network.inboxes[node]:
                     process.write(inbox)
-            ready = self.selector.select(min(1, (began_ns + bench.deadline_ns - time.monotonic_ns()) / 1e9))
+            ready = self.selector.select(min(1, (began_ns + harness.deadline_ns - time.monotonic_ns()) / 1e9))
             now_ns = time.monotonic_ns() - began_ns
-            self._hear(now_ns, ready)
-            bench.advance(now_ns)
+            self._read_output(now_ns, ready)
+            harness.advance(now_ns)
 
-    def by_virtual_clock(self) -> None:
+    def run_virtual_time(self) -> None:
         """Run in virtual time: nodes execute one at a time with the clock stopped, then it jumps to the next
         deadline.
         """
-        bench = self.bench
-        end = time.monotonic() + bench.settings.bounds.real_seconds
-        bench.advance(0)
-        while not bench.done:
-            self._obey()
-            awake = [process for node, process in self.processes.items() if node not in bench.paused]
+        harness = self.harness
+        end = time.monotonic() + harness.settings.bounds.real_seconds
+        harness.advance(0)
+        while not harness.done:
+            self._run_process_commands()
+            awake = [process for node, process in self.processes.items() if node not in harness.paused]
             for process in awake:
-                if bench.network.inboxes[process.node] or process.wake_ns <= bench.now_ns:
+                if harness.network.inboxes[process.node] or process.wake_ns <= harness.now_ns:
                     self._tick(process, end)
-            next_ns = min([bench.deadline_ns, *(process.wake_ns for process in awake)])
-            bench.advance(max(next_ns, bench.now_ns + GRAIN_NS))
+            next_ns = min([harness.deadline_ns, *(process.wake_ns for process in awake)])
+            harness.advance(max(next_ns, harness.now_ns + GRAIN_NS))
 
     def _tick(self, process: Process, end: float) -> None:
         """Deliver a node's inbox between two ticks. The first tells it the time; its reply to the second
         means it is done.
         """
-        bench, node, settings = self.bench, process.node, self.bench.settings
-        inbox, answers = bench.network.inboxes[node], bench.network.to_clock
-        tick = line_of(CLOCK, node, {"type": "tick", "msg_id": 1, "now_ns": bench.now_ns}) + b"\n"
+        harness, node, settings = self.harness, process.node, self.harness.settings
+        inbox, answers = harness.network.inboxes[node], harness.network.to_clock
+        tick = encode_line(CLOCK, node, {"type": "tick", "msg_id": 1, "now_ns": harness.now_ns}) + b"\n"
         ticks = 2 if inbox else 1
         inbox[:] = tick + inbox + tick if inbox else tick
         deadline = min(end, time.monotonic() + settings.start_seconds)
         while len(answers) < ticks:
             if (now := time.monotonic()) > end:
-                raise Misbehaved(
+                raise NodeError(
                     node, f"is still running after {settings.bounds.real_seconds:g} seconds of real time."
                 )
             if now > deadline:
-                raise Misbehaved(
+                raise NodeError(
                     node, f"did not reply to a tick within {settings.start_seconds:g} s.\n{TICKS}"
                 )
             if inbox:
                 process.write(inbox)
-            self._hear(bench.now_ns, self.selector.select(deadline - now))
+            self._read_output(harness.now_ns, self.selector.select(deadline - now))
         last = answers[-1]
-        body = last.opened().body
+        body = last.parse().body
         wake_ns = NEVER if body.get("wake_ns") is None else body["wake_ns"]
         if body.get("type") != "tick_ok" or type(wake_ns) is not int or len(answers) > ticks or inbox:
             words = "must reply to each tick exactly once, with an integer or null as wake_ns"
-            raise Misbehaved(last.sender, f"{words}:\n  {printable(last.line)}\n{TICKS}")
+            raise NodeError(last.sender, f"{words}:\n  {printable(last.line)}\n{TICKS}")
         process.wake_ns = wake_ns
         answers.clear()
 
-    def _hear(self, now_ns: int, ready: list[tuple[SelectorKey, int]]) -> None:
+    def _read_output(self, now_ns: int, ready: list[tuple[SelectorKey, int]]) -> None:
         for key, _ in ready:
             process: Process = key.data
             if lines := process.read(key.fd):
-                self.bench.hear(now_ns, process.node, lines)
+                self.harness.on_output(now_ns, process.node, lines)
 
-    def _obey(self) -> None:
-        for order, node in self.bench.orders:
+    def _run_process_commands(self) -> None:
+        for order, node in self.harness.process_commands:
             if order == "start":
                 command, home, log = self.commands[node], self.folder / node, self.logs[node]
-                self.processes[node] = Process(node, command, home, log, self.bench.settings, self.selector)
+                self.processes[node] = Process(node, command, home, log, self.harness.settings, self.selector)
             elif order == "kill":
                 self.processes.pop(node).kill()
             elif order == "pause":
                 self.processes[node].pause()
             else:
                 self.processes[node].resume()
-        self.bench.orders.clear()
+        self.harness.process_commands.clear()

@@ -17,16 +17,16 @@ from comity.checkers.report.picture.order import order_of
 from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Edge, Status, Verdict
 
-MOST_OPERATIONS = 36
+MAX_OPERATIONS = 36
 """Maximum operations in a picture. For a longer history, the witness and its neighbours are drawn."""
 NEIGHBOURS = 8
 """Number of nearby operations drawn with the witness of a long history."""
-LAST_OF_WITNESS = 10
+WITNESS_TAIL = 10
 """Number of operations drawn from the end of a long witness."""
-MOST_FAULTS = 6
+MAX_FAULTS = 6
 
 
-def telling(analysis: Analysis) -> Verdict | None:
+def primary_violation(analysis: Analysis) -> Verdict | None:
     """Return the first violation of the weakest violated model, or None if there is no violation."""
     violations = [verdict for verdict in analysis.verdicts if verdict.status is Status.VIOLATION]
     violated = {verdict.model for verdict in violations if verdict.model in MODELS}
@@ -34,7 +34,7 @@ def telling(analysis: Analysis) -> Verdict | None:
     return next((v for v in violations if not weakest or v.model == weakest[-1]), None)
 
 
-class Shown:
+class Selection:
     """The part of a history that a picture shows.
 
     `violation` is True if `verdict` is a violation. `cycle` holds the edges drawn as arrows, `stuck` the
@@ -95,7 +95,7 @@ class Shown:
         aborted = len(answered) < len(verdict.witness)
         return {o.index for o in answered} if aborted else set()
 
-    def _telling_operations(self) -> list[Operation]:
+    def _key_operations(self) -> list[Operation]:
         """Return the operations central to the violation: its cycle, or else the stuck operations, the writes
         that they read, and the end of the witness.
         """
@@ -109,16 +109,16 @@ class Shown:
             stuck = [whole[index] for index in self.stuck]
             wanted = {(o.key, o.result) for o in stuck if o.f in READS}
             writes = (o.index for o in verdict.witness if o.f not in READS and (o.key, o.value) in wanted)
-            last = [o.index for o in verdict.witness[-LAST_OF_WITNESS:]]
-            about = [*self.stuck, *itertools.islice(writes, LAST_OF_WITNESS), *last]
-        return [whole[index] for index in list(dict.fromkeys(about))[:MOST_OPERATIONS]]
+            last = [o.index for o in verdict.witness[-WITNESS_TAIL:]]
+            about = [*self.stuck, *itertools.islice(writes, WITNESS_TAIL), *last]
+        return [whole[index] for index in list(dict.fromkeys(about))[:MAX_OPERATIONS]]
 
     def _chosen(self) -> list[Operation]:
-        if len(self.history) <= MOST_OPERATIONS:
+        if len(self.history) <= MAX_OPERATIONS:
             return list(self.history.operations)
-        about = self._telling_operations()
+        about = self._key_operations()
         if not about:
-            return list(self.history.operations[:MOST_OPERATIONS])
+            return list(self.history.operations[:MAX_OPERATIONS])
         places = sorted(place for o in about for place in (o.invoked, o.completed) if place is not None)
         keys = {o.key for o in about}
         known = {o.index for o in about}
@@ -128,7 +128,7 @@ class Shown:
             near = min(abs(place - o.invoked) for place in places[max(0, after - 1) : after + 1])
             return o.key not in keys, near, o.index
 
-        room = min(NEIGHBOURS, MOST_OPERATIONS - len(about))
+        room = min(NEIGHBOURS, MAX_OPERATIONS - len(about))
         others = (o for o in self.history.operations if o.index not in known)
         about.extend(heapq.nsmallest(room, others, key=distance))
         return sorted(about, key=lambda o: o.index)
@@ -165,7 +165,7 @@ class Shown:
             last = max(o.completed or o.invoked for o in self.operations)
         else:
             first, last = 0, self.history.event_count
-        return [fault for fault in self.history.faults if first <= fault[0] <= last][:MOST_FAULTS]
+        return [fault for fault in self.history.faults if first <= fault[0] <= last][:MAX_FAULTS]
 
     def kind(self, o: Operation) -> str:
         """Return the operation's CSS class: "stuck", "marked", "aside" or ""."""
@@ -201,7 +201,7 @@ class Shown:
             pills.append((f"{verdict.model}{'' if valid else ' unknown'}", "good" if valid else "open"))
         return pills
 
-    def left_out(self) -> str:
+    def omission_note(self) -> str:
         if len(self.operations) == len(self.history):
             return ""
         about = "the earliest" if self.verdict is None else "the witness and nearby operations"

@@ -16,10 +16,10 @@ from typing import Any
 
 from comity.checkers.datatypes import ANYTHING, Use
 
-LOOKED_AT = 32
+MAX_PREFIX_SCAN = 32
 
 
-class Ledger:
+class Lookahead:
     """Counts of the operations not yet linearized, by the state they need and the states they produce."""
 
     def __init__(self, required: Sequence[Use], optional: Sequence[Use]) -> None:
@@ -58,7 +58,7 @@ class Ledger:
             return self._kinds, use.makes
         return {}, None
 
-    def place(self, place: int) -> None:
+    def place_required(self, place: int) -> None:
         """Record that the required operation at `place` has been linearized."""
         needed = self._need_of[place]
         if needed is not ANYTHING:
@@ -69,7 +69,7 @@ class Ledger:
         if place == self._longest:
             self._longest_placed = True
 
-    def take_back(self, place: int) -> None:
+    def unplace_required(self, place: int) -> None:
         """Undo `place_required`."""
         needed = self._need_of[place]
         if needed is not ANYTHING:
@@ -80,13 +80,13 @@ class Ledger:
         if place == self._longest:
             self._longest_placed = False
 
-    def use(self, place: int) -> None:
+    def place_optional(self, place: int) -> None:
         """Record that the optional operation at `place` has been linearized."""
         counts, key = self._counts[self._optional_from + place]
         counts[key] -= 1
         self._resetting -= self._resets[self._optional_from + place]
 
-    def give_back(self, place: int) -> None:
+    def unplace_optional(self, place: int) -> None:
         """Undo `place_optional`."""
         counts, key = self._counts[self._optional_from + place]
         counts[key] += 1
@@ -100,14 +100,14 @@ class Ledger:
         """Return True if a remaining operation writes exactly `state`."""
         return self._exact.get(state, 0) > 0
 
-    def held(self, state: Any) -> int:
+    def pinned_by(self, state: Any) -> int:
         """Return how many remaining operations must be linearized before `state` is left; 0 if it
         can recur.
         """
         wanted = self._needed.get(state, 0)
-        return 0 if wanted and self._resetting and self.may_come(state) else wanted
+        return 0 if wanted and self._resetting and self.is_producible(state) else wanted
 
-    def lost(self, state: Any, window: Iterable[int]) -> bool:
+    def has_overshot(self, state: Any, window: Iterable[int]) -> bool:
         """Return True if the state can only grow from here and has already outgrown a needed value.
 
         Checks the operations in `window` and the one that needs the longest string.
@@ -128,7 +128,7 @@ class Ledger:
             return not needed.startswith(state)
         return not (needed.lstrip("-").isdigit() and state.lstrip("-").isdigit() and int(state) < int(needed))
 
-    def wanted(self, state: Any) -> bool:
+    def is_promising(self, state: Any) -> bool:
         """Return True if a remaining operation needs `state` or a string that starts with it.
 
         This only orders the search, so it examines at most `MAX_PREFIX_SCAN` strings.
@@ -138,7 +138,7 @@ class Ledger:
         if not isinstance(state, str):
             return False
         first = bisect_left(self._texts, state)
-        for text in self._texts[first : first + LOOKED_AT]:
+        for text in self._texts[first : first + MAX_PREFIX_SCAN]:
             if not text.startswith(state):
                 break
             if self._needed[text]:
@@ -150,7 +150,7 @@ class Ledger:
         needed = self._need_of[place]
         return needed is not ANYTHING and bool(needed == state)
 
-    def may_come(self, state: Any) -> bool:
+    def is_producible(self, state: Any) -> bool:
         """Return True if some remaining operation could produce `state`."""
         if self._exact.get(state, 0):
             return True
@@ -162,9 +162,9 @@ class Ledger:
                     return True
         return any(left and test(state) for test, left in self._kinds.items())
 
-    def unheard_of(self, initial: Any) -> Iterable[int]:
+    def impossible_operations(self, initial: Any) -> Iterable[int]:
         """Return the positions of required operations that need a state which nothing produces."""
-        hopeless = {needed for needed in self._needed if needed != initial and not self.may_come(needed)}
+        hopeless = {needed for needed in self._needed if needed != initial and not self.is_producible(needed)}
         if not hopeless:
             return ()
         return (place for place, needed in enumerate(self._need_of) if needed in hopeless)

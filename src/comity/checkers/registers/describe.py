@@ -8,11 +8,11 @@ from comity.checkers.history import Operation
 
 def value_of(o: Operation) -> str:
     """Format the value read or written, with its key if any: `x=4`, `nothing`."""
-    told = o.result if o.f in READS else o.value
-    words = "nothing" if told is None else repr(told)
+    value = o.result if o.f in READS else o.value
+    words = "nothing" if value is None else repr(value)
     return words if o.key is None else f"{o.key}={words}"
 
 
-def who(o: Operation) -> str:
+def describe_operation(o: Operation) -> str:
     """Format an operation with its process: `process 3's write of x=4`."""
     return f"process {o.process}'s {o.f} of {value_of(o)}"

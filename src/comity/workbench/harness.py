@@ -14,19 +14,19 @@ from comity.checkers import NEMESIS, Event, EventType
 from comity.replica import SeededRng
 from comity.workbench import faults
 from comity.workbench.clients import FINAL_ATTEMPTS, Clients
-from comity.workbench.messages import Body, Message, Misbehaved, line_of, nonsense, printable
+from comity.workbench.messages import Body, Message, NodeError, encode_line, malformed_line_error, printable
 from comity.workbench.network import Network
 from comity.workbench.services import SERVICES
 from comity.workbench.settings import FAULTS, NEVER, Fault, Settings, nanoseconds
 from comity.workbench.workloads.base import FINAL, Workload
 
-GREETER = "c0"
+INIT_CLIENT = "c0"
 """The client ID that sends `init`."""
 FINAL_SECONDS = 30
 """Time allowed for all final requests, in addition to the timeouts of one request's attempts."""
 
 
-class Greeting(msgspec.Struct):
+class Handshake(msgspec.Struct):
     """The startup requests that a node has yet to acknowledge, and the deadline and msg_id of the first."""
 
     bodies: list[Body]
@@ -34,7 +34,7 @@ class Greeting(msgspec.Struct):
     number: int = 0
 
 
-class Bench:
+class Harness:
     """Runs the phases of one test: startup, load with faults, settling, and final requests.
 
     Time starts at 0. Methods raise `NodeError` if a program breaks the protocol.
@@ -43,24 +43,24 @@ class Bench:
     def __init__(self, settings: Settings, workload: Workload) -> None:
         self.settings, self.workload = settings, workload
         self.clients = Clients(settings, workload)
-        self.network = Network(settings, [GREETER, *self.clients.all])
+        self.network = Network(settings, [INIT_CLIENT, *self.clients.all])
         self.services = {name: kind(SeededRng(settings.seed, name)) for name, kind in SERVICES.items()}
         self.now_ns = 0
         self.done = False
-        self.orders: list[tuple[str, str]] = []
+        self.process_commands: list[tuple[str, str]] = []
         """Commands for the I/O driver, as (action, node). The action is start, kill, pause or resume."""
         self.paused: set[str] = set()
-        self._starting: dict[str, Greeting] = {}
-        self._story = self._phases()
-        self._story_ns = 0
+        self._starting: dict[str, Handshake] = {}
+        self._schedule = self._phases()
+        self._schedule_ns = 0
 
     @property
     def deadline_ns(self) -> int:
         """Return the time by which `advance` must be called."""
         greetings = (each.deadline_ns for node, each in self._starting.items() if node not in self.paused)
-        return min(self._story_ns, self.network.deadline_ns, self.clients.deadline_ns, *greetings)
+        return min(self._schedule_ns, self.network.deadline_ns, self.clients.deadline_ns, *greetings)
 
-    def hear(self, now_ns: int, node: str, lines: Sequence[bytes]) -> None:
+    def on_output(self, now_ns: int, node: str, lines: Sequence[bytes]) -> None:
         """Send the lines that a node has printed into the network."""
         network = self.network
         before = network.sent(node, "nodes") if node in network.down else None
@@ -76,10 +76,10 @@ class Bench:
         for client, line in self.clients.advance(now_ns, {*self.network.down, *self._starting}):
             self.network.send(now_ns, client, [line])
         self._deliver()
-        self._story_ns = next(self._story, NEVER)
+        self._schedule_ns = next(self._schedule, NEVER)
         for node, greeting in self._starting.items():
             if greeting.deadline_ns <= now_ns and node not in self.paused:
-                raise Misbehaved(
+                raise NodeError(
                     node,
                     f"did not reply to {greeting.bodies[0]['type']} within "
                     f"{self.settings.start_seconds:g} s.\nEnd each message with a newline and flush "
@@ -110,7 +110,7 @@ class Bench:
             yield NEVER
         if self.workload.settles:
             yield from self._until(self.now_ns + nanoseconds(settings.settle_seconds))
-            self._note(FINAL, None)
+            self._record_fault(FINAL, None)
             clients.begin(self.now_ns, final=True)
             end_ns = self.now_ns + nanoseconds(FINAL_SECONDS + FINAL_ATTEMPTS * settings.timeout_seconds)
             while (clients.waiting or clients.idle) and self.now_ns < end_ns:
@@ -124,12 +124,12 @@ class Bench:
             yield time_ns
 
     def _begin(self, fault: Fault) -> None:
-        self._note(fault.kind, faults.described(fault, self.settings.names))
+        self._record_fault(fault.kind, faults.describe_fault(fault, self.settings.names))
         if fault.kind == "partition":
             self.network.cut = faults.cut_links(fault, self.settings.names)
             return
         for node in fault.nodes:
-            self.orders.append((fault.kind, node))
+            self.process_commands.append((fault.kind, node))
             if fault.kind == "pause":
                 self.paused.add(node)
             else:
@@ -137,47 +137,47 @@ class Bench:
                 self._starting.pop(node, None)
 
     def _end(self, fault: Fault) -> None:
-        self._note(FAULTS[fault.kind], " ".join(fault.nodes))
+        self._record_fault(FAULTS[fault.kind], " ".join(fault.nodes))
         self.network.cut, self.paused = set(), set()
         for node in fault.nodes:
             if fault.kind == "kill":
                 self._start(node)
             elif fault.kind == "pause":
-                self.orders.append(("resume", node))
+                self.process_commands.append(("resume", node))
                 if node in self._starting:
                     self._starting[node].deadline_ns = self.now_ns + nanoseconds(self.settings.start_seconds)
 
-    def _note(self, what: str, value: str | None) -> None:
+    def _record_fault(self, what: str, value: str | None) -> None:
         self.clients.history.add(Event(NEMESIS, EventType.INFO, what, None, value, self.now_ns))
 
     def _start(self, node: str) -> None:
-        self.orders.append(("start", node))
+        self.process_commands.append(("start", node))
         self.network.inboxes[node].clear()
         init = {"type": "init", "node_id": node, "node_ids": self.settings.names}
-        self._starting[node] = Greeting([init, *self.workload.greetings(node)])
-        self._greet(node)
+        self._starting[node] = Handshake([init, *self.workload.greetings(node)])
+        self._send_handshake(node)
 
-    def _greet(self, node: str) -> None:
+    def _send_handshake(self, node: str) -> None:
         greeting = self._starting[node]
         greeting.number += 1
         greeting.deadline_ns = self.now_ns + nanoseconds(self.settings.start_seconds)
         body = {**greeting.bodies[0], "msg_id": greeting.number}
-        self.network.send(self.now_ns, GREETER, [line_of(GREETER, node, body)])
+        self.network.send(self.now_ns, INIT_CLIENT, [encode_line(INIT_CLIENT, node, body)])
 
-    def _greeted(self, message: Message) -> None:
-        node, body = message.sender, message.opened().body
+    def _on_handshake_reply(self, message: Message) -> None:
+        node, body = message.sender, message.parse().body
         greeting = self._starting.get(node)
         if greeting is None or body.get("in_reply_to") in range(1, greeting.number):
             return
-        asked = greeting.bodies.pop(0)["type"]
-        if (body.get("type"), body.get("in_reply_to")) != (f"{asked}_ok", greeting.number):
-            raise Misbehaved(
+        request_type = greeting.bodies.pop(0)["type"]
+        if (body.get("type"), body.get("in_reply_to")) != (f"{request_type}_ok", greeting.number):
+            raise NodeError(
                 node,
-                f"must reply to {asked} with type {asked}_ok and in_reply_to {greeting.number}, not with:\n"
-                f"  {printable(message.line)}",
+                f"must reply to {request_type} with type {request_type}_ok and in_reply_to "
+                f"{greeting.number}, not with:\n  {printable(message.line)}",
             )
         if greeting.bodies:
-            self._greet(node)
+            self._send_handshake(node)
         else:
             del self._starting[node]
             self.network.down.discard(node)
@@ -187,25 +187,25 @@ class Bench:
             for message in self.network.deliver(self.now_ns):
                 if message.receiver in self.services:
                     self._serve(message)
-                elif message.receiver == GREETER:
-                    self._greeted(message)
+                elif message.receiver == INIT_CLIENT:
+                    self._on_handshake_reply(message)
                 else:
                     self.clients.receive(self.now_ns, message)
 
     def _serve(self, message: Message) -> None:
-        name, request = message.receiver, message.opened()
+        name, request = message.receiver, message.parse()
         if request.src in self.services:  # Otherwise two services would reply to each other forever.
-            raise Misbehaved(
+            raise NodeError(
                 message.sender, f"used the name of a service as src:\n  {printable(message.line)}"
             )
         try:
             reply = self.services[name].answer(self.now_ns, request.src, request.body)
             if "msg_id" in request.body:
                 reply["in_reply_to"] = request.body["msg_id"]
-            self.network.send(self.now_ns, name, [line_of(name, request.src, reply)])
+            self.network.send(self.now_ns, name, [encode_line(name, request.src, reply)])
         except RecursionError as error:
-            raise nonsense(message.sender, message.line, error) from None
+            raise malformed_line_error(message.sender, message.line, error) from None
         if self.services[name].held_bytes > (most := self.settings.bounds.service_bytes):
-            raise Misbehaved(
+            raise NodeError(
                 message.sender, f"exceeded the {most:,}-byte capacity of {name}. Store less data."
             )
