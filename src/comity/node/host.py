@@ -7,7 +7,6 @@ gating on durability, routing, sessions, deadlines. So all of it is simulated as
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from operator import attrgetter
 
 from comity.formats.frames import MAX_MESSAGES
 from comity.keyspaces.options import AnyProtocol
@@ -28,7 +27,6 @@ COPIED_PART = 32
 PASSES_PER_TURN = 4
 APPLY_BYTES_PER_TURN = 64 << 10
 """Shared by the groups that had more to apply than they did in the turn before."""
-_DUE_NS: Callable[[object], int] = attrgetter("due_ns")
 MANAGED = "the metadata group manages the replicas of this keyspace; use KEYSPACE ALTER"
 STOP_GRACE_NS = 3_000_000_000
 
@@ -64,21 +62,6 @@ class Host(Components):
         """How many groups had entries left to apply at the end of the last turn."""
         self._stop_deadline_ns = NEVER
         self._system_ms = 0
-        self._timed = (
-            self.keyspaces,
-            self.sentinel,
-            self.waiting,
-            self.clients,
-            self.logins,
-            self.audit,
-            self.across,
-            self.alarm,
-            self.clock,
-            self.backup,
-            self.backup.barrier,
-            self.reclaimer,
-        )
-        """The components that have deadlines."""
 
     @property
     def fatal(self) -> str | None:
@@ -101,12 +84,9 @@ class Host(Components):
     def wake(self) -> bool:
         """Time has passed; due deadlines are handled. False where that leaves nothing for a turn to do:
         deadlines are kept loosely, and a wake that came early costs no turn."""
-        now = self.context.now_ns
         self.scheduler.on_timer()
         self.jobs.consider()
-        for part in self._timed:
-            if now >= part.due_ns:
-                part.wake()
+        self.context.timers.fire_due(self.context.now_ns)
         return self.wants_turn()
 
     def wants_turn(self) -> bool:
@@ -304,7 +284,7 @@ class Host(Components):
         return turn
 
     def _next_deadline(self) -> int:
-        deadline = min(self.jobs.deadline_ns(), self.access.until_ns, *map(_DUE_NS, self._timed))
+        deadline = min(self.jobs.deadline_ns(), self.context.timers.deadline_ns())
         if self.context.stopping and self.context.now_ns < self._stop_deadline_ns:
             # Once it has passed, only jobs are waited for.
             deadline = min(deadline, self._stop_deadline_ns, self.farewell.due_ns)
@@ -389,3 +369,4 @@ class Host(Components):
         self.clients.check()
         assert not self.context.metrics.defects, "a command has shown a defect"
         self.waiting.check()
+        self.context.timers.check()

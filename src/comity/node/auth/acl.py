@@ -17,6 +17,7 @@ from comity.node.clients.connection import NOBODY, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.security.names import name_of
 from comity.security.rights import CHANNEL, COMMAND, Denial, Rights
@@ -59,6 +60,7 @@ class AccessControl:
         self.until_ns = NEVER
         self._lease_was_held = False
         """So long it is certain that no rights were taken away unheard."""
+        self._timer = context.timers.register(TimerId.ACL_EXPIRY, self.doubt)
         self.doubtful = False
         """Whether that time is over."""
         self._first = first
@@ -196,6 +198,7 @@ class AccessControl:
     def trust(self, until_ns: int) -> None:
         """So long nothing was missed; `NEVER` where there is nothing to miss."""
         self.until_ns = until_ns
+        self._timer.set(until_ns)
         self._lease_was_held |= self.context.now_ns < until_ns < NEVER
         if self.doubtful:
             self._doubt(doubtful=False)
@@ -203,6 +206,7 @@ class AccessControl:
     def doubt(self) -> None:
         """Nothing was heard for too long."""
         self.until_ns = NEVER
+        self._timer.set(NEVER)
         self._doubt(doubtful=True)
         # A starting node has no lease yet, which is normal and not worth a warning.
         self.context.note(

@@ -16,6 +16,7 @@ from comity.node.clients.connection import NOBODY, CommandGroup, Connection
 from comity.node.runtime import messages
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
 from comity.protocols.engine.options import has_password
 from comity.replica import NEVER
 from comity.security.chain import Line
@@ -46,8 +47,6 @@ class AuditTrail:
     on: bool
     peers: Callable[[], Sequence[int]]
     """The other nodes that can be told."""
-    due_ns: int = NEVER
-    """When to tell them how far the lines are."""
     lines: list[Line] = field(default_factory=list)
     """Those that leave with this turn."""
     trouble: str = ""
@@ -67,6 +66,7 @@ class AuditTrail:
     """It asks many times a second, and gets one line."""
 
     def __post_init__(self) -> None:
+        self.timer = self.context.timers.register(TimerId.AUDIT, self.wake)
         if self.on:
             self.context.settings.watch(self._configure)
 
@@ -176,13 +176,14 @@ class AuditTrail:
             self._lost += count
             return
         self._head = head
-        if self._news and self.due_ns == NEVER:
-            self.due_ns = self.context.now_ns + HEAD_NS
+        if self._news and self.timer.deadline_ns == NEVER:
+            self.timer.set(self.context.now_ns + HEAD_NS)
 
     def wake(self) -> None:
         """Tell the others how far the lines are."""
         self._fold()
-        self.due_ns, self._news = NEVER, False
+        self.timer.set(NEVER)
+        self._news = False
         number, digest = self._head
         if number > self._told:
             self._told = number

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from comity.node.clients.connection import Connection
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 
 
@@ -26,8 +27,7 @@ class IdleReaper:
         self.busy = busy
         self.strangers: dict[int, int] = {}
         """Who has to log in -> until when; the oldest first."""
-        self.due_ns = NEVER
-        """When to look at them."""
+        self.timer = context.timers.register(TimerId.IDLE_CLIENTS, self.wake)
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
@@ -38,15 +38,15 @@ class IdleReaper:
     def _plan(self) -> None:
         """Look again in time for the first who may have to go."""
         now_ns = self.context.now_ns
-        self.due_ns = now_ns + max(self._idle_ns // 4, SECOND_NS) if self._idle_ns else NEVER
+        self.timer.set(now_ns + max(self._idle_ns // 4, SECOND_NS) if self._idle_ns else NEVER)
         if self.strangers:
             first_ns = next(iter(self.strangers.values()))
-            self.due_ns = min(self.due_ns, max(first_ns, now_ns + SECOND_NS))
+            self.timer.advance(max(first_ns, now_ns + SECOND_NS))
 
     def begin(self, connection: Connection) -> None:
         """Somebody is there who has to log in."""
         self.strangers[connection.number] = self.context.now_ns + self._login_ns
-        if self.due_ns == NEVER:
+        if self.timer.deadline_ns == NEVER:
             self._plan()
 
     def end(self, number: int) -> None:

@@ -46,7 +46,7 @@ class ClientManager:
         self.audit = audit
         self.bounds = context.bounds
         self.onlookers = Monitor(context, self.tell)
-        self.pause = Pause(context)
+        self.pause = Pause(context, self._resumes)
         self.limits = RateLimiter(context, self._go_on_reading)
         self.connections: dict[int, Connection] = {}
         self.silence = IdleReaper(context, self.connections, self.close, self._busy)
@@ -155,23 +155,6 @@ class ClientManager:
         connection.output += connection.behind
         connection.behind = []
 
-    @property
-    def due_ns(self) -> int:
-        """When something is to be done for clients although nobody asks."""
-        return min(self.pause.due_ns, self.silence.due_ns, self.limits.due_ns, self.held.due_ns)
-
-    def wake(self) -> None:
-        """That time has come."""
-        now_ns = self.context.now_ns
-        if now_ns >= self.pause.due_ns:
-            self.end_pause()
-        if now_ns >= self.silence.due_ns:
-            self.silence.wake()
-        if now_ns >= self.limits.due_ns:
-            self.limits.wake()
-        if now_ns >= self.held.due_ns:
-            self.held.release()
-
     def _resumes(self, connection: Connection) -> None:
         self.resumable[connection.number] = connection
 
@@ -187,10 +170,6 @@ class ClientManager:
         if connection is not None:
             connection.paced = False
             self.resumable[number] = connection
-
-    def end_pause(self) -> None:
-        """Go on with whose commands had to wait."""
-        self.resumable.update(self.pause.end())
 
     def deliver(self, runs: Sequence[CommandGroup], replies: list[bytes]) -> None:
         """Answers to runs of commands, in order: as many replies as the runs have commands."""

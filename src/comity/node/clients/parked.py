@@ -10,6 +10,7 @@ from comity.node.clients.connection import Connection
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import WAITED
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 
 AGAIN_NS = 10 * MILLISECOND_NS
@@ -26,10 +27,12 @@ class ParkedClients:
     context: NodeContext
     resume: Callable[[Connection], None]
     answer: Callable[[Connection, bytes], None]
-    due_ns: int = NEVER
     _waiting: dict[int, tuple[Connection, int, int, int]] = field(default_factory=dict)
     """By the number of the connection: since when it waits, when it was last found to, and how many answers
     it had had."""
+
+    def __post_init__(self) -> None:
+        self.timer = self.context.timers.register(TimerId.PARKED_CLIENTS, self.release)
 
     def hold(self, connection: Connection) -> None:
         """Keep a client waiting whose next command cannot be begun."""
@@ -46,7 +49,7 @@ class ParkedClients:
             return
         connection.deferred = True
         self._waiting[connection.number] = (connection, since_ns, now_ns, connection.commands)
-        self.due_ns = min(self.due_ns, now_ns + AGAIN_NS)
+        self.timer.advance(now_ns + AGAIN_NS)
 
     def since_ns(self, connection: Connection) -> int:
         """Since when the command has waited that goes on now; 0 where it has not."""
@@ -60,7 +63,7 @@ class ParkedClients:
 
     def release(self) -> None:
         """Have all of them try again."""
-        self.due_ns = NEVER
+        self.timer.set(NEVER)
         for number, (connection, _, last_ns, _) in list(self._waiting.items()):
             waits, connection.deferred = connection.deferred, False
             if connection.closed or (not waits and self.context.now_ns - last_ns > STILL_NS):

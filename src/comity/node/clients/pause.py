@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from comity.node.clients.command_info import HERE, READ, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.command_table import carried
 
@@ -17,16 +18,22 @@ class Pause:
     """Whether commands on keys wait at this node, and whose do."""
 
     context: NodeContext
+    resume: Callable[[Connection], None]
+    """Lets a connection continue with its queued commands."""
     until_ns: int = 0
     """0 where nobody has to wait."""
     writes_only: bool = False
     held: dict[int, Connection] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.timer = self.context.timers.register(TimerId.CLIENT_PAUSE, self.end)
 
     def begin(self, wait_ns: int, writes_only: bool) -> None:
         """Have commands wait so long; one that lasts already is never made shorter, or milder."""
         going_on = self.context.now_ns < self.until_ns
         self.writes_only = writes_only and (self.writes_only or not going_on)
         self.until_ns = max(self.until_ns, self.context.now_ns + wait_ns)
+        self.timer.set(self.until_ns or NEVER)
 
     def holds(self, connection: Connection, find: Callable[[bytes], CommandInfo | None]) -> bool:
         """Whether the next command of a client has to wait. Those about the node itself never do."""
@@ -37,13 +44,11 @@ class Pause:
         self.held[connection.number] = connection
         return True
 
-    def end(self) -> dict[int, Connection]:
-        """It is over: whose commands have waited."""
+    def end(self) -> None:
+        """End the pause and resume the connections that it held."""
         self.until_ns = 0
+        self.timer.set(NEVER)
         held, self.held = self.held, {}
-        return {number: connection for number, connection in held.items() if not connection.closed}
-
-    @property
-    def due_ns(self) -> int:
-        """When it is over."""
-        return self.until_ns or NEVER
+        for connection in held.values():
+            if not connection.closed:
+                self.resume(connection)

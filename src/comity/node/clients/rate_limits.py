@@ -16,6 +16,7 @@ from comity.node.clients.connection import Connection
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.dynamic_config import networks
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 
 NOT_ALLOWED = b"-NOPERM connections from your address are not allowed: see the setting comity-allow\r\n"
@@ -44,6 +45,7 @@ class RateLimiter:
         self._allowed: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
         self._buckets: dict[bytes, TokenBucket] = {}
         self._due: list[tuple[int, int]] = []
+        self.timer = context.timers.register(TimerId.RATE_LIMITS, self.wake)
         self._connections: Counter[str] = Counter()
         context.settings.watch(self._configure)
 
@@ -102,17 +104,14 @@ class RateLimiter:
         if wait_s <= 0:
             return False
         heappush(self._due, (now + int(wait_s * SECOND_NS), connection.number))
+        self.timer.set(self._due[0][0])
         return True
-
-    @property
-    def due_ns(self) -> int:
-        """When somebody has waited long enough."""
-        return self._due[0][0] if self._due else NEVER
 
     def wake(self) -> None:
         """That time has come."""
         while self._due and self._due[0][0] <= self.context.now_ns:
             self.resume(heappop(self._due)[1])
+        self.timer.set(self._due[0][0] if self._due else NEVER)
 
 
 def _parsed(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

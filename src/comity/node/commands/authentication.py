@@ -23,6 +23,7 @@ from comity.node.control.metadata_group import ControlGroup
 from comity.node.dispatch.admission import Admission
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.security import passwords, tokens
 from comity.security.rights import Rights
@@ -81,10 +82,9 @@ class Authenticator:
     """The last slow password of a user that was right."""
     _sessions: dict[int, tuple[str, int]] = field(default_factory=dict)
     """Connections that have come with a token -> its number, and when it ends."""
-    due_ns: int = NEVER
-    """When to look at those."""
 
     def __post_init__(self) -> None:
+        self.timer = self.context.timers.register(TimerId.LOGINS, self.wake)
         self._secret = self.context.draw(32)
 
     # -- who it is
@@ -204,7 +204,7 @@ class Authenticator:
         if found.token is not None:
             self._sessions[connection.number] = (found.token.number, found.token.ends_ms)
             connection.partings.add(self._forget)
-            self.due_ns = min(self.due_ns, self.context.now_ns + SECOND_NS)
+            self.timer.advance(self.context.now_ns + SECOND_NS)
         return then()
 
     def _forget(self, connection: Connection) -> None:
@@ -218,4 +218,4 @@ class Authenticator:
                 del self._sessions[number]
                 if connection := self.clients.connections.get(number):
                     self.clients.close(connection)
-        self.due_ns = self.context.now_ns + 500 * MILLISECOND_NS if self._sessions else NEVER
+        self.timer.set(self.context.now_ns + 500 * MILLISECOND_NS if self._sessions else NEVER)

@@ -25,6 +25,7 @@ from comity.node.runtime import backup_messages
 from comity.node.runtime.backup_buffer import ENTRY_BYTES, Tail
 from comity.node.runtime.backup_messages import MOST_KEYS, RUN, Greeting, Group, Progress
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Answered, Outcome
 from comity.store.commands.migration import given
 from comity.store.digest import sample_of
@@ -55,7 +56,7 @@ class BackupCommands(Commands):
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.backup": self._backup}
         self.barrier = WriteBarrier(self.context, self.directory)
-        self.due_ns = NEVER
+        self.timer = self.context.timers.register(TimerId.BACKUP, self.wake)
         self._answers: dict[type, Callable[[Connection, Any], object]] = {
             backup_messages.GetCatalogue: self._greet,
             backup_messages.PauseWrites: lambda connection, _: self.barrier.hold(connection),
@@ -138,7 +139,7 @@ class BackupCommands(Commands):
             reading()
         if self.context.now_ns >= self._lent_ns + LENT_NS:
             self._close_snapshot()
-        self.due_ns = self._lent_ns + LENT_NS if self._lent else NEVER
+        self.timer.set(self._lent_ns + LENT_NS if self._lent else NEVER)
 
     def _greet(self, connection: Connection, request: backup_messages.GetCatalogue) -> Greeting:
         context, version = self.context, self.control.version
@@ -212,7 +213,7 @@ class BackupCommands(Commands):
             self._close_snapshot()
             self._lent = request.group, SnapshotSender(self.jobs.engine, request.group, 1)
         self._lent_ns, self._lending = context.now_ns, True
-        self.due_ns = min(self.due_ns, context.now_ns + LENT_NS)
+        self.timer.advance(context.now_ns + LENT_NS)
         sender, answer = self._lent[1], self._later(connection)
         found: SnapshotChunkData | None = None
 
@@ -266,7 +267,7 @@ class BackupCommands(Commands):
             return {}
         found: backup_messages.Values = {}
         reading = self._reading = partial(self._later(connection), found)
-        self.due_ns = self.context.now_ns + READ_NS
+        self.timer.set(self.context.now_ns + READ_NS)
         room = ANSWER_BYTES
 
         def told(key: bytes, outcome: Outcome) -> None:

@@ -194,7 +194,7 @@ class ClientCommands(Commands):
         return resp.OK
 
     def _unpause(self, connection: Connection, args: list[bytes]) -> bytes:
-        self.clients.end_pause()
+        self.clients.pause.end()
         return resp.OK
 
 

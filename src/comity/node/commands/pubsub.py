@@ -16,6 +16,7 @@ from comity.node.dispatch.local import Commands, Handler, always
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.dynamic_config import EVENTS
+from comity.node.runtime.timers import TimerId
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.notifications import events_of
@@ -85,6 +86,7 @@ class PubSub(Commands):
                 for pattern in args[1:]:  # Raises where one is too long.
                     self._matchers[pattern] = matcher(pattern)
             connection.partings.add(self.part)
+            self.context.timers.invalidate(TimerId.SENTINEL)  # It runs only while there are subscribers.
             count, told = self._count(connection, listeners), []
             for channel in args[1:]:
                 count += (kind, channel) not in connection.listens

@@ -15,6 +15,7 @@ from comity.node.control.cluster_slots import SlotMap
 from comity.node.control.topology import NodeLocator, Place
 from comity.node.dispatch.local import Commands, Handler, always
 from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.errors import CommandError
 
@@ -38,6 +39,7 @@ class SentinelCommands(Commands):
     """Where each keyspace was led when this was last looked at."""
 
     def __post_init__(self) -> None:
+        self.context.timers.register_computed(TimerId.SENTINEL, self.wake, self._deadline_ns)
         self.handlers: dict[str, Handler] = {
             "sentinel|get-master-addr-by-name": self._address,
             "sentinel|master": lambda connection, args: self._master(self._known(args[2]), connection),
@@ -124,11 +126,12 @@ class SentinelCommands(Commands):
 
     # -- what is told
 
-    @property
-    def due_ns(self) -> int:
-        """When to look whether another node leads: only while somebody may want to hear of it."""
+    def _deadline_ns(self) -> int:
+        """Return when to check for new leaders, or `NEVER` if no client subscribes to such news."""
         if CHANNEL not in self.publishing.channels and not self.publishing.patterns:
             return NEVER
+        # Neither an unsubscribe nor a change in the number of groups is reported.
+        self.context.timers.invalidate(TimerId.SENTINEL)
         return self._looked_ns + LOOK_NS * (1 + self.places.groups // AT_ONCE)
 
     def wake(self) -> None:

@@ -15,6 +15,7 @@ from comity.node.auth.acl import AccessControl
 from comity.node.control.metadata_group import ControlGroup
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Outcome, ReadAt
 
 LEASE_NS = 2500 * MILLISECOND_NS
@@ -79,10 +80,12 @@ class AclLease:
             self.consider()
         else:
             self.due_ns = self.context.now_ns + AGAIN_NS
+            self.context.timers.invalidate(TimerId.CATALOGUE)
 
     def consider(self) -> None:
         """Each turn: what was asked may be applied by now."""
         if 0 <= self._index <= self.control.directory.default.machine.applied:
             self._index = -1
             self.due_ns = self._began_ns + EACH_NS
+            self.context.timers.invalidate(TimerId.CATALOGUE)
             self.access.trust(self._began_ns + LEASE_NS)

@@ -18,7 +18,7 @@ from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
-from comity.replica import NEVER
+from comity.node.runtime.timers import TimerId
 
 STEP_MS = 250
 """A system clock that has moved further than this against the monotonic clock is checked again."""
@@ -65,8 +65,7 @@ class ClusterClock:
     def __init__(self, context: NodeContext, peers: Peers) -> None:
         self.context = context
         self.peers = peers
-        self.due_ns = NEVER
-        """When `wake` wants to be called."""
+        self.timer = context.timers.register(TimerId.CLOCK, self.wake)
         self.system_base_ms = 0
         """The base of the system clock when it was last stepped."""
         self.steady = range(0)
@@ -106,12 +105,12 @@ class ClusterClock:
         self._choose()
         trusted = self.has_majority and not self.context.clock_correction_ms
         interval_ns = REFRESH_NS if trusted else DISPUTED_NS
-        self.due_ns = now_ns + (RETRY_NS if self.context.clock_unchecked else interval_ns)
+        self.timer.set(now_ns + (RETRY_NS if self.context.clock_unchecked else interval_ns))
         for peer in self._reachable():
             wait_ns = interval_ns if peer in self._samples else RETRY_NS
             if peer not in self._asked_ns or now_ns >= self._asked_ns[peer] + wait_ns:
                 self._ask(peer)
-            self.due_ns = min(self.due_ns, self._asked_ns[peer] + wait_ns)
+            self.timer.advance(self._asked_ns[peer] + wait_ns)
 
     @property
     def _base_ms(self) -> int:

@@ -35,9 +35,13 @@ class ClusterKey:
         return self._again_ns if not self.told and self._missing else NEVER
 
     @property
+    def pending(self) -> bool:
+        """Whether this node has a key to propose and the catalogue has none yet."""
+        return bool(self.proposal) and not self.control.catalogue.cluster_key
+
+    @property
     def _missing(self) -> bool:
-        control = self.control
-        return bool(self.proposal) and not control.catalogue.cluster_key and control.ready and control.leads
+        return self.pending and self.control.ready and self.control.leads
 
     def consider(self) -> None:
         """Decide on a key, if it is on this node to do so."""

@@ -36,6 +36,7 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeReport, Position
+from comity.node.runtime.timers import TimerId
 from comity.placement import NOWHERE
 from comity.replica import NEVER, Members, SeededRng, View
 
@@ -108,7 +109,12 @@ class Controller:
     def catalogue_changed(self) -> None:
         """There may be something to do."""
         self._putting_ns = 0
-        self.due_ns = self.context.now_ns
+        self._wake_at(self.context.now_ns)
+
+    def _wake_at(self, deadline_ns: int) -> None:
+        """Change the deadline from outside `wake`. It is part of the reconciler's timer."""
+        self.due_ns = deadline_ns
+        self.context.timers.invalidate(TimerId.CATALOGUE)
 
     def on_report(self, peer: int, number: int, report: NodeReport) -> None:
         """A message with a node's report."""
@@ -134,7 +140,7 @@ class Controller:
             self.balancing.hear(node, report.load)
         self.gray.report(now, GrayReport(node, report.fsync_ns, report.heard))
         if last is None or _news(report) != _news(last):
-            self.due_ns = min(self.due_ns, now)
+            self._wake_at(min(self.due_ns, now))
 
     def wake(self, now_ns: int) -> None:
         """Look at everything once, and change what has to be."""
@@ -204,7 +210,7 @@ class Controller:
 
     def _put(self, replies: list[bytes]) -> None:
         self._putting_ns = 0
-        self.due_ns = self.context.now_ns
+        self._wake_at(self.context.now_ns)
 
     def _next(self, catalogue: Catalogue) -> Catalogue | None:
         """The next change of the catalogue, None where it will do."""

@@ -19,6 +19,7 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Members
 from comity.store.commands.catalogue import NAME
 
@@ -135,6 +136,7 @@ class ControlGroup:
         due_ns = now_ns + self.context.bounds.request_deadline_ns
         change = Change(edit, what, holds, done, due_ns, begun, refused, now_ns + SOON_NS, begun is None)
         self.waiting.append(change)
+        self.context.timers.invalidate(TimerId.CATALOGUE)
         self._try(change)
 
     def _try(self, change: Change) -> None:

@@ -41,6 +41,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS, HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import NO_MEMBER
+from comity.node.runtime.timers import TimerId
 from comity.node.storage.health import DiskHealth
 from comity.placement import NOWHERE, Shards
 from comity.replica import NEVER, AddMember, Members, Operation, Outcome, ReadAt, RemoveMember, ReplaceMembers
@@ -105,6 +106,7 @@ class CatalogueReconciler:
         self._report_ns = NEVER
         self._reported = 0
         self._sequence = 0
+        self.context.timers.register_computed(TimerId.CATALOGUE, self.wake, self._deadline_ns)
 
     # -- becoming ready
 
@@ -120,12 +122,14 @@ class CatalogueReconciler:
         """Ask up to where the control group's log was committed before now."""
         default, now = self.directory.default, self.context.now_ns
         self._asked = self.context.request()
+        self.context.timers.invalidate(TimerId.CATALOGUE)
         self._ask_ns = now + 10 * ASK_AGAIN_NS
         default.asked[self._asked] = self._answered
         default.core.read(now, self._asked)
         self.context.stirred[default.key] = None
 
     def _answered(self, outcome: Outcome) -> None:
+        self.context.timers.invalidate(TimerId.CATALOGUE)
         if isinstance(outcome, ReadAt):
             self._ready_at = outcome.index
             self._ask_ns = NEVER
@@ -143,6 +147,7 @@ class CatalogueReconciler:
             self.adopt()
         if not self.control.ready and 0 <= self._ready_at <= machine.applied:
             self.control.ready = True
+            self.context.timers.invalidate(TimerId.CATALOGUE)
             first = definition.FIRST_NUMBER
             self.holdings.clear_leftovers(range(first, first + self.control.catalogue.numbers))
             self.configured.settle()
@@ -151,7 +156,7 @@ class CatalogueReconciler:
         if self.confirmed < self.control.version and self._quiet():
             self.confirmed = self.control.version
             self._touched.clear()
-            self._report_ns = self.context.now_ns
+            self._report_now()
         self._go_on()
 
     def _go_on(self) -> None:
@@ -167,9 +172,8 @@ class CatalogueReconciler:
         if self.configured.missing:
             self.configured.consider()
 
-    @property
-    def due_ns(self) -> int:
-        """When `wake` wants to be called."""
+    def _deadline_ns(self) -> int:
+        """Return the earliest deadline of the reconciler and its parts."""
         if self.config.charters_only:
             return NEVER
         due = min(
@@ -180,6 +184,16 @@ class CatalogueReconciler:
             self.liveness.due_ns,
             self.memory.due_ns,
         )
+        if not (
+            self.drivers.drivers
+            or self.control.waiting
+            or self.secret.pending
+            or not self.format.latest
+            or self.configured.missing
+        ):
+            return due
+        # The deadlines of work in progress depend on leadership and on peers, which report no changes.
+        self.context.timers.invalidate(TimerId.CATALOGUE)
         if self.drivers.drivers:
             due = min(due, self.drivers.due_ns)
         if self.control.waiting:
@@ -225,6 +239,7 @@ class CatalogueReconciler:
         version, data = self.directory.default.machine.catalogue
         if version == self.control.version:
             return
+        self.context.timers.invalidate(TimerId.CATALOGUE)
         catalogue, changed = self._reader.read(data)
         for served in self.directory.chartered.values():
             if catalogue.names_group(served.number):
@@ -460,6 +475,7 @@ class CatalogueReconciler:
 
     def _report_now(self) -> None:
         self._report_ns = self.context.now_ns
+        self.context.timers.invalidate(TimerId.CATALOGUE)
 
     def _report(self) -> None:
         catalogue = self.control.catalogue

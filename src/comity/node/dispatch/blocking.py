@@ -28,6 +28,7 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM
+from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
 from comity.store.command_table import keys_of
 from comity.store.types.blocking import patience_ms
@@ -80,6 +81,9 @@ class BlockedClients:
     """Who served the keyspaces whose keys are waited for, when it was last looked."""
     _due: list[tuple[int, int, Waiter]] = field(default_factory=list)
     _order: int = 0
+
+    def __post_init__(self) -> None:
+        self.timer = self.context.timers.register(TimerId.BLOCKED_CLIENTS, self.wake)
 
     # -- trying
 
@@ -216,6 +220,7 @@ class BlockedClients:
     def _remind(self, waiter: Waiter, at_ns: int) -> None:
         self._order += 1
         heappush(self._due, (at_ns, self._order, waiter))
+        self.timer.set(self._due[0][0])
 
     def _leave(self, waiter: Waiter) -> None:
         """A client does not wait any more."""
@@ -226,6 +231,7 @@ class BlockedClients:
         self._vacate(waiter)
         if not self.waiters:
             self._due.clear()
+            self.timer.set(NEVER)
             self._served.clear()
 
     def _vacate(self, waiter: Waiter) -> None:
@@ -302,11 +308,6 @@ class BlockedClients:
 
     # -- time
 
-    @property
-    def due_ns(self) -> int:
-        """When somebody has waited long enough, or is to be tried again."""
-        return self._due[0][0] if self._due else NEVER
-
     def wake(self) -> None:
         """That time has come."""
         now_ns = self.context.now_ns
@@ -318,6 +319,7 @@ class BlockedClients:
                 self._end(waiter)
             else:
                 self._again(waiter)
+        self.timer.set(self._due[0][0] if self._due else NEVER)
 
 
 def _wants(route: CommandInfo, args: list[bytes]) -> bytes:

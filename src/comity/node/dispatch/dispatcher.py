@@ -20,6 +20,7 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import was_sent
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.errors import HELD, INDETERMINATE, MALFORMED_RELAY, MOVED, STOPPING
+from comity.node.runtime.timers import TimerId
 from comity.replica import EVENTUAL
 from comity.store.command_table import unknown_command, wrong_arity
 
@@ -131,6 +132,7 @@ class Dispatcher:
                 if error is None and served.locking and level != EVENTUAL and served.blocks(args):
                     error = HELD
                     self.context.hindered = True
+                    self.context.timers.invalidate(TimerId.TRANSACTIONS)
                 if error is None:
                     now_ns = self.context.now_ns
                     run = CommandGroup(connection, served, route, route.kind or LOG, level, [args], now_ns)

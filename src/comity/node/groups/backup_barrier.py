@@ -13,6 +13,7 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.backup_messages import LogPosition, Position
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 
 LONGEST_NS = 50 * MILLISECOND_NS
@@ -26,11 +27,13 @@ class WriteBarrier:
 
     context: NodeContext
     directory: KeyRouter
-    due_ns: int = NEVER
     _next_ns: int = 0
     _holder: object = None
     _before: dict[int, tuple[Position | None, bool]] = field(default_factory=dict)
     """Where each log ended as it began, and whether this node led it."""
+
+    def __post_init__(self) -> None:
+        self.timer = self.context.timers.register(TimerId.BACKUP_BARRIER, self.wake)
 
     def _logs(self) -> list[LogReplicaBase]:
         return self.directory.logs()
@@ -41,7 +44,8 @@ class WriteBarrier:
         if now_ns < self._next_ns:
             return False
         self.wake()
-        self._holder, self._next_ns, self.due_ns = holder, now_ns + EACH_NS, now_ns + LONGEST_NS
+        self._holder, self._next_ns = holder, now_ns + EACH_NS
+        self.timer.set(now_ns + LONGEST_NS)
         self._before = {log.number: (_end_of(log), log.leads) for log in self._logs()}
         self.context.barred = {}
         return True
@@ -50,7 +54,7 @@ class WriteBarrier:
         """End it; where each log stands."""
         before, held = {}, False
         if holder == self._holder:
-            before, held, self._holder = self._before, self.due_ns < NEVER, None
+            before, held, self._holder = self._before, self.timer.deadline_ns < NEVER, None
             self.wake()
         found = {}
         for log in self._logs():
@@ -65,7 +69,8 @@ class WriteBarrier:
     def wake(self) -> None:
         """Go on, whether somebody has said so or not."""
         self.context.stirred.update(self.context.barred or {})
-        self.context.barred, self.due_ns = None, NEVER
+        self.context.barred = None
+        self.timer.set(NEVER)
 
 
 def _end_of(log: LogReplicaBase) -> tuple[int, int] | None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import Replica
 from comity.node.runtime.config import SECOND_NS
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.replica.logged.core import LoggedCore
 from comity.store import layout
@@ -58,7 +59,6 @@ class Reclaimer:
     jobs: StorageJobs
     tables: Tables | None = None
     """None for an engine that has no files."""
-    due_ns: int = NEVER
     copy_bytes: int = 0
     """The size up to which the next segment includes a copy of each replicated log."""
     _passes: int = 0
@@ -73,6 +73,9 @@ class Reclaimer:
     _retry_ns: int = 0
     _swept: bool = False
     """Whether garbage from before this start has been queued for compaction."""
+
+    def __post_init__(self) -> None:
+        self.timer = self.jobs.context.timers.register(TimerId.RECLAIMER, self.wake)
 
     def attach(self, tables: Tables) -> None:
         """Manage these tables. Call this right after the host has started and holds its groups."""
@@ -90,12 +93,12 @@ class Reclaimer:
             self._measure()
         elif self.jobs.journal.size <= WAL_BYTES:
             return
-        self.due_ns = min(self.due_ns, self.jobs.context.now_ns + self._interval_ns)
+        self.timer.advance(self.jobs.context.now_ns + self._interval_ns)
 
     def wake(self) -> None:
         """Take the next step for the WAL and for the tables."""
         jobs = self.jobs
-        self.due_ns = NEVER
+        self.timer.set(NEVER)
         if jobs.context.stopping:
             return
         full = bool(jobs.disk.troubles)
@@ -111,7 +114,7 @@ class Reclaimer:
             self._find_garbage(self.tables, full)
             self._compact(self.tables)
         if self._passes or self._ranges or jobs.journal.size > WAL_BYTES or (full and self.tables):
-            self.due_ns = jobs.context.now_ns + self._interval_ns
+            self.timer.set(jobs.context.now_ns + self._interval_ns)
 
     @property
     def _interval_ns(self) -> int:
@@ -196,7 +199,7 @@ class Reclaimer:
             if step.error:
                 context.note("compaction failed and will be retried", error=step.error)
                 self._retry_ns = context.now_ns + RETRY_NS
-                self.due_ns = min(self.due_ns, self._retry_ns)
+                self.timer.advance(self._retry_ns)
             elif not self._ranges and not self.jobs.disk.troubles:
                 rest_ns = min(REST_FACTOR * (context.now_ns - began_ns), MOST_REST_NS)
                 self._retry_ns = context.now_ns + rest_ns

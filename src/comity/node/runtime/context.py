@@ -14,6 +14,7 @@ from comity.node.runtime.latency import LatencyMonitor
 from comity.node.runtime.metrics import Metrics
 from comity.node.runtime.spans import Tracer
 from comity.node.runtime.throttle import CatchUpThrottle
+from comity.node.runtime.timers import TimerQueue
 from comity.node.runtime.turn import EngineCall, Envelope
 from comity.protocols.engine.contract import Engine, EngineError
 from comity.replica import NodeId
@@ -37,6 +38,7 @@ class NodeContext:
         self.version = 0
         """Of the catalogue that this node goes by."""
         self.metrics = Metrics()
+        self.timers = TimerQueue()
         self.settings = DynamicConfig()
         """Those that may change while it runs."""
         self.spikes = LatencyMonitor(self.settings)

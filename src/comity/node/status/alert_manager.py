@@ -20,8 +20,8 @@ from comity.node.runtime.alert_rules import RULES, AlertInput, silences
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeStatus
+from comity.node.runtime.timers import TimerId
 from comity.node.status.cluster import ClusterStatus
-from comity.replica import NEVER
 
 LOOK_NS = 5 * SECOND_NS
 ENDS_NS = 30 * SECOND_NS
@@ -41,8 +41,6 @@ class AlertManager:
     sights: ClusterStatus
     tell: Callable[[str, bytes, Callable[[bool], None]], None]
     """Sends a notification, see `DriverHooks.send_alert`."""
-    due_ns: int = NEVER
-    """When `wake` wants to be called."""
     _found_ns: dict[str, tuple[int, int]] = field(default_factory=dict)
     """By alert, since when it is found, and when it was found last."""
     _said: dict[int, tuple[NodeStatus, ...]] = field(default_factory=dict)
@@ -61,15 +59,18 @@ class AlertManager:
     _alone: bool = False
     """Whether this node has told that there is none."""
 
+    def __post_init__(self) -> None:
+        self.timer = self.context.timers.register(TimerId.ALERTS, self.wake)
+
     def start(self) -> None:
         """Begin to look."""
         self._led_ns = self.context.now_ns
-        self.due_ns = self.context.now_ns + LOOK_NS
+        self.timer.set(self.context.now_ns + LOOK_NS)
 
     def wake(self) -> None:
         """Look."""
         now_ns = self.context.now_ns
-        self.due_ns = now_ns + LOOK_NS
+        self.timer.set(now_ns + LOOK_NS)
         self._look_for_a_leader(now_ns)
         if not self.control.leads:
             self._found_ns.clear()
@@ -180,7 +181,7 @@ class AlertManager:
         return found
 
     def _look_soon(self) -> None:
-        self.due_ns = min(self.due_ns, self.context.now_ns + SECOND_NS // 10)
+        self.timer.advance(self.context.now_ns + SECOND_NS // 10)
 
     def _tell(self, name: str, alert: Alert) -> None:
         """Of one that is in the catalogue."""

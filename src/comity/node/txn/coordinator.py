@@ -25,6 +25,7 @@ from comity.node.groups.internal_requests import new_session, submit
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import HELD, INDETERMINATE, OVERLOADED
 from comity.node.runtime.spans import ActiveSpan
+from comity.node.runtime.timers import TimerId
 from comity.node.txn.model import Txn, TxnBatch, TxnParticipant
 from comity.node.txn.wait_queue import QueuedTxn, TxnWaitQueue
 from comity.protocols.two_phase import CommitProtocol, Decided, Name, Request, Step
@@ -93,6 +94,7 @@ class TxnCoordinator(Commands):
     def __post_init__(self) -> None:
         self.core = CommitProtocol(self.context.node, self.context.incarnation)
         self._turns = TxnWaitQueue(self._ledgers)
+        self.context.timers.register_computed(TimerId.TRANSACTIONS, self.wake, self._deadline_ns)
 
     def _ledgers(self) -> list[TxnTable]:
         """Those of the groups of which this node has a replica, where keys are locked."""
@@ -225,6 +227,7 @@ class TxnCoordinator(Commands):
 
     def _stir(self) -> None:
         self.waits = True
+        self.context.timers.invalidate(TimerId.TRANSACTIONS)
         if self._look_ns == NEVER:
             self._look_ns = self.context.now_ns + LOOK_NS
 
@@ -263,6 +266,7 @@ class TxnCoordinator(Commands):
     def consider(self) -> None:
         """Do what the protocol asks for. What comes together in a turn goes to each group together."""
         core, turns = self.core, self._turns
+        self.context.timers.invalidate(TimerId.TRANSACTIONS)
         while self.waits:
             self.waits = self.context.unlocked = False
             for turn in turns.next(self.context.now_ns):
@@ -477,11 +481,11 @@ class TxnCoordinator(Commands):
 
     # -- time
 
-    @property
-    def due_ns(self) -> int:
-        """When something is to be asked again, or begun again, or given up."""
+    def _deadline_ns(self) -> int:
+        """Return when the next request must be resent, or a transaction retried or timed out."""
         context, turns = self.context, self._turns
         if context.undecided or (context.hindered and self._outcomes) or (context.unlocked and turns.waiting):
+            self.context.timers.invalidate(TimerId.TRANSACTIONS)  # The result changes with the time.
             return context.now_ns
         return min(turns.due_ns, self._tell_ns, self._look_ns, self.core.due_ns)
 

@@ -27,6 +27,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, NO_MEMBER, NO_QUORUM, OVERLOADED
+from comity.node.runtime.timers import TimerId
 from comity.replica import (
     NEVER,
     Committed,
@@ -256,6 +257,7 @@ class LogReplica(LogReplicaBase):
         if ledger.released:
             ledger.released = False
             self.context.unlocked = True
+            self.context.timers.invalidate(TimerId.TRANSACTIONS)
             self.clients.held.release()
         return bool(self.committed) and not jobs.full
 
@@ -323,6 +325,7 @@ class LogReplica(LogReplicaBase):
             self._settled_ns = now_ns
             if self.leader == self.context.node and self.machine.context.ledger.open:
                 self.context.undecided[self.number] = None
+                self.context.timers.invalidate(TimerId.TRANSACTIONS)
         self.reads.ask_again(now_ns)
         limit_ns = now_ns - self.bounds.request_deadline_ns
         if self.oldest_ns() <= limit_ns:

@@ -1,0 +1,124 @@
+"""The timer queue of a node.
+
+A component registers a timer once and updates it when its deadline changes. The event loop reads one cached
+minimum per turn, so a component that has nothing to do costs nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import IntEnum, auto
+
+from comity.replica import NEVER
+
+
+class TimerId(IntEnum):
+    """The timers of a node. Timers that are due together fire in this order."""
+
+    CATALOGUE = auto()
+    SENTINEL = auto()
+    BLOCKED_CLIENTS = auto()
+    CLIENT_PAUSE = auto()
+    IDLE_CLIENTS = auto()
+    RATE_LIMITS = auto()
+    PARKED_CLIENTS = auto()
+    LOGINS = auto()
+    AUDIT = auto()
+    TRANSACTIONS = auto()
+    ALERTS = auto()
+    CLOCK = auto()
+    BACKUP = auto()
+    BACKUP_BARRIER = auto()
+    RECLAIMER = auto()
+    ACL_EXPIRY = auto()
+
+
+class Timer:
+    """One deadline and its callback. Firing does not clear the deadline: the callback sets the next one."""
+
+    def __init__(self, callback: Callable[[], None], on_change: Callable[[], None]) -> None:
+        self.callback = callback
+        self.deadline_ns = NEVER
+        """The monotonic time at which the timer is due. Change it only with `set` or `advance`."""
+        self._on_change = on_change
+
+    def set(self, deadline_ns: int) -> None:
+        """Replace the deadline. `NEVER` cancels the timer."""
+        if deadline_ns != self.deadline_ns:
+            self.deadline_ns = deadline_ns
+            self._on_change()
+
+    def advance(self, deadline_ns: int) -> None:
+        """Make the timer due at `deadline_ns`, unless it is already due earlier."""
+        if deadline_ns < self.deadline_ns:
+            self.set(deadline_ns)
+
+
+class TimerQueue:
+    """All timers of one node. There are few, so the earliest is found by a scan after each change."""
+
+    def __init__(self) -> None:
+        self._timers: dict[TimerId, Timer] = {}
+        """Sorted by key, which is the firing order."""
+        self._computed: dict[TimerId, Callable[[], int]] = {}
+        self._stale: set[TimerId] = set()
+        """The computed timers whose deadline must be computed again before it is used."""
+        self._earliest_ns: int | None = None
+        """The minimum of all deadlines, or None if one has changed since the last scan."""
+
+    def register(self, name: TimerId, callback: Callable[[], None]) -> Timer:
+        """Add a timer that is not due until its owner sets a deadline."""
+        assert name not in self._timers, f"timer {name.name} is registered twice"
+        timer = Timer(callback, self._on_change)
+        self._timers = dict(sorted({**self._timers, name: timer}.items()))
+        return timer
+
+    def register_computed(
+        self, name: TimerId, callback: Callable[[], None], deadline: Callable[[], int]
+    ) -> None:
+        """Add a timer whose deadline is a function of state in several objects.
+
+        The result of `deadline` is cached until the timer fires or `invalidate` is called. While the result
+        depends on state whose changes are not reported, `deadline` must call `invalidate` itself.
+        """
+        self.register(name, callback)
+        self._computed[name] = deadline
+        self._stale.add(name)
+
+    def invalidate(self, name: TimerId) -> None:
+        """Report that the deadline of a computed timer may have changed."""
+        self._stale.add(name)
+
+    def deadline_ns(self) -> int:
+        """Return the earliest deadline, or `NEVER`."""
+        if self._stale:
+            for name in tuple(self._stale):
+                self._recompute(name)
+        if self._earliest_ns is None:
+            self._earliest_ns = min([timer.deadline_ns for timer in self._timers.values()], default=NEVER)
+        return self._earliest_ns
+
+    def fire_due(self, now_ns: int) -> None:
+        """Call each timer that is due, once. A callback can make a later timer due in the same call."""
+        if not self._stale and now_ns < self.deadline_ns():
+            return
+        for name, timer in self._timers.items():
+            if name in self._stale:
+                self._recompute(name)
+            if now_ns >= timer.deadline_ns:
+                timer.callback()
+                if name in self._computed:
+                    self._stale.add(name)
+
+    def check(self) -> None:
+        """Raise `AssertionError` if the deadline of a computed timer has changed without `invalidate`."""
+        for name, deadline in self._computed.items():
+            if name not in self._stale:
+                assert deadline() == self._timers[name].deadline_ns, f"timer {name.name} missed a change"
+
+    def _recompute(self, name: TimerId) -> None:
+        self._stale.remove(name)
+        self._timers[name].set(self._computed[name]())
+
+    def _on_change(self) -> None:
+        self._earliest_ns = None
