@@ -45,10 +45,9 @@ class Host(Components):
         limits: StoreLimits | None = None,
         hooks: DriverHooks | None = None,
     ) -> None:
-        journal.format = journal.format or config.formats.oldest
-        if objection := config.formats.objection(journal.format, "the log"):
+        if objection := config.formats.objection(journal.format or config.formats.oldest, "the log"):
             raise StateError(objection)
-        journal.begin()
+        journal.begin(config.formats.oldest)
         context = NodeContext(config, journal.incarnation, journal.format, note or (lambda *_, **__: None))
         super().__init__(
             context, config, journal, engine, protocols, seed, limits or StoreLimits(), hooks or DriverHooks()

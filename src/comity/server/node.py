@@ -252,10 +252,8 @@ class Node:
         self, config: HostConfig, began: Bootstrap, reserve_bytes: int
     ) -> tuple[WalFiles | NoFiles, WriteAheadLog]:
         if self.settings.engine == "memory":
-            journal = WriteAheadLog.recover([])
             # No start count is stored, so use the time to keep the batches of different starts apart.
-            journal.incarnation = time.time_ns() // 1_000_000
-            return NoFiles(), journal
+            return NoFiles(), WriteAheadLog(incarnation=time.time_ns() // 1_000_000)
         directory = self._directory = DataDirectory(self.settings.data, config.cluster, config.node, began)
         if self.settings.encryption_key:
             self._keys = DataKeys(directory.path, self.settings.encryption_key, created=directory.created)

@@ -128,6 +128,15 @@ class KeyedStore:
             assert value is not None
             yield int.from_bytes(place[: layout.HASH_BYTES], "big"), place[layout.HASH_BYTES :], value
 
+    def track_writes(self) -> dict[bytes, None]:
+        """Start recording the client keys that are written, and return the dict that collects them."""
+        self.written = {}
+        return self.written
+
+    def stop_tracking_writes(self) -> None:
+        """Stop the recording that `track_writes` started."""
+        self.written = None
+
     def written_at(self, key: bytes) -> int:
         """Return the number of the WAL record that last wrote a key."""
         return (self._cells.dirty.get(key) or self._cells.load(key))[1]

@@ -17,7 +17,7 @@ OK = b"+OK\r\n"
 def test_a_seal_that_was_broken_says_nothing_of_the_next() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
-    source = LogSource(cluster.hosts[leader].default, b"k:")
+    source = LogSource(cluster.hosts[leader].default, b"k:", lambda _: None)
     source.seal(1, ())
     source.open()
     cluster.run(100)
@@ -35,7 +35,7 @@ def test_what_was_over_at_a_register_under_a_broken_seal_is_asked_again() -> Non
     host = cluster.hosts[1]
     served = host.directory.of_key(b"k:1")
     assert isinstance(served, KeyedReplica)
-    source = RegisterSource(served, b"k:", 7, host.keyspaces.drivers.givers)
+    source = RegisterSource(served, b"k:", 7, host.keyspaces.drivers.givers, lambda _: None)
     source.seal(5, ())
     for _ in range(2):
         for node, holder in source.holders.items():

@@ -62,7 +62,7 @@ def tick(now_ms, *replicas):
 def test_migration_target_equals_source_despite_delayed_and_lost_patches(kind):
     chooser = random.Random(kind)
     origin, target = Replica(Log(), limits=SMALL), Replica(Log(), limits=SMALL)
-    source = LogSource(SimpleNamespace(machine=origin.machine), b"k")
+    source = LogSource(SimpleNamespace(machine=origin.machine), b"k", lambda _: None)
     source.send_changes(())
     commands, patched = random_commands(kind, chooser), 0
 
@@ -94,7 +94,7 @@ def test_migration_target_equals_source_despite_delayed_and_lost_patches(kind):
 def test_key_that_waits_for_an_earlier_patch_keeps_its_changes():
     origin, target, in_flight = Replica(Log(), limits=SMALL), Replica(Log(), limits=SMALL), set()
     origin.run([b"RPUSH", b"k1", *[b"x"] * 30])
-    source = LogSource(SimpleNamespace(machine=origin.machine), b"k")
+    source = LogSource(SimpleNamespace(machine=origin.machine), b"k", lambda _: None)
     source.send_changes(in_flight)
     while not source.rests:
         target.run(*[args for _, commands in source.next(4) for args in commands])

@@ -444,6 +444,8 @@ class CatalogueReconciler:
         known = self.directory.rest if name == DEFAULT else self.directory.places.get(name.encode())
         if isinstance(known, ShardedKeyspace) and known.parts == (shards, groups):
             return known
+        for group in groups:
+            group.apart = not group.logged
         return ShardedKeyspace(self.context, name, shards, groups)
 
     def _closed(self, keyspace: GroupSpec) -> str:

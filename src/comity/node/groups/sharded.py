@@ -21,8 +21,6 @@ class ShardedKeyspace(GroupHandle):
         """The map, and the groups in its order."""
         self.shards = shards
         self._by_number = dict(zip(shards.groups, groups, strict=True))
-        for group in groups:
-            group.apart = not group.logged
         self._by_slot: list[GroupHandle] = []
         if shards.partition == HASH:
             for first, last, number in shards.slots():

@@ -85,11 +85,11 @@ class WriteAheadLog:
     bytes means the file goes. removable segments travel with the next write.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, incarnation: int = 0) -> None:
         self.truncations: list[tuple[str, int]] = []
         self.cipher: RowCipher | None = None
         """What is written, and read, where only who has the key may."""
-        self.incarnation = 0
+        self.incarnation = incarnation
         self.format = 0
         """In which this node writes, see `comity.formats.versions`; 0 until it first starts."""
         self.unnumbered = False
@@ -179,8 +179,12 @@ class WriteAheadLog:
         for segment in self._segments:
             segment.highest.pop(group, None)
 
-    def begin(self) -> None:
-        """Start a new incarnation; its record is part of the first segment opened."""
+    def begin(self, default_format: int = 0) -> None:
+        """Start a new incarnation, whose record goes into the next segment.
+
+        A log that has recorded no format yet takes `default_format`.
+        """
+        self.format = self.format or default_format
         self.incarnation += 1
         self._current = None
         self._opening = True

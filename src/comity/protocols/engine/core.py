@@ -104,6 +104,13 @@ class EngineCore(KeyedCore):
 
     # -- operations
 
+    def attach(self, ask: Ask, space: Space) -> None:
+        """Connect this core to its backend. The node calls this before `start`.
+
+        These are not constructor arguments because all keyed protocols share one `build` signature.
+        """
+        self.ask, self.space = ask, space
+
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
         """Queue an operation for the next backend call."""
         key = self._keys[request] = operation.key

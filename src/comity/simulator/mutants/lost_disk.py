@@ -13,9 +13,9 @@ _begin = WriteAheadLog.begin
 lost_disks = world(quick(), Course(3200, 3600, episode))
 
 
-def begin_without_directories(self: WriteAheadLog) -> None:
+def begin_without_directories(self: WriteAheadLog, default_format: int = 0) -> None:
     """Forget the peers' data directory IDs on restart."""
-    _begin(self)
+    _begin(self, default_format)
     self.directories.clear()
 
 

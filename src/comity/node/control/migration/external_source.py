@@ -49,8 +49,8 @@ class EngineSource(Source):
 
     served: ExternalGroup
 
-    def __init__(self, served: ExternalGroup, since: int) -> None:
-        super().__init__(served, b"")
+    def __init__(self, served: ExternalGroup, since: int, on_ready: Callable[[int], None]) -> None:
+        super().__init__(served, b"", on_ready)
         self.context = served.context
         self.space = Space(served.core.space.name, since)
         self._fenced = -1
@@ -94,7 +94,7 @@ class EngineSource(Source):
         def done(result: Result) -> None:
             self._free_ns, self.served.core.trouble = 0, ""
             then(result)
-            self.stirred(0)
+            self.on_ready(0)
 
         def failed(error: EngineError) -> None:
             self._free_ns = self.context.now_ns + AGAIN_NS

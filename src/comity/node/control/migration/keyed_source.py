@@ -45,10 +45,9 @@ class DirtyKeyFeed:
         self.move = move
         self.said = DirtyKeysResponse(move, 0, [], more=True)
         """The last answer: it is given again where it was not heard."""
-        self.changed: dict[bytes, None] = {}
+        self.changed = served.machine.track_writes()
         self._position: int | None = 0
         self._rewound = False
-        served.machine.written = self.changed
 
     def tell(self, number: int, since: int, rewound: bool = False) -> DirtyKeysResponse:
         """The next keys, or the same again."""
@@ -98,7 +97,7 @@ class DirtyKeyFeeds:
         """Let go of what no move has use for any more."""
         self._leaving = {source for move in catalogue.moves.values() for source in move.sources}
         for number in [number for number in self._givers if number not in self._leaving]:
-            self._givers.pop(number).served.machine.written = None
+            self._givers.pop(number).served.machine.stop_tracking_writes()
 
     def on_asked(self, peer: int, number: int, request: DirtyKeysRequest) -> None:
         """A driver wants to know what there is."""
@@ -155,9 +154,16 @@ class RegisterSource(Source):
     served: KeyedReplica
 
     def __init__(
-        self, served: KeyedReplica, prefix: bytes, move: int, givers: DirtyKeyFeeds, *, patient: bool = True
+        self,
+        served: KeyedReplica,
+        prefix: bytes,
+        move: int,
+        givers: DirtyKeyFeeds,
+        on_ready: Callable[[int], None],
+        *,
+        patient: bool = True,
     ) -> None:
-        super().__init__(served, prefix)
+        super().__init__(served, prefix, on_ready)
         self.patient = patient
         """Whether it waits for those who may have what nobody else has."""
         self.context = served.context
@@ -217,7 +223,7 @@ class RegisterSource(Source):
         self._keys.update(dict.fromkeys(told.keys[: told.changed] + met))
         self._learned += told.changed + len(met)
         if told.keys or self.since < NEVER:
-            self.stirred(0 if told.keys else MILLISECOND_NS)
+            self.on_ready(0 if told.keys else MILLISECOND_NS)
         if told.token:
             self.token = self.served.join_tokens(self.token, told.token)
 
@@ -268,7 +274,7 @@ class RegisterSource(Source):
     def _answered(self, key: bytes, outcome: Outcome) -> None:
         if self._reading.pop(key):
             self._keys[key] = None
-        self.stirred(0)
+        self.on_ready(0)
         if not isinstance(outcome, Answered):
             self._keys[key] = None
         elif outcome.reply[:1] == b"$":

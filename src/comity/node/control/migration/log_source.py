@@ -21,7 +21,7 @@ Leaving = list[tuple[bytes, list[list[bytes]]]]
 class Source(abc.ABC):
     """The keys of one group that are on their way out, while they are written."""
 
-    def __init__(self, served: LocalReplica, prefix: bytes) -> None:
+    def __init__(self, served: LocalReplica, prefix: bytes, on_ready: Callable[[int], None]) -> None:
         self.served = served
         self.prefix = prefix
         """Of all keys that leave."""
@@ -31,8 +31,8 @@ class Source(abc.ABC):
         """Why it cannot go on; why it would not help to begin anew."""
         self.brought = 0
         """How many keys were handed out."""
-        self.stirred: Callable[[int], None] = lambda _: None
-        """Told when there may be more to hand out: after so many nanoseconds."""
+        self.on_ready = on_ready
+        """Called with a delay in nanoseconds, after which more keys may be available."""
 
     @abc.abstractmethod
     def next(self, most: int) -> Leaving:
@@ -92,8 +92,8 @@ class Source(abc.ABC):
 class LogSource(Source):
     """A replica of a log: once it has applied the seal it knows all that will ever be in it."""
 
-    def __init__(self, served: LogReplicaBase, prefix: bytes) -> None:
-        super().__init__(served, prefix)
+    def __init__(self, served: LogReplicaBase, prefix: bytes, on_ready: Callable[[int], None]) -> None:
+        super().__init__(served, prefix, on_ready)
         self.machine = served.machine
         self.departure = MigrationCursor(self.machine.context, prefix)
         self.machine.departures.append(self.departure)

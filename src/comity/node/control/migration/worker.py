@@ -69,12 +69,22 @@ class InflightCopy(msgspec.Struct, eq=False):
     replies: list[bytes] = []
 
 
+SourceFactory = Callable[[Callable[[int], None]], Source]
+"""A function that creates a `Source`, given the callback for `Source.on_ready`."""
+
+
 class MigrationWorker:
     """Sees to one source of a move."""
 
     def __init__(
-        self, directory: KeyRouter, name: str, move: Migration, source: Source, spaces: dict[int, str]
+        self,
+        directory: KeyRouter,
+        name: str,
+        move: Migration,
+        open_source: SourceFactory,
+        spaces: dict[int, str],
     ) -> None:
+        source = open_source(self.stir)
         self.directory = directory
         self.spaces = spaces
         """Of targets in another engine."""
@@ -110,7 +120,6 @@ class MigrationWorker:
         self.over = False
         self.said = (0, False, "")
         """What the governor was last told of at once: the stage, whether it can end, and what is wrong."""
-        source.stirred = self.stir
         for number in move.targets:
             (self._make_space if spaces else self._greet)(number)
 
@@ -131,14 +140,14 @@ class MigrationWorker:
             self.move.since, True, self.done, brought, self.floors, trouble, self.impossible, compared
         )
 
-    def at_stage(self, move: Migration, source: Source | None) -> None:
-        """The move has gone on, or back. source: of what is to be cleared."""
+    def at_stage(self, move: Migration, open_source: SourceFactory | None) -> None:
+        """Follow the migration to another stage. `open_source` is given when the cleanup stage begins."""
         if move.since != self.move.since:
             self.done = self.told_last = False
             self.due_ns = 0
-            if source is not None:
-                self.source.end()
-                self.source, source.stirred = source, self.stir
+            if open_source is not None:
+                previous, self.source = self.source, open_source(self.stir)
+                previous.end()
             else:
                 self.source.open()
         self.move = move
@@ -468,22 +477,22 @@ class MigrationWorkers:
                     each.number: each.space for each in groups if each.space and each.number in move.targets
                 }
                 self.drivers[source] = MigrationWorker(
-                    self.directory, name, move, self._source(name, move, served), spaces
+                    self.directory, name, move, partial(self._source, name, move, served), spaces
                 )
             elif driver is not None and served is not None:
                 begins = move.stage == CLEARING and driver.move.stage != CLEARING
-                driver.at_stage(move, self._source(name, move, served) if begins else None)
+                driver.at_stage(move, partial(self._source, name, move, served) if begins else None)
 
-    def _source(self, name: str, move: Migration, served: Replica) -> Source:
+    def _source(self, name: str, move: Migration, served: Replica, on_ready: Callable[[int], None]) -> Source:
         """What leaves a group: where it stays, for it has other keys too, those with the keyspace's name."""
         prefix = f"{name}:".encode() if served.number in move.staying and name != DEFAULT else b""
         if served.logged:
-            return LogSource(served, prefix)
+            return LogSource(served, prefix, on_ready)
         if isinstance(served, ExternalGroup):
-            return EngineSource(served, move.since)
+            return EngineSource(served, move.since, on_ready)
         assert isinstance(served, KeyedReplica)
         target, patient = max(move.targets, default=0), not move.wanted.force
-        return RegisterSource(served, prefix, target, self.givers, patient=patient)
+        return RegisterSource(served, prefix, target, self.givers, on_ready, patient=patient)
 
     def on_told(self, peer: int, number: int, told: messages.DirtyKeysResponse) -> None:
         """A holder of registers that leave tells which there are."""

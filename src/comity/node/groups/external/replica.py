@@ -49,7 +49,7 @@ class ExternalGroup(KeyedReplica):
         space: str,
     ) -> None:
         super().__init__(context, clients, jobs, number, name, protocol, core, machine, semantics)
-        self.core.ask, self.core.space = self.call, Space(space, 0)
+        core.attach(self.call, Space(space, 0))
         self.large_bytes = LARGE_BYTES // 4
         self.listings: dict[ExternalScan, None] = {}
         self.sweeper = ExpirySweeper(self, self.core)

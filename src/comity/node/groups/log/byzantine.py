@@ -37,6 +37,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
 
     core: ByzantineCore
     machine: ByzantineStateMachine
+    combines_batches = False  # The protocol orders each batch as a request of its own.
 
     def __init__(
         self,
@@ -52,7 +53,6 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
     ) -> None:
         super().__init__(context, clients, peers, jobs, number, name, protocol, core, machine)
         self.orders = SignedRequests(self.context, self.clients, self.core, self.key)
-        self.writes.entry_bytes = 1  # A batch is a request of its own.
         self._members = self.core.members
         self._opening: SnapshotRead | None = None
         self._told_time_ns = 0

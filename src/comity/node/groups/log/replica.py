@@ -59,6 +59,9 @@ PUT_OFF_TURNS = 2
 class LogReplica(LogReplicaBase):
     """The requests of one keyspace on this node, from its connections to its core and back."""
 
+    combines_batches = True
+    """Whether one log entry may hold several batches of commands."""
+
     def __init__(
         self,
         context: NodeContext,
@@ -79,7 +82,7 @@ class LogReplica(LogReplicaBase):
         self.machine = machine
         self.entries = EntryTracer(self)
         self.followed = self.entries.followed
-        self.writes = WritePipeline(self, clients, self.entries)
+        self.writes = WritePipeline(self, clients, self.entries, self.combines_batches)
         self.reads = ReadPipeline(self, clients, jobs.disk)
         self.clients = clients
         self.eviction = Eviction(self)

@@ -86,12 +86,14 @@ class Forwarded(NamedTuple):
 class WritePipeline:
     """The writes of one log on this node, until they are applied here and answered."""
 
-    def __init__(self, log: LogReplicaBase, clients: ClientManager, entries: EntryTracer) -> None:
+    def __init__(
+        self, log: LogReplicaBase, clients: ClientManager, entries: EntryTracer, combines_batches: bool
+    ) -> None:
         self.log = log
         self.entries = entries
         self.context = log.context
         self.bounds = log.context.bounds
-        self.entry_bytes = self.bounds.frame_bytes
+        self.entry_bytes = self.bounds.frame_bytes if combines_batches else 1
         """No further batch joins an entry beyond that."""
         self.clients = clients
         self.builders = {2: BatchBuilder(2), 3: BatchBuilder(3)}
