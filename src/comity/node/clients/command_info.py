@@ -17,7 +17,7 @@ REMOVES = 4
 
 
 class CommandInfo:
-    """A command of the table with what the gate asks of it, ready to hand."""
+    """A command of the table with what the dispatcher asks of it, ready to hand."""
 
     __slots__ = (
         "calls",

@@ -70,7 +70,7 @@ class Authenticator:
 
     context: NodeContext
     clients: ClientManager
-    gate: Admission
+    admission: Admission
     access: AccessControl
     control: ControlGroup
     _failures: dict[tuple[str, bytes], Failures] = field(default_factory=dict)
@@ -165,7 +165,7 @@ class Authenticator:
         if same not in self._checking and len(self._checking) >= MOST_CHECKED:
             return BUSY
         connection.begin(LOG, NOBODY)
-        route = self.gate.routes.by_name[connection.command.upper().encode()]
+        route = self.admission.routes.by_name[connection.command.upper().encode()]
         run = CommandGroup(
             connection, NO_EXECUTOR, route, LOG, "", [[route.command.name]], self.context.now_ns
         )

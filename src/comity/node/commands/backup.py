@@ -120,7 +120,7 @@ class BackupCommands(Commands):
 
     def _later(self, connection: Connection) -> Callable[[object], None]:
         connection.begin(LOG, NOBODY)
-        route = self.gate.routes.by_name[b"COMITY.BACKUP"]
+        route = self.admission.routes.by_name[b"COMITY.BACKUP"]
         run = CommandGroup(
             connection, NO_EXECUTOR, route, LOG, "", [[route.command.name]], self.context.now_ns
         )

@@ -26,7 +26,7 @@ class CatalogueUpdates:
     context: NodeContext
     clients: ClientManager
     directory: KeyRouter
-    gate: Admission
+    admission: Admission
     control: ControlGroup
 
     def change(
@@ -71,11 +71,11 @@ class CatalogueUpdates:
         self, connection: Connection, begin: Callable[[Callable[[bytes], None]], None], removes: bool = False
     ) -> bytes | None:
         """Begin something, and answer the connection with what that is told."""
-        refusal = self.gate.refusal(self.directory.default, write=True, removes=removes)
+        refusal = self.admission.refusal(self.directory.default, write=True, removes=removes)
         if refusal is not None:
             return refusal
         connection.begin(LOG, NOBODY)
-        route = self.gate.routes.by_name[connection.command.upper().encode()]
+        route = self.admission.routes.by_name[connection.command.upper().encode()]
         run = CommandGroup(
             connection, NO_EXECUTOR, route, LOG, "", [[route.command.name]], self.context.now_ns
         )

@@ -158,7 +158,7 @@ class ClientCommands(Commands):
                 of_type = self._of_type(value)
                 chosen = [other for other in chosen if other in of_type]
             elif option == b"USER":
-                if value not in self.gate.access.users:
+                if value not in self.admission.access.users:
                     raise CommandError(b"ERR No such user '%b'" % value[:128])
                 chosen = [other for other in chosen if other.rights and other.rights.name == value]
             elif option == b"ADDR":

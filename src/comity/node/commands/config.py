@@ -54,7 +54,7 @@ class ConfigCommands(Commands):
             encodings.LIMITS[name] = min(self.context.settings.number(name.decode()), encodings.MOST)
 
     def _resetstat(self, connection: Connection, args: list[bytes]) -> bytes:
-        for route in self.gate.routes.by_name.values():
+        for route in self.admission.routes.by_name.values():
             route.calls = route.rejected = route.failed = 0
         self.context.metrics.errors.clear()
         self.context.metrics.latency.clear()

@@ -93,7 +93,7 @@ class ConnectionCommands(Commands):
         connection.reads_replicas = False
         connection.tokens.clear()
         connection.read_quorum = connection.write_quorum = 0
-        self.gate.access.greet(connection, connection.certified)
+        self.admission.access.greet(connection, connection.certified)
         return b"+RESET\r\n"
 
     def _hello(self, connection: Connection, args: list[bytes]) -> bytes | None:
@@ -148,7 +148,7 @@ class ConnectionCommands(Commands):
 
     def _once(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """CLIENT ONCE, which only comes here where something is wrong with it."""
-        return check_once(self.gate.routes, args)
+        return check_once(self.admission.routes, args)
 
     def _reply(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """CLIENT REPLY: whether this client wants answers."""

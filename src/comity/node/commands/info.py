@@ -130,7 +130,7 @@ class InfoCommand(Commands):
         connections, readers = self.clients.connections.values(), self.caches.readers
         return {
             "total_connections_received": metrics.connections,
-            "total_commands_processed": sum(route.calls for route in self.gate.routes.by_name.values()),
+            "total_commands_processed": sum(route.calls for route in self.admission.routes.by_name.values()),
             "rejected_connections": metrics.connections_refused,
             "total_net_input_bytes": metrics.received_bytes
             + sum([each.received_bytes for each in connections]),
@@ -146,7 +146,7 @@ class InfoCommand(Commands):
             "total_error_replies": sum(metrics.errors.values()),
             **{
                 f"acl_access_denied_{reason if reason != 'command' else 'cmd'}": count
-                for reason, count in self.gate.access.denials.counts.items()
+                for reason, count in self.admission.access.denials.counts.items()
             },
         }
 
@@ -164,7 +164,7 @@ class InfoCommand(Commands):
 
     def _commandstats(self) -> Fields:
         latency, found = self.context.metrics.latency, dict[str, object]()
-        for name, route in self.gate.routes.by_name.items():
+        for name, route in self.admission.routes.by_name.items():
             if route.calls or route.rejected:
                 timed = latency.get(route.name)
                 spent_us = timed.sum_ns // 1000 if timed is not None else 0

@@ -118,7 +118,7 @@ class KeyspaceCommands(Commands):
     def _look(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Learn of all that was decided before now, and try a command again."""
         default = self.directory.default
-        refusal = self.decisions.gate.refusal(default, write=False)
+        refusal = self.decisions.admission.refusal(default, write=False)
         if refusal is not None:
             return refusal
 
@@ -130,7 +130,7 @@ class KeyspaceCommands(Commands):
             self.clients.return_to(connection, [args])
             return None
 
-        route, now_ns = self.decisions.gate.routes.by_name[b"WATCH"], self.context.now_ns
+        route, now_ns = self.decisions.admission.routes.by_name[b"WATCH"], self.context.now_ns
         run = CommandGroup(connection, default, route, READ, LINEARIZABLE, [[b"WATCH", b""]], now_ns)
         run.finish = learned
         default.take(run)

@@ -25,7 +25,7 @@ class RouteCommands(Commands):
     def _routes(self, connection: Connection, args: list[bytes]) -> bytes:
         """Three arrays: the nodes, the keyspaces, and how many requests this node has answered, and in how
         long."""
-        by_name = self.gate.routes.by_name
+        by_name = self.admission.routes.by_name
         usual = [
             each
             for name, each in self.context.metrics.latency.items()

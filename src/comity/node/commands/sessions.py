@@ -60,7 +60,7 @@ class SessionCommands(Commands):
             if found is None:
                 return resp.error(f"ERR a quorum must be a number of replicas from 0 to {MOST_REPLICAS}")
             inner, quorums = inner[3:], found
-        route = self.gate.routes.find(inner[0])
+        route = self.admission.routes.find(inner[0])
         if route is None or route.kind == HERE:
             return resp.error("ERR COMITY.AT requires a command that accesses keys")
         before = (connection.level, connection.read_quorum, connection.write_quorum)

@@ -41,10 +41,10 @@ class SignedCommands(Commands):
         log, request = self._log(args[1]), read(REQUEST, args[2])
         if request is None or request.kind != ORDER or not is_allowed(log.core.charter, request):
             return FORGED
-        if refusal := self.gate.refusal(log, write=False):
+        if refusal := self.admission.refusal(log, write=False):
             return refusal
         connection.begin(LOG, NOBODY)
-        route = self.gate.routes.by_name[COMMAND]
+        route = self.admission.routes.by_name[COMMAND]
         log.orders.take(CommandGroup(connection, log, route, LOG, "", [args], self.context.now_ns), request)
         return None
 

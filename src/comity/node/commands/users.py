@@ -54,7 +54,7 @@ class UserCommands(Commands):
     logins: Authenticator
 
     def __post_init__(self) -> None:
-        self.access = self.gate.access
+        self.access = self.admission.access
         self.handlers: dict[str, Handler] = {
             "auth": self._auth,
             "acl|whoami": lambda connection, _: resp.bulk(
@@ -121,7 +121,7 @@ class UserCommands(Commands):
         found, inner = self.access.users.get(args[2]), args[3:]
         if found is None:
             return resp.error(f"ERR User '{shown(args[2])}' not found")
-        route = self.gate.routes.find(inner[0])
+        route = self.admission.routes.find(inner[0])
         if route is None:
             return resp.error(f"ERR Command '{shown(inner[0])}' not found")
         if not route.least <= len(inner) <= route.most:

@@ -73,7 +73,7 @@ class BlockedClients:
     context: NodeContext
     clients: ClientManager
     directory: KeyRouter
-    gate: Admission
+    admission: Admission
     waiters: dict[int, Waiter] = field(default_factory=dict)
     """By the number of the connection."""
     _at: dict[Place, dict[int, Waiter]] = field(default_factory=dict)
@@ -113,8 +113,8 @@ class BlockedClients:
         run = CommandGroup(
             connection, served, route, route.kind, LINEARIZABLE, [args], now_ns, size, finish=finish
         )
-        error = self.gate.refusal(served, route.kind != READ, only_removes(waiter.args))
-        access = self.gate.access
+        error = self.admission.refusal(served, route.kind != READ, only_removes(waiter.args))
+        access = self.admission.access
         if connection.restricted and (denied := access.denial(connection, route, waiter.args)) is not None:
             error = access.refuse(connection, route, waiter.args, denied, "toplevel")  # It has changed.
         if error is None and served.choosy:

@@ -29,7 +29,7 @@ class Commands:
     context: NodeContext
     clients: ClientManager
     directory: KeyRouter
-    gate: Admission
+    admission: Admission
 
 
 class LocalCommands:

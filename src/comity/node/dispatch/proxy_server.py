@@ -43,7 +43,7 @@ class ProxyServer:
     context: NodeContext
     clients: ClientManager
     directory: KeyRouter
-    gate: Admission
+    admission: Admission
     dispatch: Callable[[Connection], None]
     """Executes the commands in a connection's queue."""
     kept_bytes: int = 0
@@ -78,13 +78,13 @@ class ProxyServer:
             self.dispatch(connection)
             return
         else:
-            removes = bool(self.gate.disk.troubles) and only_removes(relay.commands[0])
-            refused = self.gate.refusal(served, first == b"EXEC", removes) if served.logged else MOVED
+            removes = bool(self.admission.disk.troubles) and only_removes(relay.commands[0])
+            refused = self.admission.refusal(served, first == b"EXEC", removes) if served.logged else MOVED
             if refused is None and (overfull := served.overfull()) and adds_data(relay.commands[0]):
                 refused = overfull
             if refused is None:
                 # A transaction is one command in the log, and its check one read.
-                route = self.gate.routes.by_name[first]
+                route = self.admission.routes.by_name[first]
                 mode = LOG if first == b"EXEC" else READ
                 commands = [connection.queue.popleft()]
                 size = connection.queue_bytes
@@ -108,7 +108,7 @@ class ProxyServer:
         if relay.token:
             connection.tokens[number] = relay.token
         if relay.user:
-            connection.rights = self.gate.access.users.get(relay.user, NO_RIGHTS)
+            connection.rights = self.admission.access.users.get(relay.user, NO_RIGHTS)
         connection.queue = deque(relay.commands)
         connection.queue_bytes = sum([len(word) for args in relay.commands for word in args])
         connection.relayed = number

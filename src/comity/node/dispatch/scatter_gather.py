@@ -87,14 +87,14 @@ class ScatterGather(GroupHandle):
         context: NodeContext,
         clients: ClientManager,
         directory: KeyRouter,
-        gate: Admission,
+        admission: Admission,
         dispatch: Callable[[Connection], None],
     ) -> None:
         super().__init__(context, directory.several.number, "?", directory.default.protocol)
         self.guarantees = GroupGuarantees(levels=LEVELS)
         self.clients = clients
         self.directory = directory
-        self.gate = gate
+        self.admission = admission
         self.dispatch = dispatch
         self.kept_bytes = 0
         """Answers that wait for those of other groups."""
@@ -138,7 +138,7 @@ class ScatterGather(GroupHandle):
         """Why a group cannot do its part."""
         if connection.level and connection.level not in served.guarantees.levels and not served.sealed:
             return no_such_level(served, connection.level)
-        return self.gate.refusal(served, route.kind != READ, only_removes([route.command.name]))
+        return self.admission.refusal(served, route.kind != READ, only_removes([route.command.name]))
 
     # -- pipelines
 
@@ -149,7 +149,7 @@ class ScatterGather(GroupHandle):
         commands: list[list[bytes]] = []
         if connection.relayed != NOBODY or connection.part or connection.tracking is not None:
             return None
-        route = self.gate.joining(connection, queue[0])
+        route = self.admission.joining(connection, queue[0])
         if route is None or route.kind not in (LOG, READ) or (route.kind == READ and connection.in_turn):
             return None
         first = self._group(connection, queue[0], route.kind)
@@ -169,7 +169,7 @@ class ScatterGather(GroupHandle):
     def _group(self, connection: Connection, args: list[bytes], kind: int) -> GroupHandle | None:
         """Who carries out a command of that kind, where that is one group and linearizable: weaker levels
         promise an order among keys."""
-        route = self.gate.joining(connection, args)
+        route = self.admission.joining(connection, args)
         if route is None or not route.first_key or route.kind != kind:
             return None
         served = self.directory.of_command(route, args)

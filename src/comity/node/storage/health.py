@@ -4,7 +4,7 @@ Three things can be wrong. The log cannot be written: its next write is tried un
 that the shell keeps in reserve is in use, because there is no other: there is enough for what is under way.
 The state engine cannot write, and the log must not run away from it. In each case new writes of clients are
 refused, reads go on, others lead, and all is as before once the disk is. While only the room is short,
-the gate still accepts commands that remove data.
+the dispatcher still accepts commands that remove data.
 """
 
 from __future__ import annotations

@@ -112,7 +112,7 @@ class TxnCoordinator(Commands):
             if (overfull := each.overfull()) is not None:
                 return overfull
         for each in served:
-            if (refusal := self.gate.refusal(each, write=True, removes=removes)) is not None:
+            if (refusal := self.admission.refusal(each, write=True, removes=removes)) is not None:
                 return refusal
             name = each.keyspace_name.encode(), each.protocol.name.encode()
             if not each.logged:
@@ -166,7 +166,9 @@ class TxnCoordinator(Commands):
         for served, watch in watches:
             groups[served.number] = served
             parts.setdefault(served.number, TxnParticipant()).watches.append(watch)
-        removes = bool(self.gate.disk.troubles) and all(only_remove(part.commands) for part in parts.values())
+        removes = bool(self.admission.disk.troubles) and all(
+            only_remove(part.commands) for part in parts.values()
+        )
         refusal = self.refusal(groups.values(), groups.values() if adds else (), removes)
         if refusal is not None:
             if refusal is not HELD:

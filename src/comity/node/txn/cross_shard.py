@@ -123,7 +123,7 @@ class CrossShardExecutor(Commands):
         if refusal is not None:
             return refusal
         connection.begin(LOG, NOBODY)
-        route = self.gate.routes.by_name[b"WATCH"]
+        route = self.admission.routes.by_name[b"WATCH"]
         run = CommandGroup(connection, self, route, LOG, LINEARIZABLE, [], self.context.now_ns)
         awaited = set(parts)
 

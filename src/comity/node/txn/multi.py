@@ -89,8 +89,8 @@ class MultiExec(Commands):
         if route.name == "exec":
             reply = self._execute(connection, route)
         elif is_once(args) and len(args) == 5 and args[4].upper() == b"EXEC" and route.name == "client":
-            reply = check_once(self.gate.routes, [*args[:4], b"GET", b"key"])
-            reply = reply or self._execute(connection, self.gate.routes.by_name[b"EXEC"], once=args[2:4])
+            reply = check_once(self.admission.routes, [*args[:4], b"GET", b"key"])
+            reply = reply or self._execute(connection, self.admission.routes.by_name[b"EXEC"], once=args[2:4])
         elif route.name == "discard":
             connection.forget_transaction()
             reply = resp.OK
@@ -151,7 +151,7 @@ class MultiExec(Commands):
             return self._across(connection, route, commands, watches, back, b"\0".join(once))
         if once:
             return TOO_OLD
-        removes = bool(self.gate.disk.troubles) and only_remove(args for _, args in commands)
+        removes = bool(self.admission.disk.troubles) and only_remove(args for _, args in commands)
         if (refusal := self._refusal(served, write=True, removes=removes)) is HELD:
             connection.outstanding += 1
             back()
@@ -262,7 +262,9 @@ class MultiExec(Commands):
             back = partial(self.clients.return_to, connection, [args], hold=True)
             return self.gathering.watch(connection, keys, back)
         finish = partial(self._watched, connection, served.number, keys)
-        self._submit(connection, served, self.gate.routes.by_name[b"WATCH"], READ, [b"WATCH", *keys], finish)
+        self._submit(
+            connection, served, self.admission.routes.by_name[b"WATCH"], READ, [b"WATCH", *keys], finish
+        )
         return None
 
     def _submit(
@@ -282,7 +284,7 @@ class MultiExec(Commands):
         served.take(run)
 
     def _refusal(self, served: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
-        refusal = self.gate.refusal(served, write, removes)
+        refusal = self.admission.refusal(served, write, removes)
         return refusal if refusal is not None or served.logged else NO_LOG % served.keyspace_name.encode()
 
     def _known(self, connection: Connection, commands: Queued) -> list[list[bytes] | bytes] | None:
@@ -290,12 +292,12 @@ class MultiExec(Commands):
         too long."""
         known: list[list[bytes] | bytes] = []
         room = self.context.bounds.transaction_bytes
-        access = self.gate.access
+        access = self.admission.access
         for route, args in commands:
             if connection.restricted and (denied := access.denial(connection, route, args)) is not None:
                 known.append(access.refuse(connection, route, args, denied, "multi"))  # It has changed.
                 continue
-            if route.kind != HERE or self.gate.is_once(route, args):
+            if route.kind != HERE or self.admission.is_once(route, args):
                 known.append(args)
                 continue
             reply = self.own(connection, route, args) or UNANSWERED % args[0]

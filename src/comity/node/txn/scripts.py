@@ -152,7 +152,7 @@ class ScriptExecutor(Commands):
 
     def refusal(self, served: GroupHandle) -> bytes | None:
         """Why nothing can be tried on a keyspace now."""
-        refusal = self.gate.refusal(served, write=True)
+        refusal = self.admission.refusal(served, write=True)
         return refusal if refusal is not None or served.logged else NO_LOG % served.keyspace_name.encode()
 
     def _asked(self, args: list[bytes]) -> ScriptCall:
@@ -190,7 +190,7 @@ class ScriptExecutor(Commands):
         most = self.context.bounds.transaction_bytes
         overfull = None if "allow-oom" in program.flags else served.overfull()
 
-        only, access = self.directory.only, self.gate.access
+        only, access = self.directory.only, self.admission.access
         guarded = connection.rights is not None and not connection.rights.everything
 
         def call(words: list[bytes]) -> bytes:
@@ -205,7 +205,7 @@ class ScriptExecutor(Commands):
                 return refused
             name = command.name
             if "in_script" in command.flags:
-                return self.own(connection, self.gate.routes.by_name[name], words) or resp.OK
+                return self.own(connection, self.admission.routes.by_name[name], words) or resp.OK
             if name in NOWHERE_YET:
                 return NOWHERE_YET[name]
             if "write" in command.flags or name in PUBLISHING:
@@ -292,7 +292,7 @@ class ScriptExecutor(Commands):
         """Carry out a command of a transaction, or know its reply."""
         if isinstance(given, bytes):
             return given
-        if not self.gate.routes.by_name[given[0].upper()].scripted:
+        if not self.admission.routes.by_name[given[0].upper()].scripted:
             trial.speak(connection.protocol)
             if connection.tracking is not None:
                 connection.tracking.reading.update(keys_read(given))
